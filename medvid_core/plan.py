@@ -73,6 +73,7 @@ class PlanRequest:
             the memory runs out), ``reading_s`` and ``forward_s`` for a window, ``encoding_s`` and ``preparing_s`` for
             a frame, ``weights_gb``, and ``compiling_s`` for what only the first steps have taken. All processes call it
             together. None if the settings are only printed.
+        fetch: gets the `Weights` of a preprocessor, or raises a `CheckpointError`. None if nothing may be downloaded.
     """
 
     draft: ResolvedConfig
@@ -81,6 +82,7 @@ class PlanRequest:
     folds: int = 0
     searches: bool = False
     rehearse: Callable[..., Mapping[str, float]] | None = None
+    fetch: Callable[..., object] | None = None
 
 
 def plan_lines(plan: Mapping[str, Any] | None) -> list[str]:

@@ -263,7 +263,8 @@ class Candidate:
         memory: the gigabytes that a training step keeps for its backward pass, per million pixels.
         inspect: a reference to a function that chooses further settings of this network. ``(outline) -> choices``
             gets the planner's ``Outline`` and must be quick. ``(training cases, settings) -> Choice`` is
-            called only for the chosen candidate, and may read the videos.
+            called only for the chosen candidate, and may read the videos. With a parameter ``fetch``, it also gets
+            `PlanRequest.fetch`.
         is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
             candidates with the same weights do.
         is_published: whether it is the network as its paper describes it. Such candidates are chosen only if the user

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any, Protocol, cast
 
 from accelerate import Accelerator
@@ -26,11 +26,13 @@ class PreparedCases:
         cases: those that were prepared, by id.
         skipped: id of those that could not be → the reason.
         record: plain data for the record of a run, see `prepare_lines`.
+        refused: those of the skipped cases that could be examined, by id; see `Examination.refusal`.
     """
 
     cases: Mapping[str, Case]
     skipped: Mapping[str, str]
     record: Mapping[str, Any]
+    refused: Mapping[str, Case] = field(default_factory=dict)
 
     def of(self, cases: Sequence[Case]) -> list[Case]:
         """Return those of the given cases that were prepared, in order."""

@@ -127,6 +127,7 @@ class Timeline:
         alarm_rule: for anomalies, what has raised the alarms, which are the segments of the class ``abnormal``.
         lesions: for masks, the lesion of each segment by its label. These segments may overlap.
         is_still: whether these lesions lie in a single picture, so that there is no time to show.
+        is_measured: whether a preprocessor has found the segments, so that they are no answer of the model.
     """
 
     name: str
@@ -140,6 +141,7 @@ class Timeline:
     alarm_rule: AlarmRule | None = None
     lesions: Mapping[str, Lesion] = field(default_factory=dict)
     is_still: bool = False
+    is_measured: bool = False
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Timeline:

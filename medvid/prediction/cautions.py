@@ -59,6 +59,7 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
                 f"The model did not see most of the video: its answer rests on {counted(clip.windows, 'window')}, "
                 f"{counted(seen, 'frame')} in all. With clip.windows=0, it sees every frame."
             )
+        cautions += _warn_of_pace(info, video)
         with suppress(DataError):  # the prediction reports a video that cannot be read
             answers = registry().manager.hook.medvid_cautions(model=info, video=video, adapts=adapts)
             cautions += [caution for answer in answers for caution in answer]
@@ -127,11 +128,11 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
 
     ``adapt`` is ``clip.adapt``. With it, the stride makes up for a higher rate, and for a lower one until it is 1.
     """
-    if info.fps and "flow" in info.clip.streams and (info.form or adapt):
-        return _warn_of_flow_rates(info, cases)
+    if _keeps_rate(info):  # each video gets a caution of its own
+        return []
     if info.rate:
         return _warn_of_analysed_rates(info, cases)
-    if not info.fps or info.preprocess:  # a preprocessor may choose the frames
+    if not info.fps:
         return []
     low, high = min(info.fps), max(info.fps)
     adapts = bool(info.form) if adapt is None else adapt
@@ -162,16 +163,20 @@ def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]
     return notes
 
 
-def _warn_of_flow_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
-    """Flow links neighbouring frames, so no stride of the clips makes up for another frame rate."""
-    low, high = min(info.fps), max(info.fps)
-    off = [f"{one.case_id} ({one.fps:.3g})" for one in cases if one.fps and not low / 1.15 <= one.fps <= 1.15 * high]
-    learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
-    note = (
-        f"the model was trained at {learnt} fps, and its optical flow is not adapted to the rate of {few(off)}: "
-        "movements seem faster or slower, so its answers may be wrong. Convert the videos to the rate of training"
-    )
-    return [note] if off else []
+def _keeps_rate(info: ModelInfo) -> bool:
+    """Flow links neighbouring frames, and a preprocessor chooses them, so no stride makes up for another frame rate."""
+    return "flow" in info.clip.streams or bool(info.preprocess)
+
+
+def _warn_of_pace(info: ModelInfo, video: Case) -> list[str]:
+    """Return a caution if the frames of a prepared video follow each other faster or more slowly than in training."""
+    if not (info.fps and video.fps and _keeps_rate(info)) or min(info.fps) / 1.15 <= video.fps <= 1.15 * max(info.fps):
+        return []
+    factor = video.fps / min(info.fps, key=lambda rate: abs(rate - (video.fps or 0)))
+    return [
+        f"The frame rate is {factor:.2g} times that of the training videos, so movements seem "
+        f"{'slower' if factor > 1 else 'faster'} to the model. Convert the video to the rate of training."
+    ]
 
 
 def on_weights(info: ModelInfo, dataset: str) -> list[str]:

@@ -60,7 +60,8 @@ class Prediction:
         cautions: why the answers may be wrong. Show them with every answer.
         notes: what else a reader should know.
         stills: a few small frames with their masks, as JPEG, by frame.
-        measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``.
+        measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``;
+            or by the preprocessor, such as ``cadence_steps_min``.
         findings: the same in sentences, with the reason for each value that is withheld. Show `caveats` beside them.
         quality: the estimated ``dice`` of the masks, and any ``doubt`` about them; None if there is no estimate.
         adaptation: how the video was brought into the form of the training videos; None for a study.
@@ -139,7 +140,9 @@ class Prediction:
         columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
         findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
         lesions = tuple(columns.pop(Lesion.TABLE, ()))
-        return replace(self, measurements=columns, findings=findings, lesions=lesions)
+        return replace(
+            self, measurements={**self.measurements, **columns}, findings=self.findings + findings, lesions=lesions
+        )
 
     def plot(self) -> Figure:
         """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""

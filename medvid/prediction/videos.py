@@ -46,6 +46,7 @@ class Opened:
         preparation: the preprocessing that this model's videos need first; None for none.
         paths: see `Index`.
         notes: what the user should know about how the videos were found.
+        refused: those of the failed videos that the preprocessor has examined, each with the name of its folder.
     """
 
     cases: Sequence[tuple[Case, str]]
@@ -54,6 +55,13 @@ class Opened:
     preparation: Preparation | None
     paths: Mapping[str, str] = field(default_factory=dict)
     notes: Sequence[str] = ()
+    refused: Sequence[tuple[Case, str]] = ()
+
+    def include_refused(self) -> Opened:
+        """Return these videos with the refused ones among the cases, for a command that can show the reason."""
+        names = {case.case_id for case, _ in self.refused}
+        failed = {name: reason for name, reason in self.failed.items() if name not in names}
+        return replace(self, cases=[*self.cases, *self.refused], failed=failed, refused=())
 
 
 def open_videos(
@@ -183,4 +191,5 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
         for case, name in opened.cases
         if (ready := found.of(case.videos))
     ]
-    return replace(opened, cases=kept, failed={**opened.failed, **found.skipped})
+    refused = [(found.refused[case.case_id], name) for case, name in opened.cases if case.case_id in found.refused]
+    return replace(opened, cases=kept, failed={**opened.failed, **found.skipped}, refused=refused)

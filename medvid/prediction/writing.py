@@ -30,7 +30,7 @@ from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system.header import scan_lines
 from medvid.system.nvidia import card_lines
 from medvid.system.open_files import releasing_files
-from medvid_core.data.cases import Array, Case
+from medvid_core.data.cases import Array, Case, Examination
 from medvid_core.data.loader import find_crop
 from medvid_core.data.readers import image_size
 from medvid_core.errors import ReportError, counted, report_failed, trouble
@@ -85,7 +85,7 @@ def predict(
 
     ``predictions.html`` shows every case with its overlay, its numbers and its cautions. If the model classifies
     frames, the page has a timeline, and ``<case>/segments.csv`` lists each `Segment`. If its masks show lesions,
-    ``<case>/lesions.csv`` lists each `Lesion`.
+    ``<case>/lesions.csv`` lists each `Lesion`. What a preprocessor measures joins the row and the page.
 
     A command that was stopped goes on where it was if it is repeated: with the same model, settings and videos.
 
@@ -137,7 +137,7 @@ def predict(
         _check_positions(predictor, [case for case, _ in ready.cases], videos.windows)
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
-    _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
+    _, unread = folders.write(ready.include_refused(), predictor.accelerator, predictor.progress, job.write)
     predictor.leave_lineage(folders.out)
     job.finish(Path(out), unread)
     return [folders.out / name for _, name in folders.opened.cases]
@@ -165,6 +165,9 @@ class _Job:
 
     def write(self, case: Case, folder: Path) -> None:
         """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
+        if case.examination and case.examination.refusal:
+            self._write_refusal(case, case.examination, folder)
+            return
         predicted = self._write_files(case, folder)
         if predicted.cautions != self.predictor.cautions():
             self.cautions[case.case_id] = " ".join(predicted.cautions[len(self.predictor.cautions()) :])
@@ -172,6 +175,18 @@ class _Job:
         self.predictor.say("note", unread_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)
+        self._show(predicted)
+
+    def _write_refusal(self, case: Case, examination: Examination, folder: Path) -> None:
+        """Write the reason in place of the answers."""
+        cautions = (*self.predictor.cautions(), *examination.cautions)
+        self.cautions[case.case_id] = " ".join(examination.cautions)
+        write_rows(folder / TABLE, [examination.row | {"cautions": " ".join(cautions)}])
+        self._show(
+            Predicted(folder=folder, case=case, outputs=(), masks=(), scored=None, video=self.video, cautions=cautions)
+        )
+
+    def _show(self, predicted: Predicted) -> None:
         try:
             self.reports.notify("medvid_predicted", predicted=predicted)
         except ReportError as error:  # the prediction is written, and the other videos are waiting

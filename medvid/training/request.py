@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from medvid_core.data.cases import Case
     from medvid_core.training.session import Session
 
-_SAME_NETWORK = ("model.name", "model.scan_backend")
+_SAME_NETWORK = ("model.name", "model.scan_backend", "model.inputs")
 """Settings of a model that leave its size and its weights to the plan."""
 
 
@@ -160,11 +160,18 @@ class TrainingRequest:
         from medvid.hub.published import find
 
         found = find([model], self.weights, self.source)
-        given = self._given()
+        given = self.given
         if found.trained and found.listed and self.config is None and not given.get("preset"):
             settings = add_clips(found.listed.settings, found.trained, given)
             return Outset(found.path, None, replace(found.listed, settings=settings), goes_on=True)
         return Outset(found.path if self.print_config else found.fetch(self.yes), found.source, found.listed)
+
+    def fetch(self, weights: Weights) -> Path:
+        """Return published weights that no model's card lists, after any download. CheckpointError: that has failed."""
+        from medvid.hub.published import Found
+        from medvid_core.weights import downloads
+
+        return Found(downloads() / weights.file, weights.source, weights, named=True).fetch(self.yes)
 
     def outset(self, earlier: Path | None = None, folds: int = 0, searches: bool = False) -> Outset:
         """Get the weights that are named or, with ``preset=auto``, make the plan and get its weights.
@@ -177,7 +184,7 @@ class TrainingRequest:
         Raises:
             MedvidError: the weights cannot be had, or the data cannot be read.
         """
-        registry, given = plugins.registry(), self._given()
+        registry, given = plugins.registry(), self.given
         random = self.weights == Path(RANDOM) and not Path(RANDOM).exists()
         theirs = replace(self, weights=None if random else self.weights).initial_weights()
         free = theirs.weights is None and not random
@@ -199,6 +206,7 @@ class TrainingRequest:
         draft.weights_file = theirs.weights
         request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
         if not self.print_config:
+            request = replace(request, fetch=None if random else self.fetch)
             request = replace(request, rehearse=functools.partial(self._rehearse, theirs.listed))
         with indexed_once():
             plan = registry.manager.hook.medvid_plan(request=request)
@@ -232,7 +240,7 @@ class TrainingRequest:
 
     def wants_plan(self, chosen: bool = False) -> bool:
         """Whether a plan is asked for, or data are named and no architecture is; ``chosen``: weights or a file are."""
-        model, given = self._model(), self._given()
+        model, given = self._model(), self.given
         if not can_be_planned(model):
             return False
         if given.get("preset") or str(given.get("train.published_network")).lower() == "true":
@@ -247,7 +255,9 @@ class TrainingRequest:
     def _model(self) -> ModelSpec:
         return choose_model(plugins.registry(), self.model, self.settings, self.config)
 
-    def _given(self) -> Settings:
+    @property
+    def given(self) -> Settings:
+        """The user's own settings."""
         user = user_layers(self.settings, self.config)
         check_launcher(user.plain(), user.origin)
         return convert_model_settings(self._model(), user.plain())

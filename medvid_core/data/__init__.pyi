@@ -9,6 +9,7 @@ from .box import Box as Box
 from .cases import UNLABELLED as UNLABELLED
 from .cases import Batch as Batch
 from .cases import Case as Case
+from .cases import Examination as Examination
 from .cases import Index as Index
 from .cases import Point as Point
 from .cases import Region as Region

@@ -171,6 +171,33 @@ class Stamps(tuple[float, ...]):
         return stamps
 
 
+@dataclass(frozen=True)
+class Examination:
+    """What a preprocessor has found out about a recording. Predictions show it beside the model's answers.
+
+    Attributes:
+        recording: the case before it was prepared.
+        measurements: columns for its row.
+        findings: sentences that say what was left out or withheld, and why.
+        cautions: sentences that say why an answer may be wrong.
+        refusal: the reason why no model may answer for it; empty if one may.
+        display: the file that says what a page shows of it; empty if there is none.
+    """
+
+    recording: Case
+    measurements: Mapping[str, Any]
+    findings: tuple[str, ...]
+    cautions: tuple[str, ...]
+    refusal: str
+    display: str
+
+    @property
+    def row(self) -> dict[str, Any]:
+        """The row of a video that gets no answer from a model."""
+        sentences = {"findings": " ".join(self.findings), "cautions": " ".join(self.cautions)}
+        return {"case_id": self.recording.case_id, "frames": self.recording.frames, **self.measurements, **sentences}
+
+
 @released_names(drawn="drop_model_labels", knows="has_target", only="restrict_to", taken="select_frames")
 @dataclass(frozen=True, kw_only=True)
 class Case:
@@ -217,6 +244,7 @@ class Case:
             once, with the cases it applies to, so a text must name no file and no number that differs between cases.
         unknown_classes: the values of the classes that its masks leave out, although the video may show them. medvid
             sets this from ``train.partial_classes``.
+        examination: what the preprocessor that has made this case has found out about the recording.
     """
 
     case_id: str
@@ -250,6 +278,7 @@ class Case:
     clips: tuple[Case, ...] = ()
     notes: tuple[str, ...] = ()
     unknown_classes: tuple[int, ...] = ()
+    examination: Examination | None = field(default=None, compare=False, repr=False)
 
     @property
     def videos(self) -> tuple[Case, ...]:

@@ -205,14 +205,14 @@ def test_the_users_rate_wins_over_the_files(tmp_path):
 
 def test_too_few_frames_a_second(tmp_path):
     case = replace(case_of(write(tmp_path / "rare.mp4", scene())), fps=2.0)
-    with pytest.raises(DataError, match=r"Its frames are 0.5 s apart, those that preprocess.stride=2 leaves 1 s"):
+    with pytest.raises(DataError, match=r"The frames that preprocess.stride=2 leaves are 1 s apart"):
         prepare(case, tmp_path / "cache", streams=("video",))
 
 
 def test_an_unknown_rate_is_assumed_and_said(tmp_path):
     (case,) = open_dataset("gait-phantom", patients=1, assistants=0.0, videos_per_patient=[1, 1]).cases
     prepared = prepare(replace(case, fps=None), tmp_path, streams=("video",))
-    assert prepared.notes[0].startswith("its frame rate is unknown: 30 per second are assumed")
+    assert "The frame rate is unknown: 30 per second are assumed." in prepared.case.examination.cautions
 
 
 def test_a_single_frame_is_no_walk(tmp_path):
@@ -226,7 +226,9 @@ def test_nobody_there(tmp_path):
 
 
 def test_a_moving_camera_needs_a_detector(tmp_path):
-    with pytest.raises(DataError, match=r"the camera moves.*preprocess\.person=fasterrcnn_resnet50_fpn_v2"):
+    with pytest.raises(
+        DataError, match=r"the camera moves.*train a model with preprocess\.person=pose_landmarker_full"
+    ):
         prepare(case_of(write(tmp_path / "pan.mp4", scene(camera=5))), tmp_path / "cache")
 
 
@@ -387,9 +389,7 @@ def test_absent_weights_are_asked_for_by_name(no_cache, key, name, file, entry, 
         all_ready(chosen)
     text = str(error.value)
     assert text.startswith(f"preprocess.{key}={name} needs its published weights, the file {file} ({entry})")
-    assert "Nothing is downloaded here" in text
-    assert f"put it into {no_cache}" in text
-    assert "the environment variable TORCH_HOME names" in text
+    assert f'-o "{no_cache / file}" https://download.pytorch.org/models/{file}`' in text
     assert f"Without weights: preprocess.{key}={free}" in text
 
 
@@ -639,7 +639,42 @@ def test_a_camera_that_adapts_its_exposure_still_stands_still(tmp_path):
     [({}, "background"), ({"who": (16, 40)}, "none"), ({"stands": True}, "none"), ({"camera": 3}, "none")],
     ids=["walker", "car", "nobody moves", "camera pans"],
 )
-def test_the_plan_follows_a_walker_only_if_it_finds_one(tmp_path, shown, person):
+def test_the_plan_follows_a_walker_only_if_it_finds_one(tmp_path, no_cache, shown, person):
     cases = [case_of(write(tmp_path / "video.mp4", scene(**shown)))]
-    assert choose_framing(cases, {}).settings == {"preprocess.person": person}
-    assert choose_framing(cases, {"preprocess.person": "none"}) is None
+    assert choose_framing(cases, {}).settings["preprocess.person"] == person
+    given = {"preprocess.person": "none"}
+    assert choose_framing(cases, given).settings == {**given, "preprocess.rate": 15}
+    assert choose_framing(cases, {**given, "preprocess.stride": 3}).settings == given
+
+
+def test_one_odd_video_does_not_change_the_plan(tmp_path, no_cache):
+    shown = [{}, {"start": 14}, {"camera": 3}]
+    cases = [case_of(write(tmp_path / f"{number}.mp4", scene(**each))) for number, each in enumerate(shown)]
+    settings = choose_framing(cases, {}).settings
+    assert (settings["preprocess.person"], settings["preprocess.needs_walk"]) == ("background", True)
+
+
+@pytest.mark.parametrize("fps", [10, 25, 60])
+def test_a_rate_gives_the_same_flow_at_any_frame_rate(tmp_path, fps):
+    wall = cv2.GaussianBlur(np.random.default_rng(0).integers(0, 255, (64, 200, 3), np.uint8), (0, 0), 2)
+    shifts = [np.array([[1, 0, -30 * frame / fps], [0, 1, 0]]) for frame in range(fps)]
+    path = write(tmp_path / "pan.mp4", [cv2.warpAffine(wall, shift, (64, 64)) for shift in shifts])
+    case = prepare(replace(case_of(path), fps=fps), tmp_path, ("video", "flow"), person="none", rate=15).case
+    flow = read_stream(case.streams["flow"], range(13))
+    assert case.frames == 15
+    assert np.median(flow[:, 0], axis=(1, 2)) == pytest.approx([-2] * 13, abs=0.25)
+    assert bool(case.examination) == (fps == 10), "repeated frames get a caution"
+
+
+@pytest.mark.parametrize("needs_walk", [False, True])
+def test_a_glimpse_is_no_walk(tmp_path, needs_walk):
+    path = write(tmp_path / "glimpse.mp4", scene(12, step=4) + scene(28, start=1000))
+    examination = prepare(case_of(path), tmp_path, ("video",), needs_walk=needs_walk).case.examination
+    assert examination.cautions[0].startswith("No walk is shown")
+    assert bool(examination.refusal) == needs_walk
+
+
+def test_somebody_who_comes_nearer_is_preferred_to_a_passer_by():
+    patient = Track(list(range(60)), [np.array([100, 40 - n / 3, 130, 90 + n / 2]) for n in range(60)])
+    passer_by = Track(list(range(30)), [np.array([6.0 * n, 30, 6 * n + 15, 70]) for n in range(30)])
+    assert choose([passer_by, patient], "walker", 60, 224) is patient

@@ -22,6 +22,7 @@ def draw(hips, period_s=1.0, travel=lambda time_s: 0, seconds=4, swing=22):
 
 def plan(frames, monkeypatch):
     monkeypatch.setattr(walker, "read_images", lambda source, numbers: frames[list(numbers)])
+    monkeypatch.setattr(walker, "_obtain", lambda *_: "the pose network is missing")
     streams = {"video": Source(reader="frames", paths=())}
     return walker.choose_framing([Case(case_id="a", group_id="a", frames=len(frames), fps=12, streams=streams)], {})
 
@@ -30,7 +31,7 @@ def plan(frames, monkeypatch):
 @pytest.mark.parametrize("period_s", [0.7, 1.6])
 def test_a_walker_who_stays_in_place_keeps_whole_frames(hips, period_s, monkeypatch):
     choice = plan(draw(hips, period_s), monkeypatch)
-    assert choice.settings == {"preprocess.person": "none"}
+    assert choice.settings["preprocess.person"] == "none"
     assert "in 1, what moves stays in place" in choice.reason
 
 
@@ -38,4 +39,4 @@ def test_a_walker_who_stays_in_place_keeps_whole_frames(hips, period_s, monkeypa
     "travel", [lambda s: 35 * s, lambda s: 15 * s, lambda s: 60 * abs(s - 2)], ids=["brisk", "slow", "there and back"]
 )
 def test_a_walker_who_crosses_is_followed(travel, monkeypatch):
-    assert plan(draw((30,), travel=travel), monkeypatch).settings == {"preprocess.person": "background"}
+    assert plan(draw((30,), travel=travel), monkeypatch).settings["preprocess.person"] == "background"

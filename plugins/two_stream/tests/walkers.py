@@ -5,6 +5,9 @@ from pathlib import Path
 import av
 import numpy as np
 
+from medvid_standard.phantoms import walker
+from medvid_two_stream.config import JOINTS
+
 
 def scene(count=40, *, step=2, size=(96, 160), start=12, who=(60, 16), stands=False, camera=0) -> list[np.ndarray]:
     """Pictures [H,W,3] of a figure, so high and wide, that walks across a textured wall."""
@@ -36,3 +39,29 @@ def write(path: Path, pictures, stamps=None) -> Path:
             container.mux(stream.encode(frame))
         container.mux(stream.encode())
     return path
+
+
+def stride(times_s, cycle_s=1.1, limp=0.0, **style) -> np.ndarray:
+    """The joints [T,17,3] of a walker in heights: forward, down, and to the walker's left."""
+    phase = np.asarray(times_s) / cycle_s + 0.2
+    return _stack(walker.joints(phase + limp * np.cos(2 * np.pi * phase), walker.Style(**style)))
+
+
+def stand(count) -> np.ndarray:
+    """The joints of somebody who stands, as in `stride`."""
+    return _stack(walker.standing(count, walker.Style()))
+
+
+def _stack(places) -> np.ndarray:
+    joints = np.stack([places.get(name.replace(" ", "_"), places["chin"]) for name in JOINTS], 1) * [1, -1]
+    widths = [0, *np.outer([0.095, 0.11, 0.11, 0.05, 0.05, 0.04, 0.04, 0.05], [1, -1]).ravel()]
+    return np.concatenate([joints, np.broadcast_to(np.array(widths)[:, None], (len(joints), 17, 1))], -1)
+
+
+def film(joints, heading_deg=90) -> np.ndarray:
+    """Project joints into a picture that follows the hips, from slightly above. At 0, the walker faces the camera."""
+    joints = joints - joints[:, 7:9].mean(1, keepdims=True)
+    heading = np.radians(np.reshape(heading_deg, (-1, 1)))
+    forward, down, left = np.moveaxis(joints, -1, 0)
+    x, nearer = forward * np.sin(heading) + left * np.cos(heading), forward * np.cos(heading) - left * np.sin(heading)
+    return 200 * np.stack([x, down + 0.25 * nearer * abs(np.cos(heading))], -1) + [320, 200]

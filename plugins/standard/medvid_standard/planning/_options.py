@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
+from medvid_core.data import Case
 from medvid_core.plan import Choice, PlanRequest
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, PoolingSpec, Settings, resolve
@@ -125,6 +126,16 @@ def _fit_candidate(
 def inspects_videos(candidate: Candidate) -> bool:
     """Whether a candidate's function takes the training cases and the settings, instead of an outline."""
     return bool(candidate.inspect) and list(inspect.signature(resolve(candidate.inspect)).parameters) != ["outline"]
+
+
+def inspect_videos(
+    candidate: Candidate, cases: Sequence[Case], settings: Settings, fetch: Callable[..., object] | None
+) -> Choice | None:
+    """Return what a candidate chooses after it has looked at the videos; None if it does not look."""
+    if not inspects_videos(candidate):
+        return None
+    choose: Callable[..., Choice | None] = resolve(candidate.inspect)
+    return choose(cases, settings, **({"fetch": fetch} if "fetch" in inspect.signature(choose).parameters else {}))
 
 
 def _make_outline(request: PlanRequest, option: Option) -> Outline:

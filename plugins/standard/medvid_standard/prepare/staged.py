@@ -72,7 +72,10 @@ class Staged:
         found = gather_results(own, front.num_processes, group)
         prepared = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], Prepared)}
         skipped = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], str)}
-        if not prepared and cases:
+        examined = {name: each.case.examination for name, each in prepared.items() if each.case.examination}
+        refused = {name: prepared.pop(name).case for name, each in examined.items() if each.refusal}
+        skipped |= {name: examined[name].refusal for name in refused}
+        if cases and not prepared and not refused:
             reasons = "\n".join(f"  {name}: {reason}" for name, reason in list(skipped.items())[:5])
             raise DataError(f"None of {len(cases)} case(s) could be prepared by {self.name}:\n{reasons}")
         record = {
@@ -86,7 +89,7 @@ class Staged:
             "left_out": len(skipped),
             "remarks": {name: list(each.notes) for name, each in prepared.items() if each.notes},
         }
-        return PreparedCases({name: each.case for name, each in prepared.items()}, skipped, record)
+        return PreparedCases({name: each.case for name, each in prepared.items()}, skipped, record, refused)
 
 
 def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence[str], version: str = "1") -> Staged:

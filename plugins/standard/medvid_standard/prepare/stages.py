@@ -17,8 +17,9 @@ import torch
 
 from medvid.system import hash_of, plain
 from medvid_core.arrays import Array
-from medvid_core.data import Case, Source, read_images, read_stream
+from medvid_core.data import Case, Examination, Source, read_images, read_stream
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.io import write_json
 from medvid_standard.formats import stored
 from medvid_standard.prepare.cache import Cache, Entry, files_key
 from medvid_standard.shards.times import frame_times
@@ -29,6 +30,9 @@ __all__ = ["Made", "Stage", "Work", "plain"]
 _READING = {"frames": 2, "dicom": 3}
 """Version of each file reader: increase it whenever the same file gives different pixels."""
 
+_DISPLAY = "display.json"
+_REPORTED = ("details", "note", "measurements", "findings", "cautions", "refusal")
+
 
 @dataclass(frozen=True, kw_only=True)
 class Made:
@@ -38,12 +42,26 @@ class Made:
         frames: for a stage that makes a new video: the input frame that each new frame shows, ascending. All streams of
             the input are then dropped. None: the streams it wrote are added to the existing ones.
         details: plain data (JSON) for later stages and for people, e.g. the boxes that were cut out.
-        note: one line for readers of the result; empty for none.
+        note: one line for readers of the result; empty for none. A prediction repeats it among its findings.
+        measurements: columns for the video's row, in ``predict`` and ``preprocess``.
+        findings: whole sentences for that row and for the page, such as the reason why a value is withheld.
+        cautions: whole sentences that say why an answer for this video may be wrong.
+        refusal: the reason why no model may answer for it. Later stages are then skipped, and training leaves it out.
+        display: plain data for the page, about some frames of the recording. ``frames`` has their numbers, and
+            ``numbers`` pairs of a name and its value as text. ``lines`` has for each frame pairs of a name and the
+            points to connect. ``activities`` has one of the ``classes`` for each frame, and ``events`` the class,
+            the frame and the seconds of each. ``curves`` has by the label of an axis and by name a value for each
+            frame, or NaN.
     """
 
     frames: tuple[int, ...] | None = None
     details: Mapping[str, Any] = field(default_factory=dict)
     note: str = ""
+    measurements: Mapping[str, Any] = field(default_factory=dict)
+    findings: Sequence[str] = ()
+    cautions: Sequence[str] = ()
+    refusal: str = ""
+    display: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,7 +166,7 @@ class Prepared:
     """A case after all stages.
 
     Attributes:
-        case: with its new streams.
+        case: with its new streams, and with its `Case.examination` if the stages have anything to say.
         keys: cache key of each stage's result.
         computed: stages whose result was not in the cache.
         seconds: time that these stages took.
@@ -213,7 +231,7 @@ def prepare_case(
     keys: dict[str, str] = {}
     details: dict[str, Mapping[str, Any]] = {}
     makers: dict[str, str] = {}
-    computed, seconds = 0, 0.0
+    computed, seconds, entries = 0, 0.0, list[Entry]()
     for stage in stages:
         heard = details if stage.details_of is None else {name: details[name] for name in stage.details_of}
         own = [name for name in stage.requires if name not in makers]
@@ -233,7 +251,26 @@ def prepare_case(
         computed += entry.computed
         seconds += entry.seconds if entry.computed else 0.0
         notes += [note for note in (entry.remark, entry.content["note"]) if note]
+        notes += entry.content.get("cautions", ())
+        entries.append(entry)
+        if entry.content.get("refusal"):
+            break
+    now = replace(now, examination=_gather_examination(case, entries))
     return Prepared(now, tuple(keys.values()), computed, seconds, tuple(notes))
+
+
+def _gather_examination(recording: Case, entries: Sequence[Entry]) -> Examination | None:
+    """Join what the stages have found out. Entries that an earlier release has cached have only a note."""
+    contents = [entry.content for entry in entries]
+    measurements = {name: value for each in contents for name, value in each.get("measurements", {}).items()}
+    findings = [sentence for each in contents for sentence in each.get("findings", ())]
+    findings += [f"Preparation: {each['note']}." for each in contents if each["note"]]
+    refusal = next((each["refusal"] for each in contents if each.get("refusal")), "")
+    cautions = [*filter(None, [refusal]), *(sentence for each in contents for sentence in each.get("cautions", ()))]
+    display = next((str(entry.folder / _DISPLAY) for entry in entries if (entry.folder / _DISPLAY).is_file()), "")
+    if not (measurements or findings or cautions or display):
+        return None
+    return Examination(recording, measurements, tuple(findings), tuple(cautions), refusal, display)
 
 
 def identity(case: Case, streams: Sequence[str], cache: Cache) -> Any:
@@ -267,15 +304,16 @@ def _maker(
     def make(folder: Path) -> Mapping[str, Any]:
         work = Work(case=now, source=source, details=dict(details), folder=folder, device=device)
         made = stage.run(work)
-        if missing := set(stage.provides) - set(work.written):
+        if made.display:
+            write_json(folder / _DISPLAY, made.display)
+        if (missing := set(stage.provides) - set(work.written)) and not made.refusal:
             raise DataError(f"The stage {stage.name} wrote no {', '.join(sorted(missing))}.")
         times = work.times_s() if made.frames is not None else []
         return {
             "streams": work.written,
             "frames": made.frames,
             "times_s": [times[frame] for frame in made.frames or ()],
-            "details": made.details,
-            "note": made.note,
+            **{name: getattr(made, name) for name in _REPORTED},
         }
 
     return make

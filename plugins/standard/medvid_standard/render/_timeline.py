@@ -33,6 +33,8 @@ def choose_cards(timeline: Timeline) -> list[Segment]:
     """
     if timeline.lesions:
         return list(timeline.segments[:MOST_CARDS])
+    if timeline.is_measured and timeline.is_instant:
+        return []
     events = _select_events(timeline, timeline.segments) or timeline.segments
     longest = sorted(events, key=lambda segment: -segment.length)[:MOST_CARDS]
     return sorted(longest, key=lambda segment: segment.start_frame)
@@ -47,7 +49,7 @@ def render_timeline(timeline: Timeline, has_lanes: bool = True) -> str:
     """Return the labelled segments above the predicted ones, the marks, the lanes and the clock."""
     if timeline.is_still:
         return ""
-    ribbons = {"labelled": timeline.truth, "predicted": timeline.segments}
+    ribbons = {"labelled": timeline.truth, "found" if timeline.is_measured else "predicted": timeline.segments}
     rows = [
         _render_row(name, _draw_ribbon(timeline, segments), _count_events(timeline, segments), "ribbon")
         for name, segments in ribbons.items()

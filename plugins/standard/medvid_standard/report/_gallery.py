@@ -14,6 +14,7 @@ from medvid_core.errors import counted
 from medvid_core.io import read_json, write_text
 from medvid_standard.measuring.reasons import IMPLAUSIBLE
 from medvid_standard.render.text import as_float, document, esc, facts, section, tag
+from medvid_standard.report._examination import EVENTS, render_examination
 from medvid_standard.report._playback import TIMELINE, render_playback
 from medvid_standard.report.embed import list_colours, player
 from medvid_standard.report.names import name_structure
@@ -32,12 +33,16 @@ _NUMBERS = {
 
 
 def write_gallery(
-    folder: Path, rows: Sequence[Mapping[str, str]], cautions: Sequence[str], unread: Mapping[str, str]
+    folder: Path,
+    rows: Sequence[Mapping[str, str]],
+    cautions: Sequence[str],
+    unread: Mapping[str, str],
+    kind: str = "prediction",
 ) -> Path:
-    """Write ``predictions.html``; see the hook ``medvid_listed``."""
+    """Write ``predictions.html``, or the page of another ``kind`` of result; see the hook ``medvid_listed``."""
     cases = [(row, (row.get("cautions") or "").removeprefix(" ".join(cautions)).strip()) for row in rows]
     cases.sort(key=lambda case: (not case[1], -float(case[0].get("lesion_confidence") or 0)))
-    models = list(dict.fromkeys(row["model"] for row in rows))
+    models = list(dict.fromkeys(row["model"] for row in rows if "model" in row))
     cards = [
         _make_card(folder / row["folder"], row, caution, plays=place < _MOST_PLAYERS, names_model=len(models) > 1)
         for place, (row, caution) in enumerate(cases)
@@ -51,32 +56,38 @@ def write_gallery(
             lead="An answer can be wrong without a caution, too. Look at the video before you use its numbers.",
         ),
     ]
-    notes = [*cautions, *(f"No prediction for {name}: {reason}" for name, reason in unread.items())]
-    title, subtitle = f"Predictions for {counted(len(rows), 'case')}", f"model {', '.join(models)}"
+    notes = [*cautions, *(f"No {kind} for {name}: {reason}" for name, reason in unread.items())]
+    title, subtitle = (
+        f"{kind.capitalize()}s for {counted(len(rows), 'case')}",
+        f"model {', '.join(models)}" * bool(models),
+    )
     if counts := [int(row["lesion_count"]) for row in rows if row.get("lesion_count")]:
         subtitle += f" · lesions were found in {sum(map(bool, counts))} of {counted(len(counts), 'case')}"
-    footer = "medvid · All numbers are in predictions.csv. This page needs the folders beside it."
-    write_text(path := folder / "predictions.html", document(title, subtitle, notes, parts, footer, loads_files=True))
+    footer = f"medvid · All numbers are in {kind}s.csv. This page needs the folders beside it."
+    write_text(path := folder / f"{kind}s.html", document(title, subtitle, notes, parts, footer, loads_files=True))
     return path
 
 
 def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, names_model: bool) -> str:
     files = {"segments.csv": "table of segments", "frames.csv": "values of each frame", VIDEO: "video in full size"}
-    files = {Lesion.TABLE: "table of lesions", **files}
+    files = {Lesion.TABLE: "table of lesions", EVENTS: "table of times", **files}
     links = [tag("a", words, href=_link(folder, name)) for name, words in files.items() if (folder / name).is_file()]
     playback = render_playback(folder / TIMELINE, lambda name: _link(folder, name), _link(folder, POSTER), plays)
     is_still = row.get("frames") == "1" and bool(row.get("lesion_count"))
-    overlay = _show_overlay(folder, row["case_id"], plays and not is_still) if is_still or not playback else ""
+    measured, examination = render_examination(folder, lambda name: _link(folder, name), plays)
+    has_overlay = is_still or not (playback or examination)
+    overlay = _show_overlay(folder, row["case_id"], plays and not is_still) if has_overlay else ""
     numbers = _list_numbers(row, shows_areas=not row.get("lesion_count") or (folder / "areas.svg").is_file())
     words = [
         tag("h3", esc(row["case_id"])),
         tag("p", esc(row["findings"]), class_="answer") if row.get("lesion_count") else "",
         caution and tag("p", esc(caution), class_="bad"),
-        facts([*numbers, ("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]),
+        facts([*numbers, *measured, ("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]),
         tag("p", tag("strong", esc(row["caveats"]))) if row.get("caveats") else "",
         tag("p", esc(row["findings"])) if row.get("findings") and not row.get("lesion_count") else "",
         playback,
         _show_legend(folder) if playback and not overlay else "",
+        examination,
         _show_curves(folder),
         tag("p", " · ".join(links)),
     ]

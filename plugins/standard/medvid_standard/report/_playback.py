@@ -15,7 +15,7 @@ from medvid_core.errors import DataError
 from medvid_core.io import read_json, write_json
 from medvid_core.metrics import ScoredCase
 from medvid_standard.render._previews import draw_segment_pictures, time_frames
-from medvid_standard.render._timeline import link_to_video, render_cards, render_timeline
+from medvid_standard.render._timeline import choose_cards, link_to_video, render_cards, render_timeline
 from medvid_standard.render.text import esc, tag
 
 TIMELINE, RECORDING = "timeline.json", "recording.mp4"
@@ -43,7 +43,7 @@ def write_playback(path: Path, case: Case, timelines: Sequence[Timeline], video:
     """Write timelines as JSON and, if there is a video, the pictures of their segments beside it."""
     entries: list[dict[str, Any]] = [{"timeline": asdict(timeline)} for timeline in timelines]
     for number, timeline in enumerate(timelines if video else ()):
-        if not timeline.segments:  # no instant was found
+        if not choose_cards(timeline):  # as if no instant was found
             continue
         sheet, shape = draw_segment_pictures(case, timeline)
         file = path.with_suffix(f".{number}.jpg")
@@ -69,7 +69,7 @@ def render_playback(path: Path, locate: Callable[[str], str], poster: str = "", 
             title = tag("h4", esc(timeline.name)) * (len(stored["timelines"]) > 1)
             lanes += title + render_timeline(timeline)
             sheet = locate(entry["sheet"]) if "sheet" in entry else ""
-            cards += title + render_cards(timeline, sheet, entry.get("shape", 1))
+            cards += title + render_cards(timeline, sheet, entry.get("shape", 1)) if choose_cards(timeline) else ""
         if not video or timeline.is_still:
             return lanes + cards
         if not (address := locate(video["file"])):

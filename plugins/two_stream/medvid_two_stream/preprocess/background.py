@@ -63,8 +63,9 @@ class Scene:
             raise DataError(
                 f"{100 * restless:.0f} % of the frame differs from the median of the video: the camera moves, the "
                 "light changes, or somebody fills the frame, so the empty scene cannot be determined. "
-                "preprocess.person=background and preprocess.mask=background need a camera that stands still. Take a "
-                "detector: preprocess.person=fasterrcnn_resnet50_fpn_v2, preprocess.mask=maskrcnn_resnet50_fpn_v2."
+                "preprocess.person=background and preprocess.mask=background need a camera that stands still. Film "
+                "from a tripod, or train a model with preprocess.person=pose_landmarker_full and "
+                "preprocess.mask=pose_landmarker_full."
             )
         self._has_shadows = sum(_shows_long_shadow(self.foreground(sample)) for sample in samples[::4]) >= 2
 

@@ -115,6 +115,10 @@ def crop(image: Array, square: Boxes, size: int) -> Array:
 
     The square need not lie on whole pixels: rounding would make the person jitter.
     """
+    reach = (square[2] - square[0]) / size + 2  # of the filter; what lies farther away need not be copied
+    first = np.clip(square[:2] - reach, 0, np.subtract(image.shape[1::-1], 1)).astype(int)
+    after = np.maximum(square[2:] + reach + 1, first + 1).astype(int)
+    image, square = image[first[1] : after[1], first[0] : after[0]], square - np.tile(first, 2)
     height, width = image.shape[:2]
     left, top = int(np.floor(min(0.0, square[0]))), int(np.floor(min(0.0, square[1])))
     right, bottom = int(np.ceil(max(width, square[2]))), int(np.ceil(max(height, square[3])))

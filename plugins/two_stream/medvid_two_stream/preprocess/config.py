@@ -48,6 +48,10 @@ class GaitConfig:
         size: height and width of the prepared video in pixels.
         stride: take every n-th frame of the recording; this is the distance between neighbouring frames in the prepared
             video and its flow.
+        rate: frames a second of the prepared video, whatever the rate of the recording. It replaces ``stride``, unless
+            it is 0.
+        needs_walk: whether a video that shows no walk is left out of training, and gets the reason in place of a class.
+            Otherwise, it gets a caution. Only MediaPipe and ``background`` can tell.
         mask: how the person is separated from the background: by a network of torchvision
             (``maskrcnn_resnet50_fpn_v2``, ``maskrcnn_resnet50_fpn``, ``deeplabv3_resnet50``,
             ``deeplabv3_mobilenet_v3_large``, ``lraspp_mobilenet_v3_large``), by a ``pose_landmarker_…`` of MediaPipe,
@@ -66,6 +70,8 @@ class GaitConfig:
     mask: str = "maskrcnn_resnet50_fpn_v2"
     flow: str = "raft_large"
     joints: str = POSES[0]
+    rate: float = 0.0
+    needs_walk: bool = False
 
     def __post_init__(self) -> None:
         for key, choices in (
@@ -85,5 +91,7 @@ class GaitConfig:
             raise ConfigError(f"preprocess.score={self.score} cannot be used: it must be from 0 to 1.")
         if self.size < 16:
             raise ConfigError(f"preprocess.size={self.size} cannot be used: it must be at least 16 pixels.")
+        if not 0 <= self.rate <= 1000:
+            raise ConfigError(f"preprocess.rate={self.rate} cannot be used: it must be from 0 to 1000.")
         if self.stride < 1:
             raise ConfigError(f"preprocess.stride={self.stride} cannot be used: it must be at least 1.")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import cv2
 import numpy as np
@@ -32,8 +32,18 @@ def make_flow(config: GaitConfig, published: Published, work: Work) -> Made:
         vectors = _by_network(published.network(work.device), work)
     else:
         vectors = _by_opencv(_METHODS[config.flow](), work)
-    work.write("flow", "vector", vectors)
+    work.write("flow", "vector", _even_out(vectors, work.details["person"]["gaps"]) if config.rate else vectors)
     return Made()
+
+
+def _even_out(vectors: Iterator[Array], gaps: Sequence[float]) -> Iterator[Array]:
+    """Scale each field to one step of ``preprocess.rate``, given the steps to the next frame. Repeats share a field."""
+    repeats = 0
+    for field, gap in zip(vectors, [*gaps, 1], strict=True):
+        repeats += 1
+        if gap:
+            yield from [field / np.float32(gap)] * repeats
+            repeats = 0
 
 
 def raft_flow(network: nn.Module, video: Tensor) -> Tensor:

@@ -17,7 +17,7 @@ from medvid_standard.prepare import Made, Work
 from medvid_two_stream.preprocess.background import Scene
 from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, crop, overlaps
 from medvid_two_stream.preprocess.config import GaitConfig
-from medvid_two_stream.preprocess.pose import Landmarker
+from medvid_two_stream.preprocess.pose import Landmarker, Person, recall_patient
 from medvid_two_stream.preprocess.weights import Published
 
 _CHUNK = 8  # frames in memory at once
@@ -35,7 +35,9 @@ def make_masks(config: GaitConfig, segmenter: Published | Landmarker, work: Work
     """
     followed = work.details["person"]
     if isinstance(segmenter, Landmarker):
-        masks = _by_pose(segmenter, work)
+        masks = _by_pose(
+            recall_patient(work) if config.mask == config.person else segmenter.followed(work), config.size
+        )
     elif segmenter.needed:
         masks = _by_network(segmenter, work, followed)
     else:
@@ -98,10 +100,10 @@ def _reach(box: Boxes, shape: tuple[int, ...]) -> npt.NDArray[np.uint8]:
     return near
 
 
-def _by_pose(landmarker: Landmarker, work: Work) -> Iterator[Array]:
+def _by_pose(people: Iterator[Person | None], size: int) -> Iterator[Array]:
     """Yield the confidence that belongs to the tracked person's pose, uint8 [size,size]."""
-    nothing = np.zeros(work.read([0]).shape[1:3], np.uint8)
-    for person in landmarker.followed(work):
+    nothing = np.zeros((size, size), np.uint8)
+    for person in people:
         yield nothing if person is None else (255 * person.mask).round().astype(np.uint8)
 
 

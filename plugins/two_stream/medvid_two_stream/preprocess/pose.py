@@ -8,17 +8,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
+import cv2
 import numpy as np
 
 from medvid_core.arrays import Array
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.packages import install_command
+from medvid_core.specs import Weights
 from medvid_core.weights import downloads
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream.config import JOINTS
-from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, overlaps, together
-from medvid_two_stream.preprocess.config import GIVEN, GaitConfig
+from medvid_two_stream.preprocess._poses import LANDMARKS
+from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, crop, overlaps, together
+from medvid_two_stream.preprocess.config import GIVEN, POSES, GaitConfig
 from medvid_two_stream.preprocess.pose_process import PoseProcess
+from medvid_two_stream.preprocess.weights import advise_fetching
 
 _SEEN = 0.5
 """Smallest visibility, 0 to 1, of a joint that counts as seen."""
@@ -26,8 +30,23 @@ _SEEN = 0.5
 _AROUND = 0.25
 """Border around a person who fills the frame: without it, poses are missed."""
 
-_LANDMARKS = (0, 11, 12, 13, 14, 15, 16, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32)
-"""Numbers of `JOINTS` among BlazePose's 33 landmarks."""
+_SIDE = 256
+"""The side of the square in which the pose of a tracked person is found, however small the prepared video is."""
+
+_FINER = 3  # masks are drawn so many times as large, for soft edges
+_ADDRESS = "https://storage.googleapis.com/mediapipe-models/pose_landmarker/{0}/float16/1/{0}.task"
+
+PLANNED = Weights(
+    name=POSES[0],
+    source="",
+    file=f"{POSES[0]}.task",
+    url=_ADDRESS.format(POSES[0]),
+    page="https://ai.google.dev/edge/mediapipe/solutions/vision/pose_landmarker",
+    megabytes=9,
+    sha256="5134a3aad27a58b93da0088d431f366da362b44e3ccfbe3462b3827a839011b1",
+    terms="Apache-2.0",
+)
+"""The pose network that plans download."""
 
 
 @dataclass(frozen=True)
@@ -73,15 +92,12 @@ class Landmarker:
                 f"preprocess.{self.key}={self.name} needs MediaPipe: {install_command('medvid-two-stream[pose]')}. "
                 f"{self.instead}"
             ) from error
-        folder = downloads()
-        found = folder / f"{self.name}.task"
+        found = downloads() / f"{self.name}.task"
         if found.is_file():
             return found
         raise ConfigError(
-            f"preprocess.{self.key}={self.name} needs the file {found.name}, and it is not at hand. Nothing is "
-            "downloaded here: get it from MediaPipe's page of the pose landmarker "
-            f"(https://ai.google.dev/edge/mediapipe/solutions/vision/pose_landmarker) and put it into {folder}. "
-            f"{self.instead}"
+            f"preprocess.{self.key}={self.name} needs the file {found.name}. "
+            f"{advise_fetching(_ADDRESS.format(self.name), found)} {self.instead}"
         )
 
     def settings(self) -> Mapping[str, Any]:
@@ -98,22 +114,25 @@ class Landmarker:
 
         return {"weights": weights, "mediapipe": mediapipe.__version__}
 
+    def detect(self, image: Array, tracker: int | None = None) -> list[tuple[Any, Array]]:
+        """Call `PoseProcess.detect`. DataError: MediaPipe has failed."""
+        try:
+            return _start_network(self.find()).detect(np.ascontiguousarray(image), tracker)
+        except OSError as error:
+            raise DataError(f"MediaPipe has failed on a frame ({error}). Repeat the command.") from error
+
     def people(self, image: Array, around: float = 0.0) -> list[Person]:
         """Return the people in a frame, uint8 [H,W,3]; look at it with a black border of this share of its height."""
         border = round(around * image.shape[0])
         image = np.pad(image, ((border, border), (border, border), (0, 0)))
         height, width = image.shape[:2]
-        try:
-            found = _start_network(self.find()).detect(np.ascontiguousarray(image))
-        except OSError as error:
-            raise DataError(f"MediaPipe has failed on a frame ({error}). Repeat the command.") from error
         people = []
-        for landmarks, sure in found:
+        for landmarks, sure in self.detect(image):
             rows, columns = np.flatnonzero((sure > 0.5).any(1)), np.flatnonzero((sure > 0.5).any(0))
             if not len(rows):
                 continue
-            joints = np.array([landmarks[number][:2] for number in _LANDMARKS], np.float32)
-            hidden = [landmarks[number][2] < _SEEN for number in _LANDMARKS]
+            joints = np.array([landmarks[number][:2] for number in LANDMARKS], np.float32)
+            hidden = [landmarks[number][2] < _SEEN for number in LANDMARKS]
             joints = joints * np.array([width, height], np.float32) - np.float32(border + 0.5)
             joints[hidden] = np.nan
             box = np.array([columns[0], rows[0], columns[-1] + 1, rows[-1] + 1], np.float64) - border
@@ -122,11 +141,19 @@ class Landmarker:
 
     def followed(self, work: Work) -> Iterator[Person | None]:
         """Yield the tracked person in every frame of the prepared video; None where no pose matches."""
-        boxes = boxes_within(work.details["person"], work.read([0]).shape[1])
-        for frame, box in enumerate(boxes):
-            people = self.people(work.read([frame])[0], around=_AROUND)
+        followed, size = work.details["person"], work.read([0]).shape[1]
+        side = max(size, _SIDE)
+        for frame, square, box in zip(
+            followed["frames"], followed["squares"], boxes_within(followed, side), strict=True
+        ):
+            people = self.people(crop(work.read_source([frame])[0], np.array(square), side), around=_AROUND)
             alike = overlaps(box[None], together([person.box for person in people]))[0]
-            yield people[int(alike.argmax())] if alike.max(initial=0.0) >= FITS else None
+            if alike.max(initial=0.0) < FITS:
+                yield None
+                continue
+            person, scale = people[int(alike.argmax())], size / side
+            mask = cv2.resize(person.mask, (size, size), interpolation=cv2.INTER_AREA)
+            yield Person(person.box * scale, mask, (person.joints + 0.5) * scale - 0.5)
 
 
 _running: dict[Path, PoseProcess] = {}
@@ -144,6 +171,25 @@ def _start_network(file: Path) -> PoseProcess:
     return _running[file]
 
 
+def recall_patient(work: Work) -> Iterator[Person | None]:
+    """Yield what `Landmarker.followed` would, from the poses by which the patient has been followed."""
+    followed, patient, size = work.details["person"], work.details["walk"], work.read([0]).shape[1]
+    known = np.array(patient["frames"])
+    usual_gap = np.median(np.diff(known))
+    for frame, square, box in zip(followed["frames"], followed["squares"], boxes_within(followed, size), strict=True):
+        place = int(abs(known - frame).argmin())
+        if abs(known[place] - frame) >= usual_gap:
+            yield None
+            continue
+        corner, scale = np.array(square[:2]), size / (square[2] - square[0])
+        joints = ((patient["joints"][place] - corner) * scale - 0.5).astype(np.float32)
+        joints[np.less(patient["visibility"][place], _SEEN)] = np.nan
+        outlines = [(np.reshape(each, (-1, 2)) - corner) * scale * _FINER - 0.5 for each in patient["outlines"][place]]
+        mask = np.zeros((size * _FINER,) * 2, np.float32)
+        cv2.fillPoly(mask, [each.round().astype(np.int32) for each in outlines], (1.0,))
+        yield Person(box, cv2.resize(mask, (size, size), interpolation=cv2.INTER_AREA), joints)
+
+
 def make_joints(config: GaitConfig, landmarker: Landmarker, work: Work) -> Made:
     """Write the stream ``joints``, float32 [17,2] per frame: `JOINTS` in pixels of the prepared video.
 
@@ -154,7 +200,8 @@ def make_joints(config: GaitConfig, landmarker: Landmarker, work: Work) -> Made:
         work.write("joints", "points", _given(work, config.size))
         return Made()
     unknown = np.full((len(JOINTS), 2), np.nan, np.float32)
-    found = [person.joints if person else unknown for person in landmarker.followed(work)]
+    people = recall_patient(work) if config.joints == config.person else landmarker.followed(work)
+    found = [person.joints if person else unknown for person in people]
     missing = sum(bool(np.isnan(joints).all()) for joints in found)
     if missing > len(found) / 2:
         raise DataError(f"preprocess.joints={config.joints} finds no pose in {missing} of {len(found)} frames.")

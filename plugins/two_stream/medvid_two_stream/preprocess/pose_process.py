@@ -7,16 +7,24 @@ gets a proxy on this machine that takes no connections. Run as a script, this fi
 from __future__ import annotations
 
 import atexit
+import itertools
 import os
 import pickle
 import subprocess
 import sys
 import threading
+from collections import defaultdict
 from typing import Any
 
 _NO_PROXY_THERE = "http://127.0.0.1:9"
 _MOST = 4
 """Number of people that are looked for in a frame."""
+
+_LEAST_CONFIDENCE = 0.25
+"""The detector's usual 0.5 misses small people. The network of the joints still has to confirm each."""
+
+_PAUSE_MS = 100_000
+"""A tracker smooths joints with a delay that would shift the steps, unless its frames seem to lie this far apart."""
 
 
 class PoseProcess:
@@ -41,12 +49,16 @@ class PoseProcess:
         """Whether it still runs; Ctrl-C in a notebook ends it too."""
         return self._process.poll() is None
 
-    def detect(self, image: Any) -> list[tuple[Any, Any]]:
-        """Return for each person in a frame [H,W,3] the x, y and visibility of 33 landmarks, and a mask [H,W]."""
+    def detect(self, image: Any, tracker: int | None = None) -> list[tuple[Any, Any]]:
+        """Return for each person in a frame [H,W,3] the x, y and visibility of 33 landmarks, and a mask [H,W].
+
+        With the number of a ``tracker``, only the person is found whom that one has found in its previous frame. If
+        there was none, or the person is lost, it takes the clearest.
+        """
         assert self._process.stdin is not None
         with self._lock:
             try:
-                pickle.dump(image, self._process.stdin)
+                pickle.dump((image, tracker), self._process.stdin)
                 self._process.stdin.flush()
                 return list(self._receive())
             except BaseException:  # after Ctrl-C, the next frame would get this frame's answer
@@ -78,13 +90,18 @@ def _answer_requests(file: str) -> None:
         import mediapipe
         from mediapipe.tasks.python import BaseOptions, vision
 
-        weights = BaseOptions(model_asset_path=file)
-        options = vision.PoseLandmarkerOptions(base_options=weights, num_poses=_MOST, output_segmentation_masks=True)
-        network = vision.PoseLandmarker.create_from_options(options)
+        def start(**options: object) -> Any:
+            shared = {"base_options": BaseOptions(model_asset_path=file), "output_segmentation_masks": True}
+            shared["min_pose_detection_confidence"] = _LEAST_CONFIDENCE
+            return vision.PoseLandmarker.create_from_options(vision.PoseLandmarkerOptions(**shared, **options))
+
+        detector = start(num_poses=_MOST)
+        trackers = defaultdict[int, Any](lambda: start(running_mode=vision.RunningMode.VIDEO))
         send(None)
-        while True:
-            image = pickle.load(sys.stdin.buffer)
-            found = network.detect(mediapipe.Image(image_format=mediapipe.ImageFormat.SRGB, data=image))
+        for time_ms in itertools.count(step=_PAUSE_MS):
+            image, tracker = pickle.load(sys.stdin.buffer)
+            frame = mediapipe.Image(image_format=mediapipe.ImageFormat.SRGB, data=image)
+            found = detector.detect(frame) if tracker is None else trackers[tracker].detect_for_video(frame, time_ms)
             poses = [[(each.x, each.y, each.visibility or 0.0) for each in pose] for pose in found.pose_landmarks]
             masks = [mask.numpy_view().reshape(image.shape[:2]).copy() for mask in found.segmentation_masks or ()]
             send(list(zip(poses, masks, strict=True)))

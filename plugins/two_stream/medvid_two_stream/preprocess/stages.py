@@ -1,8 +1,9 @@
 """The preprocessor ``gait``: a walking person, tracked and cut out, with mask and optical flow.
 
-Cached stages: ``person`` finds and tracks the walker and cuts a square around the walker out of every n-th frame,
-``mask`` separates the person from the background, ``flow`` is the motion of each pixel to the next frame, and
-``joints`` are the points of the skeleton. A network has only those that it reads.
+Cached stages: with MediaPipe, ``poses`` follows everybody, and ``walk`` chooses the patient and measures the walk.
+``person`` cuts a square around the walker out of some frames, ``mask`` separates the person from the background,
+``flow`` is the motion of each pixel to the next frame, and ``joints`` are the points of the skeleton. A network has
+only those that it reads.
 """
 
 from __future__ import annotations
@@ -18,12 +19,15 @@ import torch
 import torchvision
 
 from medvid_standard.prepare import Stage, Staged, in_stages, plain
+from medvid_two_stream.preprocess._examining import examine_walk, find_poses
 from medvid_two_stream.preprocess.config import BACKGROUND, FLOW_METHODS, GIVEN, POSES, WHOLE, GaitConfig
 from medvid_two_stream.preprocess.flow import make_flow
 from medvid_two_stream.preprocess.mask import make_masks
 from medvid_two_stream.preprocess.person import cut_out
 from medvid_two_stream.preprocess.pose import Landmarker, make_joints
 from medvid_two_stream.preprocess.weights import Published
+
+_OF_PERSON = ("person", "score", "who", "size", "stride", "rate", "needs_walk")
 
 
 def stages(config: GaitConfig) -> Sequence[Stage]:
@@ -32,19 +36,22 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
     joints = Landmarker("joints", config.joints, f"If the data have joints, use them: preprocess.joints={GIVEN}.")
     flow = Published("flow", config.flow, FLOW_METHODS)
     changed = plain(config)  # so future options do not invalidate videos prepared without them
+    examining = _list_examining_stages(config, person) if isinstance(person, Landmarker) else ()
+    of_walk = ("walk",) if examining else ()
     return (
+        *examining,
         Stage(
             name="person",
             provides=("video",),
             requires=("video",),
             run=partial(cut_out, config, person),
             settings={
-                **{key: changed[key] for key in ("person", "score", "who", "size", "stride") if key in changed},
+                **{key: changed[key] for key in _OF_PERSON if key in changed},
                 "libraries": _libraries(person, av, PIL),
             },
-            ready=person.settings,
-            version="3" if config.person == BACKGROUND else "2",
-            details_of=(),
+            ready=None if examining else person.settings,
+            version="4",
+            details_of=of_walk,
         ),
         Stage(
             name="mask",
@@ -52,9 +59,9 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
             requires=("video",),
             run=partial(make_masks, config, mask),
             settings={"mask": config.mask, "libraries": _libraries(mask, av, PIL)},
-            ready=mask.settings,
-            version="2",
-            details_of=("person",),
+            ready=None if examining and config.mask == config.person else mask.settings,
+            version="3",
+            details_of=("person", *of_walk),
         ),
         Stage(
             name="flow",
@@ -63,7 +70,7 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
             run=partial(make_flow, config, flow),
             settings={"flow": config.flow, "libraries": _libraries(flow)},
             ready=flow.settings,
-            details_of=(),
+            details_of=("person",) if config.rate else (),
         ),
         Stage(
             name="joints",
@@ -71,8 +78,32 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
             requires=("video", "joints") if config.joints == GIVEN else ("video",),
             run=partial(make_joints, config, joints),
             settings={"joints": config.joints},
-            ready=None if config.joints == GIVEN else joints.settings,
-            details_of=("person",),
+            ready=None if config.joints in (GIVEN, config.person) else joints.settings,
+            version="2",
+            details_of=("person", *of_walk),
+        ),
+    )
+
+
+def _list_examining_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[Stage, ...]:
+    """Return the stages that no network's settings change, so that all models share the poses."""
+    return (
+        Stage(
+            name="poses",
+            provides=(),
+            requires=("video",),
+            run=partial(find_poses, landmarker),
+            settings={"libraries": _libraries(landmarker, av, PIL)},
+            ready=landmarker.settings,
+            details_of=(),
+        ),
+        Stage(
+            name="walk",
+            provides=(),
+            requires=("video",),
+            run=partial(examine_walk, config),
+            settings={"who": config.who, "needs_walk": config.needs_walk},
+            details_of=("poses",),
         ),
     )
 

@@ -169,10 +169,11 @@ def _holds_two(box: Boxes, tracks: Sequence[Track], expected: Boxes, inside: npt
 def choose(tracks: Sequence[Track], who: str, frames: int, width: int) -> Track:
     """Return the track of the patient.
 
-    The score of a track is the share of the video in which it is seen, times its sideways distance as a share of the
-    frame's width (plus a tenth, because nobody moves forward on a treadmill). The best track has the largest product of
-    score and height, because parts of a person, and people passing behind, move just as far. Tracks with at least 60 %
-    of its score and of its height walk along: one of them is the patient, the others assist.
+    The score of a track is the share of the video in which it is seen, times its way: the sideways distance as a share
+    of the frame's width, or the growth of somebody who comes nearer (plus a tenth, because nobody moves forward on a
+    treadmill). The best track has the largest product of score and height, because parts of a person, and people
+    passing behind, move just as far. Tracks with at least 60 % of its score and of its height walk along: one of them
+    is the patient, the others assist.
 
     Args:
         tracks: all tracks.
@@ -191,20 +192,36 @@ def choose(tracks: Sequence[Track], who: str, frames: int, width: int) -> Track:
             "No walking person is found in it: nobody can be followed through "
             f"{SHORTEST} of the {frames} frames that are looked at."
         )
-    scores = np.array([_score(track, frames, width) for track in long])
-    tall = np.array([np.median(track.heights) for track in long])
-    best = int(np.argmax(scores * tall))
-    alike = np.flatnonzero((scores >= _ALIKE * scores[best]) & (tall >= _ALIKE * tall[best]))
+    people = [(_score(track, frames, width), float(np.median(track.heights)), track.feet) for track in long]
+    return long[pick_patient(people, who)]
+
+
+def pick_patient(people: Sequence[tuple[float, float, float]], who: str) -> int:
+    """Return the place of the patient, given each person's score, height and row of the feet; see `choose`."""
+    scores, heights, feet = np.transpose(people)
+    best = int(np.argmax(scores * heights))
+    alike = np.flatnonzero((scores >= _ALIKE * scores[best]) & (heights >= _ALIKE * heights[best]))
     if who == "walker":
-        feet = np.array([long[number].feet for number in alike])
-        alike = alike[feet >= feet.max() - _LEVEL * tall[best]]
-    return long[int(alike[np.argmin(tall[alike])])]
+        alike = alike[feet[alike] >= feet[alike].max() - _LEVEL * heights[best]]
+    return int(alike[np.argmin(heights[alike])])
 
 
 def _score(track: Track, frames: int, width: int) -> float:
     middles = centres(np.array(track.boxes))[:, 0]
     travel = float(np.ptp(np.percentile(middles, [5, 95]))) / width
-    return (len(track.frames) + len(track.shared)) / frames * (0.1 + travel)
+    return (len(track.frames) + len(track.shared)) / frames * (0.1 + max(travel, _measure_approach(track)))
+
+
+def _measure_approach(track: Track) -> float:
+    """Return the logarithm of the factor by which a person's height changes from the first third to the last."""
+    first, _, last = (np.median(part) for part in np.array_split(track.heights, 3))
+    return 1.5 * abs(float(np.log(max(last, 1) / max(first, 1))))  # their middles span two thirds of the way
+
+
+def measure_way(track: Track) -> float:
+    """Return roughly how far a person moves before a still camera, in heights, if the camera is two heights away."""
+    sideways = np.ptp(centres(np.array(track.boxes))[:, 0]) / max(1.0, np.median(track.heights))
+    return max(float(sideways), 2 * _measure_approach(track))
 
 
 def on_the_spot(track: Track, found: Sequence[Boxes]) -> Track:

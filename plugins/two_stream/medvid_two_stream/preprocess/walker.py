@@ -2,48 +2,144 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+import importlib.util
+import statistics
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 import numpy as np
 
 from medvid_core.data import Case, read_images
-from medvid_core.errors import DataError
+from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.plan import Choice
-from medvid_core.specs import Settings
+from medvid_core.specs import Settings, Weights
+from medvid_core.weights import downloads
+from medvid_two_stream._walk.measures import FEWEST_STEPS
+from medvid_two_stream.preprocess._examining import analyse_people, describe_people
+from medvid_two_stream.preprocess._timing import USUAL_RATE
 from medvid_two_stream.preprocess.background import Scene
 from medvid_two_stream.preprocess.boxes import Boxes, centres
-from medvid_two_stream.preprocess.config import BACKGROUND, WHOLE
-from medvid_two_stream.preprocess.person import USUAL_RATE
+from medvid_two_stream.preprocess.config import BACKGROUND, POSES, WHOLE, GaitConfig
+from medvid_two_stream.preprocess.person import IN_VIEW_S as IN_VIEW_S
+from medvid_two_stream.preprocess.person import WALKED as WALKED
+from medvid_two_stream.preprocess.person import is_walk
+from medvid_two_stream.preprocess.pose import PLANNED, Landmarker
 from medvid_two_stream.preprocess.tracks import GAP_S, choose, fill, link
 
 VIDEOS, FRAMES_PER_S, SECONDS = 12, 12, 10
 """So many videos are looked at, with about this rate and for at most this long."""
 
-UPRIGHT, WALKED, IN_VIEW_S = 1.2, 0.5, 1.0
-"""A walker is so many times as tall as wide, moves sideways by this share of the height, and is seen for this long."""
+UPRIGHT = 1.2
+"""A walker is so many times as tall as wide."""
+
+_POSE_VIDEOS, _POSE_SECONDS = 6, 4
+"""The pose network is slower, and looks at less."""
+
+_LEAST_HEIGHT = 100
+"""Pixels: for smaller people before a still camera, the differences from the empty scene are more reliable."""
+
+_WALK_RATE = 15
+"""The frames a second that a network needs of a walk."""
 
 _SWING_S, _REVISITED = 1.0, 0.9
 """Legs that walk in place cover more than this share of their path again and again within this time."""
 
 
-def choose_framing(cases: Sequence[Case], settings: Settings) -> Choice | None:
-    """Follow the walker if all sampled videos show one, and else keep whole frames; see `Candidate.inspect`."""
-    if "preprocess.person" in settings:
-        return None
-    sample = cases[:: max(1, math.ceil(len(cases) / VIDEOS))]
+def choose_framing(
+    cases: Sequence[Case], settings: Settings, fetch: Callable[[Weights], object] | None = None
+) -> Choice | None:
+    """Choose how the patient is followed, and at which rate; see `Candidate.inspect`."""
+    person, needs_walk, reasons = _choose_method(_spread(cases, VIDEOS), settings, fetch)
+    needs_walk = bool(settings.get("preprocess.needs_walk", needs_walk))
+    chosen: dict[str, Any] = {"preprocess.person": person} | ({"preprocess.needs_walk": True} if needs_walk else {})
+    if person in (*POSES, BACKGROUND):
+        chosen["preprocess.mask"] = person
+    if person in POSES:
+        chosen["preprocess.joints"] = person
+    what = "the network sees whole frames" if person == WHOLE else "the network follows the walker"
+    if "preprocess.stride" not in settings and (rate := _choose_rate(cases, person == WHOLE)):
+        chosen["preprocess.rate"] = settings.get("preprocess.rate", rate)
+        what += f", {chosen['preprocess.rate']:.3g} times a second"
+    what += ". A video without a walk gets no class" * needs_walk
+    return Choice("walker", ". ".join([what, *reasons]), chosen)
+
+
+def _choose_method(
+    sample: Sequence[Case], settings: Settings, fetch: Callable[[Weights], object] | None
+) -> tuple[str, bool, list[str]]:
+    """Return ``preprocess.person``, whether the videos show walks, and the evidence."""
+    given = str(settings.get("preprocess.person", ""))
+    if given and given not in POSES:
+        return given, False, []
+    landmarker, by_pose = Landmarker("person", given or PLANNED.name, ""), None
+    if lacking := _obtain(landmarker, fetch):
+        reason = f"No walk is measured: {lacking}"
+    else:
+        looked, heights, walks = _count_people(landmarker, sample)
+        reason = f"A pose network finds people in {len(heights)} of {looked} videos, and a walk in {walks}"
+        if given or 2 * len(heights) > looked:
+            by_pose = landmarker.name, 3 * walks >= looked > 0, [reason]
+            if given or statistics.median(heights) >= _LEAST_HEIGHT or settings.get("command") == "preprocess":
+                return by_pose
+            reason += f", but it often loses people of under {_LEAST_HEIGHT} pixels"
+    if given:
+        return given, False, [reason]
     motions = [_classify_motion(case) for case in sample]
-    walkers = motions.count("crosses")
-    evidence = f"in {walkers} of {len(sample)} videos, an upright figure crosses a still scene"
-    if sample and walkers == len(sample):
-        reason = f"the network follows the walker: {evidence}. A video without a walker cannot be used"
-        return Choice("walker", reason, {"preprocess.person": BACKGROUND})
+    evidence = f"In {motions.count('crosses')} of {len(sample)} videos, an upright figure crosses a still scene"
+    if 2 * motions.count("crosses") > len(sample):
+        return BACKGROUND, True, [evidence, reason]
     if staying := motions.count("stays"):
         evidence += f", and in {staying}, what moves stays in place, as on a treadmill"
-    advice = "To crop to people who walk in place or before a moving camera, choose a detector with preprocess.person"
-    return Choice("walker", f"the network sees whole frames: {evidence}. {advice}", {"preprocess.person": WHOLE})
+    return by_pose or (WHOLE, False, [evidence, reason])
+
+
+def _spread(cases: Sequence[Case], most: int) -> list[Case]:
+    """Return at most so many cases, from all parts of the list."""
+    count = min(most, len(cases))
+    return [cases[number * len(cases) // count] for number in range(count)]
+
+
+def _obtain(landmarker: Landmarker, fetch: Callable[[Weights], object] | None) -> str:
+    """Download the pose network if that is needed and allowed. Return what is still lacking, and how to get it."""
+    failure = ""
+    is_missing = landmarker.name == PLANNED.name and not (downloads() / PLANNED.file).is_file()
+    if fetch and is_missing and importlib.util.find_spec("mediapipe"):
+        try:
+            fetch(PLANNED)
+        except CheckpointError as error:
+            failure = f"its download has failed ({getattr(error.__cause__, 'reason', error.__cause__ or error)}), and "
+    try:
+        landmarker.settings()
+    except (ConfigError, CheckpointError) as error:
+        return failure + str(error).rstrip(". ")
+    return ""
+
+
+def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> tuple[int, list[float], int]:
+    """Return how many videos were looked at, the tallest person's height in those with any, and how many show a walk."""
+    looked, heights, walks = 0, [], 0
+    for case in _spread(sample, _POSE_VIDEOS):
+        fps = case.fps or USUAL_RATE
+        first = max(0, round(case.frames - _POSE_SECONDS * fps) // 2)
+        frames = list(range(first, case.frames - first, max(1, round(fps / FRAMES_PER_S))))
+        with suppress(DataError):  # preparing it says why it cannot be read
+            read = partial(read_images, case.streams["video"])
+            found = analyse_people(describe_people(landmarker, read, frames, [frame / fps for frame in frames]))
+            looked += 1
+            heights += sorted(person.height for person in found)[-1:]
+            walks += any(person.walk.steps >= FEWEST_STEPS for person in found)
+    return looked, heights, walks
+
+
+def _choose_rate(cases: Sequence[Case], is_whole: bool) -> float:
+    """Return a rate that takes every n-th frame of the usual video; 0 if rates are unknown, or frames are visits."""
+    rates = [case.fps for case in cases if case.fps and case.fps >= 1]
+    if 2 * len(rates) <= len(cases):
+        return 0.0
+    usual = statistics.median_low(rates)
+    return round(usual / (GaitConfig.stride if is_whole else max(1, round(usual / _WALK_RATE))), 3)
 
 
 def shows_walker(case: Case) -> bool:
@@ -67,8 +163,7 @@ def _classify_motion(case: Case) -> Literal["crosses", "stays", "other"]:
     if _measure_revisits(found, boxes, round(_SWING_S * fps / stride)) > _REVISITED:
         return "stays"
     width, height = np.median(boxes[:, 2:] - boxes[:, :2], axis=0)
-    walked = np.ptp(centres(boxes)[:, 0])
-    crosses = height >= UPRIGHT * width and walked >= WALKED * height and len(boxes) * stride >= IN_VIEW_S * fps
+    crosses = height >= UPRIGHT * width and is_walk(track, stride / fps)
     return "crosses" if crosses else "other"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
@@ -21,6 +22,12 @@ _NO_EPSILON = ("fasterrcnn_resnet50_fpn", "maskrcnn_resnet50_fpn")
 
 _WITH_AUXILIARY = ("deeplabv3_resnet50", "deeplabv3_mobilenet_v3_large")
 """Their published files hold a second head, which is of use in training only."""
+
+
+def advise_fetching(url: str, path: Path) -> str:
+    """Return the sentence with the command that downloads a missing file."""
+    curl = "curl.exe" if os.name == "nt" else "curl"  # in PowerShell, the short name stands for another program
+    return f'To fetch it, type `{curl} -fL --create-dirs -o "{path}" {url}`.'
 
 
 @dataclass
@@ -63,16 +70,12 @@ class Published:
         Raises:
             ConfigError: it is not at hand; the text names it, where to put it, and what needs none.
         """
-        folder = downloads()
-        found = folder / self.file
+        found = downloads() / self.file
         if found.is_file():
             return found
-        weights = self.entry
         raise ConfigError(
             f"preprocess.{self.key}={self.name} needs its published weights, the file {self.file} "
-            f"({type(weights).__module__}.{weights}), and it is not at hand. Nothing is downloaded here: get it where "
-            f"there is a network and put it into {folder} (another folder: the one that the environment variable "
-            "TORCH_HOME names, below it hub/checkpoints). "
+            f"({type(self.entry).__module__}.{self.entry}). {advise_fetching(self.entry.url, found)} "
             f"Without weights: {' or '.join(f'preprocess.{self.key}={name}' for name in self.free)}."
         )
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from medvid.cohort import (
@@ -14,16 +14,24 @@ from medvid.cohort import (
     prepare_index,
 )
 from medvid.settings import compose
-from medvid.system import create_accelerator
+from medvid.system import create_accelerator, safe_names
+from medvid.training import TrainingRequest
 from medvid_core.data import Index
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, DataError
+from medvid_core.io import read_rows, write_rows
+from medvid_core.plan import Plan
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
 from medvid_core.specs import PreprocessorSpec
 from medvid_standard.datasets.unlabelled import is_loose
+from medvid_standard.planning._options import inspect_videos
+from medvid_standard.report._examination import write_examination
+from medvid_standard.report._gallery import write_gallery
 
 
-def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache: str = "") -> PreparedCases:
+def prepare_dataset(
+    model: str, data: str | None, settings: Sequence[str], cache: str = "", out: Path | str | None = None
+) -> PreparedCases:
     """Prepare all videos of a data set for a model, and report the outcome (``medvid-run preprocess``).
 
     Args:
@@ -32,6 +40,7 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
             the one of the model's recipe.
         settings: ``key=value`` words.
         cache: folder for the result; empty: that in ``settings``, else the user's own cache.
+        out: folder for the table and the page of what the preprocessor measures; None: they are not written.
 
     Raises:
         ConfigError: the model uses unprepared videos, or a setting cannot be used. DataError: no video can be prepared.
@@ -39,8 +48,20 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     plugins = registry()
     loose = Path(data) if data is not None and is_loose(Path(data), settings) else None
     # what suits the model's own phantom does not suit videos from elsewhere, so another data set stands for them
-    composed = compose(plugins, model, "echo-phantom" if loose else data, settings)
-    streams = composed.input_spec.streams
+    named = "echo-phantom" if loose else data
+    request = TrainingRequest(model=model, data=named, settings=settings)
+    is_planned = request.wants_plan()
+    composed = compose(plugins, model, named, settings, plan=Plan() if is_planned else None)
+    front = create_accelerator()
+    progress = Progress(front.is_main_process)
+    streams, index = composed.input_spec.streams, None
+    if is_planned and composed.config.prepares_videos:
+        index = find_loose_videos(loose) if loose else index_data(composed)
+        given = {**request.given, "command": "preprocess"}
+        if choice := inspect_videos(composed.model.candidates[0], index.cases, given, request.fetch):
+            progress.say(f"plan     {choice.topic}: {choice.reason}")
+            composed = compose(plugins, model, named, settings, plan=Plan((choice,)))
+            streams = ("video",)  # the others depend on the network, which only training chooses
     preparation = plan_preparation(plugins, composed.config.preprocess, streams)
     if preparation is None:
         able = [plugins.name_of("preprocessor", spec) for spec in plugins.specs(PreprocessorSpec) if spec.prepare]
@@ -48,10 +69,8 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
             f"Model {composed.model.name!r} takes videos as they are (preprocess=none): there is nothing to "
             f"prepare. Preprocessors that can be chosen: {', '.join(able) or 'none is installed'}."
         )
-    front = create_accelerator()
-    progress = Progress(front.is_main_process)
     composed.config.cache = cache or composed.config.cache
-    index = find_loose_videos(loose) if loose else index_data(composed)
+    index = index or (find_loose_videos(loose) if loose else index_data(composed))
     check_processes_have_same_data(front, index.cases)
     if loose:
         found = preparation.prepare(index.cases, composed.config.cache, front, progress)
@@ -66,4 +85,29 @@ def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache
     for name, reason in index.skipped.items():
         progress.say(f"left out {name}: {reason}")
     progress.say(f"kept in  {found.record['cache']}")
+    if out is not None and front.is_main_process:
+        _write_measurements(found, index.skipped, Path(out), progress)
     return found
+
+
+def _write_measurements(found: PreparedCases, skipped: Mapping[str, str], out: Path, progress: Progress) -> None:
+    """Write the table, its page, and a folder for each video. An earlier result of this command is replaced."""
+    cases = sorted({**found.cases, **found.refused}.items())
+    examined = {name: case.examination for name, case in cases if case.examination}
+    if not any(each.measurements for each in examined.values()):
+        return
+    table = out / "measurements.csv"
+    if out.is_file() or (table.exists() and not table.with_suffix(".html").exists()):
+        raise DataError(f"Choose another --out: {out} holds something else. The prepared videos are kept.")
+    out.mkdir(parents=True, exist_ok=True)
+    rows = []
+    with progress:
+        for name, examination in progress.track(
+            list(zip(safe_names(list(examined)), examined.values(), strict=True)), "pages"
+        ):
+            write_examination(examination, out / name)
+            rows.append({"folder": name, **examination.row})
+    unread = {name: reason for name, reason in skipped.items() if name not in examined}
+    write_rows(table, [*rows, *({"case_id": name, "cautions": reason} for name, reason in unread.items())])
+    progress.say(f"list     {table}")
+    progress.say(f"page     {write_gallery(out, list(read_rows(table))[: len(rows)], (), unread, 'measurement')}")

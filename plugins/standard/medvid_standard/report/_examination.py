@@ -1,0 +1,131 @@
+"""Show the `Made.display` of a preprocessor: lines over the frames of a recording, timelines and curves."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import cv2
+import numpy as np
+from matplotlib.figure import Figure
+from PIL import Image
+
+from medvid.prediction import FrameClock, Segment, Timeline, palette, to_hex
+from medvid_core.data import Case, Examination, image_size, read_images
+from medvid_core.io import read_json, write_json, write_rows
+from medvid_standard.render.draw import fitted_size, resize_image
+from medvid_standard.render.plots import write_figure
+from medvid_standard.render.text import esc, tag
+from medvid_standard.render.video import VideoWriter, read_together, shown_times
+from medvid_standard.report._playback import render_playback, write_playback
+
+EVENTS = "times.csv"
+_NUMBERS, _TIMELINE, _CURVES = "measured.json", "measured-timeline.json", "measured.svg"
+_VIDEO, _POSTER = "measured.webm", "measured.jpg"
+_SHORTEST, _LONGEST = 360, 640  # the sides of the video
+
+
+def write_examination(examination: Examination, folder: Path, video: bool = True) -> None:
+    """Write the files that `render_examination` shows, and `EVENTS`. DataError: the recording cannot be read."""
+    if not examination.display:
+        return
+    folder.mkdir(parents=True, exist_ok=True)
+    display, case = read_json(Path(examination.display)), examination.recording
+    clock = FrameClock.from_case(case)
+    timelines = _make_timelines(display, clock, case.frames)
+    columns = ("label", "start_s", "end_s", "start_frame", "end_frame")
+    segments = sorted((each for timeline in timelines for each in timeline.segments), key=lambda each: each.span)
+    write_rows(folder / EVENTS, [{name: getattr(each, name) for name in columns} for each in segments], columns)
+    fullest = sorted(display["lines"], key=len, reverse=True)
+    names = dict.fromkeys(name for lines in fullest for name, _ in lines)
+    colours = dict(zip(names, palette(len(names) + 1)[1:], strict=False))
+    legend = {name: to_hex(colour) for name, colour in colours.items()}
+    positions = clock.positions[display["frames"]]
+    write_json(folder / _NUMBERS, {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])})
+    if display["curves"]:
+        write_figure(_plot_curves(display, positions, clock, legend), folder / _CURVES)
+    played: dict[str, Any] = {}
+    if video:
+        times_s = (positions if clock.seconds is not None else clock.assumed_seconds[display["frames"]]).tolist()
+        played_s = _write_video(case, display, colours, times_s, folder)
+        played = {"file": _VIDEO, "times": (positions.round(3).tolist(), played_s), "is_time_lapse": False}
+    write_playback(folder / _TIMELINE, case, timelines, played)
+
+
+def render_examination(folder: Path, locate: Callable[[str], str], plays: bool) -> tuple[list[tuple[str, str]], str]:
+    """Return the names and values of the measurements in a folder, and its timelines, video and curves as HTML."""
+    if not (stored := read_json(folder / _NUMBERS)):
+        return [], ""
+    swatches = (
+        tag("li", tag("span", "", class_="swatch", style=f"background:{colour}") + esc(name))
+        for name, colour in stored["legend"].items()
+    )
+    html = render_playback(folder / _TIMELINE, locate, locate(_POSTER), plays)
+    html += tag("ul", "".join(swatches), class_="legend")
+    if stored["curves"]:
+        html += f'<img loading="lazy" src="{locate(_CURVES)}" class="curves" alt="The measurements over time">'
+    return [(name, value) for name, value in stored["numbers"]], html
+
+
+def _make_timelines(display: Mapping[str, Any], clock: FrameClock, frames: int) -> list[Timeline]:
+    borders, activities, place = [*display["frames"], frames], [], 0
+    for label, run in itertools.groupby(display["activities"]):
+        start, place = place, place + len(list(run))
+        activities.append(clock.make_segment(label, slice(borders[start], borders[place])))
+    events, kinds = [], sorted({label for label, *_ in display["events"]})
+    for label, frame, time_s in display["events"]:
+        times = {} if clock.seconds is None else {"start_s": time_s, "end_s": time_s}
+        events.append(Segment(label=label, start_frame=frame, end_frame=frame, **times))
+    return [
+        Timeline(
+            name=name,
+            classes={label: labels.index(label) for label in labels if any(each.label == label for each in segments)},
+            span=clock.make_segment("", slice(0, frames)).span,
+            is_timed=clock.seconds is not None,
+            segments=[replace(each, confidence=None) for each in segments],
+            truth=(),
+            doubts=(),
+            is_instant=segments is events,
+            is_measured=True,
+        )
+        for name, segments, labels in (("Activity", activities, display["classes"]), ("Events", events, kinds))
+        if segments
+    ]
+
+
+def _plot_curves(display: Mapping[str, Any], positions: Any, clock: FrameClock, colours: Mapping[str, str]) -> Figure:
+    figure = Figure(figsize=(10, 0.4 + 1.7 * len(display["curves"])), layout="constrained")
+    column = figure.subplots(len(display["curves"]), sharex=True, squeeze=False)[:, 0]
+    for axes, (label, curves) in zip(column, display["curves"].items(), strict=True):
+        for name, values in curves.items():
+            axes.plot(positions, np.array(values, float), label=name, color=colours.get(name))
+        axes.set_ylabel(label)
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
+    column[-1].set_xlabel("frame" if clock.seconds is None else "time (s)")
+    return figure
+
+
+def _write_video(
+    case: Case, display: Mapping[str, Any], colours: Mapping[str, Any], times_s: list[float], folder: Path
+) -> list[float]:
+    """Write the frames with their lines, and one as the poster. Return when the video shows each."""
+    source, frames, lines = case.streams["video"], display["frames"], display["lines"]
+    size = fitted_size(*image_size(source), _SHORTEST, _LONGEST)
+    scale = np.divide(size, image_size(source))[::-1]
+    fps = (len(frames) - 1) / (times_s[-1] - times_s[0]) if len(frames) > 1 else None
+    drawn = [place for place, own in enumerate(lines) if own and own[0][0] == next(iter(colours))]
+    with VideoWriter(folder / _VIDEO, fps, times_s=times_s) as writer:
+        for places in read_together(range(len(frames)), source):
+            for place, image in zip(places, read_images(source, [frames[each] for each in places]), strict=True):
+                picture = resize_image(image, size).copy()
+                for name, points in lines[place]:
+                    path = (np.multiply(points, scale) - 0.5).round().astype(np.int32)
+                    cv2.polylines(picture, [path], False, colours[name].tolist(), 2, cv2.LINE_AA)
+                writer.append(picture)
+                if place == (drawn[len(drawn) // 2] if drawn else 0):
+                    Image.fromarray(picture).save(folder / _POSTER, quality=85)
+    return [stamp / 1000 for stamp in shown_times(times_s, fps)]

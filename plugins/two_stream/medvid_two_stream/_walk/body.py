@@ -1,0 +1,21 @@
+"""Where the parts of the body lie among `JOINTS`. Each pair is left, then right."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from medvid_core.arrays import Array
+
+SIDES = ("left", "right")
+SHOULDERS, ELBOWS, WRISTS, HIPS, KNEES, ANKLES, HEELS, TOES = (slice(first, first + 2) for first in range(1, 17, 2))
+
+
+def measure_distance(joints: Array, one: slice, other: slice) -> Array:
+    """Return the distance between two kinds of joint [...,17,2] on each side, [...,2]."""
+    return np.asarray(np.linalg.norm(joints[..., one, :] - joints[..., other, :], axis=-1))
+
+
+def measure_height(joints: Array) -> Array:
+    """Return the height of a person from the trunk and the longer leg, which are 78 % of it (Winter 2009)."""
+    legs = measure_distance(joints, HIPS, KNEES) + measure_distance(joints, KNEES, ANKLES)
+    return np.asarray((measure_distance(joints, SHOULDERS, HIPS).mean(-1) + legs.max(-1)) / 0.78)

@@ -1,0 +1,240 @@
+"""Find the heel strikes of straight walking, and tell it from standing, sitting and turning.
+
+Pose networks often exchange the legs. So a step is found where the ankles are farthest apart, whichever of them leads.
+Seen from the side or obliquely, the heel strikes when it is farthest ahead of the hips (Zeni et al., Gait & Posture
+27:710, 2008; Stenum et al., PLoS Comput Biol 17:e1008935, 2021). Seen from the front or from behind, the vertical
+distance of the ankles marks the step (Stenum et al., PLOS Digit Health 3:e0000467, 2024).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+
+import numpy as np
+from scipy import ndimage, signal
+
+from medvid_core.arrays import Array
+from medvid_two_stream._walk.body import ANKLES, HEELS, HIPS, KNEES, SHOULDERS, TOES, measure_height
+
+RATE = 100
+"""Samples a second of the smoothed signals. Heel strikes are thereby found between the frames."""
+
+FRONTAL_DEG = 20
+"""A person who is turned by less is seen from the front or from behind."""
+
+_LONGEST_GAP_S = 0.3
+_STEP_S = (0.25, 1.5)
+_MARGIN_S = 0.06  # nearer to the first or the last pose, a peak may be cut off
+_LEAST_SWING = 0.06  # of the height: how far the ankles must part in a step
+_TURN_DEG_S = 35
+_FOOT, _SHOULDERS = 0.11, 0.19  # the length of a foot and the width of the shoulders in heights, as networks find them
+
+
+class Activity(StrEnum):
+    """What a person does."""
+
+    WALKING = "walking straight"
+    TURNING = "turning"
+    STANDING = "standing"
+    SITTING = "sitting or crouching"
+    OTHER = "other movement"
+    UNSEEN = "not in full view"
+
+
+@dataclass(frozen=True)
+class Bout:
+    """Steps that follow each other in straight walking.
+
+    Attributes:
+        strikes_s: the times of its heel strikes, at least two.
+        sides: 0 for each strike of the left heel, and 1 for the right one.
+        cadence: steps a minute.
+        agreement: the share of the time in which the pose network names the legs as `sides` does.
+        heading_deg: 90 if the person faces the right of the picture, -90 the left, and 0 the camera or away from it.
+    """
+
+    strikes_s: Array
+    sides: Array
+    cadence: float
+    agreement: float
+    heading_deg: float
+
+
+@dataclass(frozen=True)
+class Walk:
+    """What one person does in T frames.
+
+    Attributes:
+        times_s: of the frames.
+        joints: [T,17,2], with exchanged legs put right.
+        visibility: of these, from 0 to 1, [T,17].
+        activities: the `Activity` in each frame.
+        bouts: in their order.
+    """
+
+    times_s: Array
+    joints: Array
+    visibility: Array
+    activities: list[Activity]
+    bouts: list[Bout]
+
+    @property
+    def steps(self) -> int:
+        """The number of whole steps, each from one heel strike to the next."""
+        return sum(len(bout.strikes_s) - 1 for bout in self.bouts)
+
+
+def find_steps(times_s: Array, joints: Array, visibility: Array) -> Walk:
+    """Analyse the joints [T,17,2] of one person. They are NaN where the person is not seen, or leaves the picture."""
+    joints = joints.copy()
+    is_seen = ~np.isnan(joints[:, ANKLES] + joints[:, KNEES] + joints[:, HIPS] + joints[:, SHOULDERS]).any((1, 2))
+    activities, bouts = np.array([Activity.UNSEEN] * len(times_s), object), list[Bout]()
+    seen = np.flatnonzero(is_seen)
+    for frames in np.split(seen, np.flatnonzero(np.diff(times_s[seen]) > _LONGEST_GAP_S) + 1):
+        if len(frames) < 3 or np.ptp(times_s[frames]) < _STEP_S[0]:
+            continue
+        body = _Body(times_s[frames], joints[frames])
+        own = list(body.find_bouts())
+        exchanged = frames[body.find_exchanges(own)]
+        for pair in (KNEES, ANKLES, HEELS, TOES):
+            joints[exchanged, pair] = joints[exchanged, pair][:, ::-1]
+        span = slice(frames[0], frames[-1] + 1)
+        activities[span] = body.name_activities(own)[np.searchsorted(body.grid_s[:-1], times_s[span])]
+        bouts += own
+    return Walk(times_s, joints, visibility, activities.tolist(), bouts)
+
+
+def smooth(times_s: Array, values: Array, grid_s: Array, highest_hz: float = 5) -> Array:
+    """Return some values [T] on an even grid of `RATE`, without gaps or jitter. The filter has no delay."""
+    times_s, values = times_s[~np.isnan(values)], values[~np.isnan(values)]
+    if not len(values):
+        return np.full(len(grid_s), np.nan)
+    resampled = np.interp(grid_s, times_s, values)
+    low_pass = signal.butter(2, highest_hz, fs=RATE, output="sos")
+    return np.asarray(signal.sosfiltfilt(low_pass, resampled, padlen=min(RATE // 4, len(grid_s) - 1)))
+
+
+class _Body:
+    """A person who is seen without a long gap. Positions are counted from the hips, in heights."""
+
+    def __init__(self, times_s: Array, joints: Array) -> None:
+        self.times_s, self.grid_s = times_s, np.arange(times_s[0], times_s[-1], 1 / RATE)
+        heights = np.interp(times_s, self.grid_s, self._average(measure_height(joints), 0.3))
+        self.joints = joints = (joints - joints[:, HIPS].mean(1, keepdims=True)) / heights[:, None, None]
+        self.apart = joints[:, ANKLES.start] - joints[:, ANKLES.start + 1]
+        self.width = joints[:, SHOULDERS.start, 0] - joints[:, SHOULDERS.start + 1, 0]  # positive from the front
+        forward = self._average((joints[:, TOES, 0] - joints[:, HEELS, 0]).mean(1), 0.3)
+        self.heading_deg = np.degrees(np.arctan2(forward / _FOOT, self._average(abs(self.width), 0.3) / _SHOULDERS))
+        self.is_turning = _measure_range(self.heading_deg, 0.6) > 0.6 * _TURN_DEG_S
+        knees, ankles = (self._average(joints[:, pair, 1].max(1), 0.2) for pair in (KNEES, ANKLES))
+        self.is_sitting = (knees < ankles / 3) | (ankles < 0.2)  # in standing, the knees are halfway down
+
+    def _average(self, values: Array, seconds: float) -> Array:
+        return np.asarray(ndimage.gaussian_filter1d(self._smooth(values), seconds * RATE))
+
+    def _smooth(self, values: Array) -> Array:
+        return smooth(self.times_s, values, self.grid_s)
+
+    def find_bouts(self) -> Iterator[Bout]:
+        """Yield the bouts of each stretch without a turn."""
+        for (stretch,) in ndimage.find_objects(ndimage.label(~self.is_turning & ~self.is_sitting)[0]):
+            heading_deg = float(np.median(self.heading_deg[stretch]))
+            lead = self._measure_lead(heading_deg)
+            peaks = _find_peaks(self._smooth(abs(lead)))
+            peaks = peaks[(stretch.start <= peaks) & (peaks < stretch.stop)]
+            gaps = np.diff(peaks) / RATE
+            longest_s = min(_STEP_S[1], 1.6 * np.median(gaps)) if len(gaps) else 0  # or else a step is missing
+            for some in np.split(peaks, np.flatnonzero(gaps > longest_s) + 1):
+                if len(some) > 1:
+                    yield self._make_bout(some, lead, heading_deg)
+
+    def _measure_lead(self, heading_deg: float) -> Array:
+        """Return how far the left ankle is ahead of the right one in each frame, as the network names them."""
+        if abs(heading_deg) < FRONTAL_DEG:
+            return np.asarray(self.apart[:, 1] * np.sign(self.width))
+        return np.asarray(self.apart[:, 0] * np.sign(heading_deg))
+
+    def _make_bout(self, peaks: Array, lead: Array, heading_deg: float) -> Bout:
+        strikes = peaks
+        if abs(heading_deg) >= FRONTAL_DEG:
+            ahead = self._smooth((self.joints[:, HEELS, 0] * np.sign(heading_deg)).max(1))
+            reach = int(np.diff(peaks).min() // 3)
+            firsts = (peaks - reach).clip(0)
+            strikes = firsts + [
+                np.argmax(ahead[first : peak + reach]) for first, peak in zip(firsts, peaks, strict=True)
+            ]
+        votes = _expect_lead(self.times_s, self.grid_s[strikes]) * lead
+        agreement = float(votes[votes > 0].sum() / abs(votes).sum())
+        sides = (np.arange(len(peaks)) + (agreement < 0.5)) % 2
+        cadence = _fit_cadence(self.times_s, abs(lead), self.grid_s[strikes])
+        return Bout(self.grid_s[strikes], sides, cadence, max(agreement, 1 - agreement), heading_deg)
+
+    def find_exchanges(self, bouts: list[Bout]) -> Array:
+        """Return in which frames the legs must be exchanged so that they move smoothly and take turns (Viterbi)."""
+        legs = np.concatenate([self.joints[:, pair] for pair in (KNEES, ANKLES)], axis=2)
+        stay, cross = (np.linalg.norm(legs[1:] - before, axis=2).sum(1) for before in (legs[:-1], legs[:-1, ::-1]))
+        trust = np.full(len(legs), 0.02)  # in the network's own names
+        for bout in (each for each in bouts if abs(each.heading_deg) >= FRONTAL_DEG):
+            expected = _expect_lead(self.times_s, bout.strikes_s) * (1 - 2 * bout.sides[0])
+            trust = np.where(expected != 0, 4 * expected * self._measure_lead(bout.heading_deg), trust)
+        costs, origins = np.array([0.0, trust[0]]), []
+        for same, other, cost in zip(stay, cross, trust[1:], strict=True):
+            paths = costs + np.array([[same, other], [other, same]])
+            origins.append(paths.argmin(1))
+            costs = paths.min(1) + np.array([0, cost])
+        states = [costs.argmin()]
+        for origin in reversed(origins):
+            states.append(origin[states[-1]])
+        return np.array(states[::-1], bool)
+
+    def name_activities(self, bouts: list[Bout]) -> Array:
+        """Return the `Activity` at each time of the grid. A bout reaches one step beyond its heel strikes."""
+        activities = np.array([Activity.STANDING] * len(self.grid_s), object)
+        spread = self._smooth(np.linalg.norm(self.apart, axis=1))
+        activities[_measure_range(spread, 1.0) > _LEAST_SWING] = Activity.OTHER
+        for bout in bouts:
+            step_s = np.diff(bout.strikes_s).mean()
+            is_inside = (bout.strikes_s[0] - step_s < self.grid_s) & (self.grid_s < bout.strikes_s[-1] + step_s)
+            activities[is_inside] = Activity.WALKING
+        activities[self.is_turning] = Activity.TURNING
+        activities[self.is_sitting] = Activity.SITTING
+        shares = [ndimage.uniform_filter1d(1.0 * (activities == each), RATE // 2) for each in Activity]
+        return np.array(list(Activity), object)[np.argmax(shares, axis=0)]  # without flickers
+
+
+def _measure_range(values: Array, seconds: float) -> Array:
+    """Return the range of some values on the grid within a moving window."""
+    window = round(seconds * RATE)
+    return np.asarray(ndimage.maximum_filter1d(values, window) - ndimage.minimum_filter1d(values, window))
+
+
+def _find_peaks(spread: Array) -> Array:
+    """Return where the ankles are farthest apart, if they come close to each other between such moments."""
+    peaks, found = signal.find_peaks(np.pad(spread, 1), prominence=_LEAST_SWING, distance=_STEP_S[0] * RATE)
+    peaks -= 1
+    is_inside = (_MARGIN_S * RATE <= peaks) & (peaks < len(spread) - _MARGIN_S * RATE)
+    return np.asarray(peaks[is_inside & (found["prominences"] > 0.4 * spread[peaks])])
+
+
+def _fit_cadence(times_s: Array, spread: Array, strikes_s: Array) -> float:
+    """Return the cadence that explains the spread of the ankles best, among those that the count of steps allows.
+
+    This uses every frame, so a limp or a misplaced heel strike hardly matters even in a short bout.
+    """
+    duration_s, steps = strikes_s[-1] - strikes_s[0], len(strikes_s) - 1
+    cadences = 60 * steps / (duration_s + np.linspace(-0.4, 0.4, 81) * duration_s / steps)
+    is_inside = abs(times_s - strikes_s[0] - duration_s / 2) < (steps + 2) * duration_s / steps / 2
+    phases = 2 * np.pi / 60 * cadences[:, None] * times_s[is_inside]
+    waves = np.stack([np.cos(phases), np.sin(phases), np.ones_like(phases)], axis=-1)
+    errors = [np.var(spread[is_inside] - each @ np.linalg.lstsq(each, spread[is_inside])[0]) for each in waves]
+    return float(cadences[np.argmin(errors)])
+
+
+def _expect_lead(times_s: Array, strikes_s: Array) -> Array:
+    """Return a wave that is 1 at the first heel strike, -1 at the second and so on, and 0 outside the bout."""
+    margin_s = np.diff(strikes_s).mean() / 2
+    known_s = [strikes_s[0] - margin_s, *strikes_s, strikes_s[-1] + margin_s]
+    phases = np.interp(times_s, known_s, [-0.5, *range(len(strikes_s)), len(strikes_s) - 0.5])
+    return np.where((known_s[0] < times_s) & (times_s < known_s[-1]), np.cos(np.pi * phases), 0)

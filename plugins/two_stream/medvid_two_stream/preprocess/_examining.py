@@ -1,0 +1,189 @@
+"""The stages ``poses`` and ``walk``: follow everybody, choose the patient, and measure the walk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from medvid_core.arrays import Array
+from medvid_core.errors import counted
+from medvid_standard.prepare import Made, Work
+from medvid_two_stream._walk.body import SIDES, measure_height
+from medvid_two_stream._walk.measures import COLUMNS, FEWEST_STEPS, explain_no_walk, knows_sides, measure_walk
+from medvid_two_stream._walk.steps import Activity, Walk, find_steps
+from medvid_two_stream.config import JOINTS
+from medvid_two_stream.preprocess._following import follow_people
+from medvid_two_stream.preprocess._timing import read_times, thin_frames
+from medvid_two_stream.preprocess.config import GaitConfig
+from medvid_two_stream.preprocess.pose import Landmarker
+from medvid_two_stream.preprocess.tracks import pick_patient
+
+POSE_RATE = 30
+"""Poses are found about so many times a second, if the video has that many frames."""
+
+_CHUNK = 10  # frames that are read together
+_EDGE = 0.2  # heights: nearer to the side of the picture, a leg or the trunk may be cut off
+_DRAWN = ("wrist", "elbow", "shoulder", "hip", "knee", "ankle", "heel", "toe")
+_LIMBS = [[JOINTS.index(f"{side} {name}") for name in _DRAWN] for side in SIDES]
+
+
+def find_poses(landmarker: Landmarker, work: Work) -> Made:
+    """Follow everybody; see `describe_people` for the details."""
+    times_s = read_times(work)
+    frames = thin_frames(times_s, POSE_RATE)
+    return Made(details=describe_people(landmarker, work.read, frames, [times_s[frame] for frame in frames]))
+
+
+def describe_people(
+    landmarker: Landmarker, read: Callable[[Sequence[int]], Array], frames: list[int], times_s: list[float]
+) -> dict[str, Any]:
+    """Return as plain data who is seen in some frames. Each of the ``people`` has the ``places`` among these."""
+    with _read_ahead(read, frames) as read_one:
+        size, trails = read_one(0).shape[1::-1], follow_people(landmarker.detect, read_one, times_s)
+    people = [
+        {
+            "places": np.searchsorted(times_s, list(trail.poses)).tolist(),
+            "joints": [pose.joints.round(2).tolist() for pose in trail.poses.values()],
+            "visibility": [pose.visibility.round(2).tolist() for pose in trail.poses.values()],
+            "boxes": [pose.box.round(2).tolist() for pose in trail.poses.values()],
+            "outlines": [[each.round(1).ravel().tolist() for each in pose.outlines] for pose in trail.poses.values()],
+        }
+        for trail in trails
+    ]
+    return {"frames": frames, "times_s": times_s, "size": size, "people": people}
+
+
+@contextmanager
+def _read_ahead(read: Callable[[Sequence[int]], Array], frames: list[int]) -> Iterator[Callable[[int], Array]]:
+    """Yield a function that returns a frame by its place. Another thread decodes the next ones meanwhile."""
+    chunks, latest = dict[int, Future[Array]](), -1
+
+    def read_one(place: int) -> Array:
+        nonlocal chunks, latest
+        number, is_forward = place // _CHUNK, place > latest
+        wanted = [number, number + 1] if is_forward and (number + 1) * _CHUNK < len(frames) else [number]
+        chunks = {n: chunks.get(n) or reader.submit(read, frames[n * _CHUNK : (n + 1) * _CHUNK]) for n in wanted}
+        latest = place
+        return np.asarray(chunks[number].result()[place % _CHUNK])
+
+    with ThreadPoolExecutor(1, "medvid-poses") as reader:
+        yield read_one
+
+
+@dataclass(frozen=True)
+class _Person:
+    """Somebody in a video, with the entry of ``people`` and the analysis of its joints."""
+
+    found: Mapping[str, Any]
+    walk: Walk
+
+    @property
+    def height(self) -> float:
+        return float(np.median(measure_height(np.array(self.found["joints"]))))
+
+    @property
+    def feet(self) -> float:
+        return float(np.median([box[3] for box in self.found["boxes"]]))
+
+    @property
+    def span_s(self) -> Array:
+        return self.walk.times_s[np.take(self.found["places"], [0, -1])]
+
+    @property
+    def score(self) -> float:
+        """Each frame of walking counts fully, one of other movement a fifth, and one at rest hardly."""
+        weights = {Activity.WALKING: 1.0, Activity.TURNING: 0.2, Activity.OTHER: 0.2}
+        return sum(weights.get(self.walk.activities[place], 0.01) for place in self.found["places"])
+
+
+def analyse_people(poses: Mapping[str, Any]) -> list[_Person]:
+    """Find the steps of everybody, given the result of `describe_people`."""
+    times_s, (width, height), people = np.array(poses["times_s"]), poses["size"], []
+    for found in poses["people"]:
+        own = np.array(found["joints"])
+        joints, visibility = (
+            np.full((len(times_s), *own.shape[1:]), np.nan),
+            np.full((len(times_s), len(JOINTS)), np.nan),
+        )
+        middles, margins = np.median(own[..., 0], axis=1), _EDGE * np.median(measure_height(own))
+        own[(np.minimum(middles, width - middles) < margins) & (width > 6 * margins)] = np.nan
+        own[own[..., 1] > height] = np.nan
+        joints[found["places"]], visibility[found["places"]] = own, found["visibility"]
+        people.append(_Person(found, find_steps(times_s, joints, visibility)))
+    return people
+
+
+def examine_walk(config: GaitConfig, work: Work) -> Made:
+    """Choose the patient and measure the walk. The details are the patient's entry of ``people``."""
+    poses = work.details["poses"]
+    if not (others := analyse_people(poses)):
+        return Made(refusal="No walk is shown: nobody is in view.")
+    patient = others.pop(pick_patient([(each.score, each.height, each.feet) for each in others], config.who))
+    measured = measure_walk(patient.walk, is_timed=bool(work.case.fps or work.case.times_s))
+    no_walk = explain_no_walk(patient.walk)
+    values = {name: round(measured.values[name], 3) for name in COLUMNS if name in measured.values}
+    return Made(
+        details={**patient.found, "frames": np.take(poses["frames"], patient.found["places"]).tolist()},
+        measurements=dict.fromkeys(COLUMNS) | values,
+        findings=[*_describe_following(patient, others), *measured.reasons],
+        cautions=[*filter(None, ["" if config.needs_walk else no_walk]), *_warn_of_others(patient, others)],
+        refusal=no_walk if config.needs_walk else "",
+        display={
+            "frames": poses["frames"],
+            "numbers": [(COLUMNS[name][0], COLUMNS[name][1].format(value)) for name, value in values.items()],
+            "lines": _draw_people(patient, others),
+            "classes": list(Activity),
+            "activities": patient.walk.activities,
+            "events": list(_list_strikes(patient.walk, poses["frames"])),
+            "curves": {
+                axis: {name: each.round(1).tolist() for name, each in curves.items()}
+                for axis, curves in measured.curves.items()
+            },
+        },
+    )
+
+
+def _describe_following(patient: _Person, others: Sequence[_Person]) -> Iterator[str]:
+    (start_s, end_s), times_s = patient.span_s, patient.walk.times_s
+    if end_s - start_s < np.ptp(times_s) - 0.2:
+        yield f"The person is followed from {start_s:.1f} to {end_s:.1f} s, and the rest of the video is left out."
+    if others:
+        yield f"Left out: {counted(len(others), 'sighting')} of other people."
+
+
+def _warn_of_others(patient: _Person, others: Sequence[_Person]) -> Iterator[str]:
+    """Somebody who leaves the picture and returns counts as another person."""
+    advice = "Check on the page that the skeleton lies on the patient."
+    for other in others:
+        start_s, end_s = other.span_s
+        if other.walk.steps >= FEWEST_STEPS and start_s < patient.span_s[1] and patient.span_s[0] < end_s:
+            yield f"Several people walk: another one from {start_s:.1f} to {end_s:.1f} s. {advice}"
+        elif other.walk.steps >= FEWEST_STEPS:
+            yield f"The walk from {start_s:.1f} to {end_s:.1f} s may be another person's, and is left out. {advice}"
+        elif other.score * other.height > 0.3 * patient.score * patient.height:
+            yield f"Another person from {start_s:.1f} to {end_s:.1f} s may be the patient. {advice}"
+
+
+def _list_strikes(walk: Walk, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:
+    for bout in walk.bouts:
+        for time_s, side in zip(bout.strikes_s, bout.sides, strict=True):
+            label = f"{SIDES[side]} heel strike" if knows_sides(bout) else "heel strike"
+            yield label, round(float(np.interp(time_s, walk.times_s, frames))), round(float(time_s), 2)
+
+
+def _draw_people(patient: _Person, others: Sequence[_Person]) -> list[list[tuple[str, Any]]]:
+    """Return the lines of each frame: the patient's skeleton, and a box around everybody else."""
+    lines: list[list[tuple[str, Any]]] = [[] for _ in patient.walk.times_s]
+    for place, found in zip(patient.found["places"], patient.found["joints"], strict=True):
+        joints = np.where(np.isnan(patient.walk.joints[place]), found, patient.walk.joints[place]).round(1)
+        lines[place] += [(side, joints[limb].tolist()) for side, limb in zip(SIDES, _LIMBS, strict=True)]
+    for other in others:
+        for place, (left, top, right, bottom) in zip(other.found["places"], other.found["boxes"], strict=True):
+            corners = [(left, top), (right, top), (right, bottom), (left, bottom), (left, top)]
+            lines[place].append(("not measured", corners))
+    return lines

@@ -1,0 +1,139 @@
+"""From a folder of videos to measurements, plans and predictions. A phantom's joints stand in for the pose network."""
+
+import dataclasses
+import functools
+import hashlib
+import http.server
+import importlib.util
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+
+import medvid
+from medvid.cli.main import main
+from medvid.cohort import find_loose_videos
+from medvid.training import TrainingRequest
+from medvid_core.errors import DataError
+from medvid_core.io import read_rows
+from medvid_two_stream.preprocess import _examining, pose, walker
+from medvid_two_stream.preprocess._following import Trail
+from medvid_two_stream.preprocess._poses import Pose
+
+_SPEC = importlib.util.spec_from_file_location("two_stream_walkers", Path(__file__).with_name("walkers.py"))
+walkers = importlib.util.module_from_spec(_SPEC)
+_SPEC.loader.exec_module(walkers)
+
+SHOWS = {"nobody": 40, "stands": 80, "walks": 120, "two": 160}
+"""The grey level by which a video tells the stand-in what it shows."""
+
+QUICK = ["train.max_steps=1", "train.measure=false", "clip.size=[32,32]", "train.workers=0", "evaluate.overlays=0"]
+QUICK += ["evaluate.frames_alone=0", "evaluate.changed_cases=0"]
+
+
+def follow_phantoms(detect, read, times_s):
+    shown = min(SHOWS, key=lambda name: abs(SHOWS[name] - read(0).mean()))
+    joints = walkers.film(walkers.stand(len(times_s)) if shown == "stands" else walkers.stride(times_s)) * 0.6
+    people = {"nobody": [], "two": [joints * 0.5, joints]}.get(shown, [joints])
+    return [Trail({time_s: make_pose(one) for time_s, one in zip(times_s, each, strict=True)}) for each in people]
+
+
+def make_pose(joints):
+    (left, top), (right, bottom) = joints.min(0), joints.max(0)
+    return Pose(joints, np.ones(17), [np.array([[left, top], [right, top], [right, bottom], [left, bottom]])], 0)
+
+
+@pytest.fixture
+def checkpoints(tmp_path, monkeypatch):
+    monkeypatch.setattr(torch.hub, "_hub_dir", str(tmp_path / "hub"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(pose, "_start_network", lambda file: None)
+    monkeypatch.setattr(_examining, "follow_people", follow_phantoms)
+    pytest.importorskip("mediapipe")
+    return tmp_path / "hub/checkpoints"
+
+
+@pytest.fixture
+def with_network(checkpoints):
+    checkpoints.mkdir(parents=True)
+    (checkpoints / pose.PLANNED.file).write_bytes(b"weights")
+
+
+def write(path, shown, number=0):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    return walkers.write(path, [np.full((200, 320, 3), SHOWS[shown] + number, np.uint8)] * 66)
+
+
+def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
+    for shown in SHOWS:
+        write(tmp_path / f"videos/{shown}.mp4", shown)
+    (tmp_path / "videos/broken.mp4").write_bytes(b"no video")
+    words = ["preprocess", "--model", "two-stream", "--data", str(tmp_path / "videos"), "--out", str(tmp_path / "out")]
+    main(words)
+    rows = {row["case_id"]: row for row in read_rows(tmp_path / "out/measurements.csv")}
+    assert float(rows["walks"]["cadence_steps_min"]) == pytest.approx(120 / 1.1, rel=0.02)
+    assert not rows["walks"]["cautions"]
+    assert rows["two"]["cautions"].startswith("Several people walk")
+    assert rows["stands"]["cautions"] == "No walk is shown: the person is standing."
+    assert rows["nobody"]["cautions"] == "No walk is shown: nobody is in view."
+    assert [rows[name]["cadence_steps_min"] for name in ("stands", "nobody", "broken.mp4")] == [""] * 3
+    page = (tmp_path / "out/measurements.html").read_text("utf-8")
+    for text in ("109 steps a minute", "left heel strike", "walks/measured.webm", "No measurement for broken"):
+        assert text in page
+    strikes = [row for row in read_rows(tmp_path / "out/walks/times.csv") if "heel" in row["label"]]
+    assert np.diff([float(row["start_s"]) for row in strikes]) == pytest.approx([0.55] * 3, abs=0.02)
+
+    (tmp_path / "out/measurements.html").unlink()
+    with pytest.raises(SystemExit):  # the table may be the user's own
+        main(words)
+
+
+@pytest.mark.slow
+def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
+    with_network, checkpoints, tmp_path, monkeypatch
+):
+    for number in range(7):
+        write(tmp_path / f"data/{'ab'[number % 2]}/v{number}.mp4", "stands" if number == 3 else "walks", 2 * number)
+    run = medvid.train(
+        "two-stream",
+        tmp_path / "data",
+        ["model.inputs=[skeleton,mask]", *QUICK],
+        weights="random",
+        out=tmp_path / "run",
+    )
+    assert run.record["dataset"]["skipped"] == {"b/v3": "No walk is shown: the person is standing."}
+    assert (run.record["preprocess"]["person"], run.record["preprocess"]["rate"]) == (pose.PLANNED.name, 15)
+    for shown in ("walks", "stands", "nobody"):
+        write(tmp_path / f"new/{shown}.mp4", shown, 1)
+    medvid.predict(run, tmp_path / "new", tmp_path / "out", progress=False)
+    nobody, stands, walks = read_rows(tmp_path / "out/predictions.csv")
+    assert walks["predicted/label"] in ("a", "b")
+    assert float(walks["cadence_steps_min"]) == pytest.approx(120 / 1.1, rel=0.02)
+    assert (stands["predicted/label"], nobody["predicted/label"]) == ("", "")
+    assert stands["cautions"].endswith("the person is standing.")
+    assert "109 steps a minute" in (tmp_path / "out/predictions.html").read_text("utf-8")
+    predictor = medvid.Predictor.load(run)
+    assert predictor(tmp_path / "new/walks.mp4").measurements["steps"] == 3
+    with pytest.raises(DataError, match="the person is standing"):
+        predictor(tmp_path / "new/stands.mp4")
+
+
+@pytest.mark.parametrize("served", [b"weights", b"something else", None])
+def test_the_plan_downloads_the_network_or_says_how_to_get_it(served, checkpoints, tmp_path, monkeypatch):
+    if served:
+        (tmp_path / "served").write_bytes(served)
+    handler = functools.partial(http.server.SimpleHTTPRequestHandler, directory=tmp_path)
+    with http.server.HTTPServer(("127.0.0.1", 0), handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url, digest = f"http://127.0.0.1:{server.server_port}/served", hashlib.sha256(b"weights").hexdigest()
+        monkeypatch.setattr(walker, "PLANNED", dataclasses.replace(pose.PLANNED, url=url, sha256=digest))
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        cases = find_loose_videos(write(tmp_path / "walk.mp4", "walks")).cases
+        choice = walker.choose_framing(cases, {}, TrainingRequest().fetch)
+        server.shutdown()
+    is_there = served == b"weights"
+    assert (checkpoints / pose.PLANNED.file).exists() == is_there
+    assert choice.settings["preprocess.person"] == (pose.PLANNED.name if is_there else "none")
+    assert (f'-o "{checkpoints / pose.PLANNED.file}" {pose.PLANNED.url}' in choice.reason) != is_there

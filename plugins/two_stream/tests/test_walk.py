@@ -1,0 +1,127 @@
+"""Steps and measurements from the joints of a phantom, whose true values are known."""
+
+import importlib.util
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from medvid_two_stream._walk.measures import explain_no_walk, measure_walk
+from medvid_two_stream._walk.steps import Activity, find_steps
+
+_SPEC = importlib.util.spec_from_file_location("two_stream_walkers", Path(__file__).with_name("walkers.py"))
+walkers = importlib.util.module_from_spec(_SPEC)
+_SPEC.loader.exec_module(walkers)
+
+TIMES_S = np.arange(0, 8, 1 / 30)
+EXCHANGED = [*range(9), 10, 9, 12, 11, 14, 13, 16, 15]
+
+
+def analyse(joints, times_s=TIMES_S, visibility=1.0):
+    return find_steps(times_s, joints, np.ones(joints.shape[:2]) * visibility)
+
+
+def find_true_steps(cycle_s, limp, **style):
+    """The step time of each side, between the moments at which its heels are farthest ahead."""
+    times_s = np.arange(0, cycle_s, 0.001)
+    left, right = times_s[walkers.film(walkers.stride(times_s, cycle_s, limp, **style))[:, 13:15, 0].argmax(0)]
+    return (left - right) % cycle_s, (right - left) % cycle_s
+
+
+@pytest.mark.parametrize("seed", range(24))
+def test_noise_gaps_and_exchanged_legs_hardly_change_the_numbers(seed):
+    rng = np.random.default_rng(seed)
+    times_s, cycle_s, limp = np.arange(0, 8, 1 / rng.choice([25, 30, 60])), rng.uniform(0.9, 1.5), rng.uniform(0, 0.04)
+    style = {"reach": rng.uniform(0.6, 1.0), "lean_deg": rng.uniform(-5, 25)}
+    true = walkers.stride(times_s, cycle_s, limp, **style)
+    joints = walkers.film(true, rng.choice([-90, 90])) + rng.normal(0, 1, (len(true), 17, 2))
+    for start_s in rng.uniform(0, 8, 5):
+        is_exchanged = abs(times_s - start_s) < 0.1
+        joints[is_exchanged] = joints[is_exchanged][:, EXCHANGED]
+    for start_s in rng.uniform(0, 8, 4):
+        joints[abs(times_s - start_s) < 0.04] = np.nan
+    found = measure_walk(analyse(joints, times_s)).values
+    assert found["cadence_steps_min"] == pytest.approx(120 / cycle_s, rel=0.01)
+    steps_s = find_true_steps(cycle_s, limp, **style)
+    assert (found["step_time_left_s"], found["step_time_right_s"]) == pytest.approx(steps_s, abs=0.02)
+    assert found["trunk_lean_deg"] == pytest.approx(style["lean_deg"], abs=1)
+    thighs, shanks = ((true[:, low : low + 2, :2] - true[:, low - 2 : low, :2]) @ [1, 1j] for low in (9, 11))
+    ranges_deg = np.ptp(np.angle(shanks / thighs, deg=True), axis=0)
+    assert [found["knee_range_left_deg"], found["knee_range_right_deg"]] == pytest.approx(list(ranges_deg), abs=4)
+
+
+def test_a_limp_gives_its_asymmetry_and_an_even_walk_no_variation():
+    left_s, right_s = find_true_steps(1.2, 0.04)
+    found = measure_walk(analyse(walkers.film(walkers.stride(TIMES_S, 1.2, 0.04)))).values
+    assert found["step_time_asymmetry_percent"] == pytest.approx(100 * abs(left_s - right_s) / 0.6, abs=3)
+    assert found["step_time_asymmetry_percent"] > 20
+    assert found["step_time_variation_left_percent"] < 2
+
+
+@pytest.mark.parametrize("heading_deg", [0, 180, 40, -130])
+def test_other_views_give_the_steps_of_each_side_but_no_angles_of_the_side_view(heading_deg):
+    walk = analyse(walkers.film(walkers.stride(TIMES_S), heading_deg))
+    found, (bout,) = measure_walk(walk), walk.bouts
+    assert found.values["cadence_steps_min"] == pytest.approx(120 / 1.1, rel=0.01)
+    right_phases = (bout.strikes_s[bout.sides == 1] / 1.1 + 0.2 + 0.5) % 1 - 0.5
+    assert abs(right_phases).max() < 0.25
+    assert not found.values.keys() & {"trunk_lean_deg", "knee_range_left_deg"}
+    assert ("trunk_sway_deg" in found.values) == (heading_deg % 180 == 0)
+    assert "The forward lean and the knees need a view from the side." in found.reasons
+
+
+def test_the_sway_is_the_range_of_the_trunk_in_a_stride():
+    joints = walkers.stride(TIMES_S, lean_deg=0)
+    joints[:, :7, 2] += 0.27 * np.tan(np.radians(4 * np.sin(2 * np.pi * TIMES_S / 1.1)))[:, None]
+    assert measure_walk(analyse(walkers.film(joints, 0))).values["trunk_sway_deg"] == pytest.approx(8, abs=1)
+
+
+def test_only_straight_walking_counts():
+    """Three seconds each: walking, standing, a turn with slow steps, and walking back."""
+    times_s = np.arange(360) / 30
+    joints = np.concatenate([walkers.stride(times_s[:90]), walkers.stand(90)])
+    joints = np.concatenate([joints, walkers.stride(times_s[:90], 1.8), walkers.stride(times_s[:90])])
+    walk = analyse(walkers.film(joints, np.interp(times_s, [6, 9], [90, -90])), times_s)
+    expected = [Activity.WALKING, Activity.STANDING, Activity.TURNING, Activity.WALKING]
+    assert walk.activities[45::90] == expected
+    assert measure_walk(walk).values["cadence_steps_min"] == pytest.approx(120 / 1.1, rel=0.03)
+
+
+def test_a_hidden_knee_and_times_without_a_rate_are_withheld():
+    walk = analyse(walkers.film(walkers.stride(TIMES_S)), visibility=np.where(np.arange(17) == 10, 0.6, 1))
+    found = measure_walk(walk, is_timed=False)
+    assert found.values.keys() == {"steps", "trunk_lean_deg", "knee_range_left_deg"}
+    assert "The right knee is too often hidden." in found.reasons
+
+
+def test_legs_that_cannot_be_told_apart_give_a_cadence_but_no_sides():
+    joints = walkers.film(walkers.stride(TIMES_S))
+    is_right_ahead = joints[:, 12, 0] > joints[:, 11, 0]
+    joints[is_right_ahead] = joints[is_right_ahead][:, EXCHANGED]
+    found = measure_walk(analyse(joints)).values
+    assert found.keys() == {"steps", "cadence_steps_min", "trunk_lean_deg"}
+    assert found["cadence_steps_min"] == pytest.approx(120 / 1.1, rel=0.01)
+
+
+def sit_and_swing():
+    joints = walkers.stand(len(TIMES_S))
+    joints[:, 9:, :2] += [0.24, -0.24]
+    joints[:, 11:, 0] += 0.1 * np.outer(np.sin(6 * TIMES_S), [1, -1] * 3)
+    return joints
+
+
+@pytest.mark.parametrize("heading_deg", [0, 90])
+@pytest.mark.parametrize(
+    ("joints", "reason"),
+    [
+        (walkers.stand(len(TIMES_S)), "the person is standing"),
+        (sit_and_swing(), "the person is sitting"),
+        (np.where((TIMES_S < 1)[:, None, None], walkers.stride(TIMES_S), np.nan), "Too few steps"),
+        (np.full((len(TIMES_S), 17, 3), np.nan), "nobody is in view"),
+    ],
+    ids=["standing", "sitting", "a glimpse", "nobody"],
+)
+def test_what_is_no_walk_gets_its_reason_and_no_cadence(joints, reason, heading_deg):
+    walk = analyse(walkers.film(joints, heading_deg) + np.random.default_rng(0).normal(0, 1.5, (len(joints), 17, 2)))
+    assert reason in explain_no_walk(walk)
+    assert "cadence_steps_min" not in measure_walk(walk).values
