@@ -26,7 +26,7 @@ from scipy import ndimage, signal
 
 from medvid.cohort import find_loose_videos
 from medvid_core.arrays import Array
-from medvid_core.data import Examination
+from medvid_core.data import Assessment
 from medvid_core.io import read_json, read_rows
 from medvid_standard.phantoms import walker
 from medvid_standard.prepare.cache import Cache
@@ -66,14 +66,12 @@ class Bench:
     patients: Path
     out: Path
 
-    def examine(self, video: Path, streams: Sequence[str] = ("video",), cache: Path | None = None) -> Examination:
+    def assess(self, video: Path, streams: Sequence[str] = ("video",), cache: Path | None = None) -> Assessment:
         say(video.name)
         chosen, (case,) = all_ready(wanted(stages(PLANNED), streams)), find_loose_videos(video).cases
-        examination = prepare_case(
-            case, chosen, Cache(cache or self.out / "cache"), torch.device("cpu")
-        ).case.examination
-        assert examination is not None
-        return examination
+        assessment = prepare_case(case, chosen, Cache(cache or self.out / "cache"), torch.device("cpu")).case.assessment
+        assert assessment is not None
+        return assessment
 
     def copy(self, name: str, frames: Callable[[], Sequence[Array]], fps: float) -> Path:
         """Return a video, which is written unless it exists."""
@@ -92,8 +90,8 @@ def read_video(path: Path) -> tuple[list[Array], float]:
         return [each.to_ndarray(format="rgb24") for each in file.decode(video=0)], float(file.streams[0].average_rate)
 
 
-def read_display(examination: Examination) -> dict[str, Any]:
-    return read_json(Path(examination.display)) if examination.display else {}
+def read_display(assessment: Assessment) -> dict[str, Any]:
+    return read_json(Path(assessment.display)) if assessment.display else {}
 
 
 def check_people(bench: Bench) -> Iterator[Row]:
@@ -110,8 +108,8 @@ def check_people(bench: Bench) -> Iterator[Row]:
                 cv2.warpAffine(frame, matrix, frame.shape[1::-1], borderValue=(110,) * 3)
                 for frame, matrix in zip(some, matrices, strict=True)
             ]
-            examination = bench.examine(bench.copy(f"{name} {change}", moved.copy, fps / stride))
-            display, found = read_display(examination), {}
+            assessment = bench.assess(bench.copy(f"{name} {change}", moved.copy, fps / stride))
+            display, found = read_display(assessment), {}
             for frame, lines in zip(display.get("frames", ()), display.get("lines", ()), strict=True):
                 if own := [points[3] for side, points in lines if side in ("left", "right")]:
                     found[frame * stride / fps] = (np.mean(own, 0) - matrices[frame][:, 2]) / matrices[frame][0, 0]
@@ -121,7 +119,7 @@ def check_people(bench: Bench) -> Iterator[Row]:
             if is_there and jumps.max() < 30:
                 right += 1
             else:
-                is_said = any("skeleton" in each or "nobody" in each for each in examination.cautions)
+                is_said = any("skeleton" in each or "nobody" in each for each in assessment.cautions)
                 (cautioned if is_said else wrong).append(f"`{name}` {change}")
     others = (f"; {kind}: {', '.join(names)}" for kind, names in (("cautioned", cautioned), ("wrong", wrong)) if names)
     yield "the right person", f"{right} of {len(HIPS) * len(CHANGES)}{''.join(others)}"
@@ -129,7 +127,7 @@ def check_people(bench: Bench) -> Iterator[Row]:
 
 def check_refusals(bench: Bench) -> Iterator[Row]:
     names = ("no_walk_empty", "no_walk_standing", "beam_other_in_front")
-    found = [bench.examine(bench.patients / "walks" / f"{name}.mp4") for name in names]
+    found = [bench.assess(bench.patients / "walks" / f"{name}.mp4") for name in names]
     answered = sum(not each.refusal or bool(each.measurements.get("cadence_steps_min")) for each in found)
     yield "clips without a walk that get a class or a cadence", f"{answered} of {len(names)}"
 
@@ -138,9 +136,9 @@ def check_references(bench: Bench) -> Iterator[Row]:
     frames, fps = read_video(bench.patients / "walks/treadmill_run.mp4")
     for rate in (30, 25, 15):
         chosen = [frames[round(number)] for number in np.arange(0, len(frames) - 1, fps / rate)]
-        cadence = bench.examine(bench.copy(f"treadmill {rate}", chosen.copy, rate)).measurements["cadence_steps_min"]
+        cadence = bench.assess(bench.copy(f"treadmill {rate}", chosen.copy, rate)).measurements["cadence_steps_min"]
         yield f"cadence of `treadmill_run` at {rate} fps, against 168.9", f"{cadence:.1f}"
-    events = read_display(bench.examine(bench.patients / "walks/oblique_usual.mp4"))["events"]
+    events = read_display(bench.assess(bench.patients / "walks/oblique_usual.mp4"))["events"]
     rows = list(read_rows(bench.patients / "walks/oblique_usual_mocap.csv"))
     true_s = sorted(
         float(rows[peak]["time_s"])
@@ -213,7 +211,7 @@ def check_kth(bench: Bench, persons: Sequence[str] = WALKERS) -> Iterator[Row]:
     folder, pairs = bench.patients / "kth-backwards", []
     for row in read_rows(folder / "manifest.csv"):
         if row["group_id"] in persons and row["label"] == "forward":
-            cadence = bench.examine(folder / row["file"]).measurements.get("cadence_steps_min") or np.nan
+            cadence = bench.assess(folder / row["file"]).measurements.get("cadence_steps_min") or np.nan
             pairs.append((cadence, count_steps(folder / row["file"])))
             say(f"cadence {pairs[-1][0]:.1f}, by the silhouette {pairs[-1][1]:.1f}")
     found, true = np.transpose([pair for pair in pairs if not np.isnan(pair[1])])
@@ -225,9 +223,9 @@ def check_speed(bench: Bench) -> Iterator[Row]:
     frames, fps = read_video(bench.patients / "walks/treadmill_run.mp4")
     video = bench.copy("1080p", lambda: [cv2.resize(frame, (1080, 1920)) for frame in frames[: round(10 * fps)]], fps)
     with tempfile.TemporaryDirectory() as cache:
-        bench.examine(bench.patients / "walks/oblique_usual.mp4")  # MediaPipe has started
+        bench.assess(bench.patients / "walks/oblique_usual.mp4")  # MediaPipe has started
         began = time.perf_counter()
-        bench.examine(video, ("video", "flow", "joints"), Path(cache))
+        bench.assess(video, ("video", "flow", "joints"), Path(cache))
         yield "preparing ten seconds of 1080p, with flow and joints", f"{time.perf_counter() - began:.0f} s"
 
 

@@ -92,8 +92,8 @@ def measure_rival(manifest: Path, tests: dict[str, Path], folder: Path) -> Itera
         sys.exit("The rival gets the time of the variant vivim: run that first.")
     if not (stored := folder.with_suffix(".json")).exists():
         words = map(str, (read_json(cost)["cpu_s"], manifest, *tests.values()))
-        write_json(stored, measure_in_child(str(RIVALS / "lesion_finder.py"), *words))
-    return zip(tests, itertools.repeat("none"), read_json(stored), strict=False)
+        write_json(stored, dict(zip(tests, measure_in_child(str(RIVALS / "lesion_finder.py"), *words), strict=True)))
+    return ((source, "none", scores) for source, scores in read_json(stored).items())
 
 
 def measure_speed(run: Path, video: Path) -> str:

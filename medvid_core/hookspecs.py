@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from medvid_core.config.settings import AugmentConfig, ClipConfig, RunConfig
     from medvid_core.data._adaptation import Adaptation
     from medvid_core.data.box import Box
-    from medvid_core.data.cases import Case, Index
+    from medvid_core.data.cases import Assessment, Case, Index
     from medvid_core.data.loader import FrameCache
     from medvid_core.evaluation.matching import Matching
     from medvid_core.evaluation.scored import Scored
@@ -357,6 +357,11 @@ def medvid_run_ended(run: Run, status: Literal["done", "stopped", "failed"]) -> 
 @hookspec
 def medvid_scored(scored: Scored) -> None:
     """Show the scores of a model, at the end of a run or of ``evaluate``. Its tables are already written."""
+
+
+@hookspec
+def medvid_assessed(assessment: Assessment, folder: Path, video: bool) -> None:
+    """Show what a preprocessor has found out about a case. ``medvid_predicted`` follows, unless the case is refused."""
 
 
 @hookspec

@@ -66,7 +66,7 @@ KINDS: Mapping[str, tuple[str, type[Spec]]] = {
 }
 """Kind of thing → the hook that provides it and the type it must return."""
 
-REPORTS = ("medvid_scored", "medvid_predicted", "medvid_listed")
+REPORTS = ("medvid_scored", "medvid_assessed", "medvid_predicted", "medvid_listed")
 """Hooks whose errors end the command."""
 
 _MARK = f"{hookspecs.PROJECT}_impl"

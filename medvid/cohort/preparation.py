@@ -13,6 +13,7 @@ from medvid.system.header import prepare_lines
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, Chosen
 from medvid_core.data.cases import Case, Index
+from medvid_core.errors import DataError
 from medvid_core.plugins import Registry
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import OutputSpec, PreprocessorSpec, resolve
@@ -26,7 +27,7 @@ class PreparedCases:
         cases: those that were prepared, by id.
         skipped: id of those that could not be → the reason.
         record: plain data for the record of a run, see `prepare_lines`.
-        refused: those of the skipped cases that could be examined, by id; see `Examination.refusal`.
+        refused: those of the skipped cases that could be assessed, by id; see `Assessment.refusal`.
     """
 
     cases: Mapping[str, Case]
@@ -38,6 +39,17 @@ class PreparedCases:
         """Return those of the given cases that were prepared, in order."""
         return [self.cases[case.case_id] for case in cases if case.case_id in self.cases]
 
+    def require_any(self, preprocessor: str) -> PreparedCases:
+        """Return this outcome, unless all cases were left out; that raises a `NonePreparedError`."""
+        if self.skipped and not self.cases:
+            reasons = "\n".join(f"  {name}: {reason}" for name, reason in list(self.skipped.items())[:5])
+            error = NonePreparedError(
+                f"None of {len(self.skipped)} case(s) could be prepared by {preprocessor}:\n{reasons}"
+            )
+            error.outcome = self
+            raise error
+        return self
+
     def lines(self) -> list[str]:
         """Return the lines that say what was prepared, with all remarks."""
         return prepare_lines(self.record, most=None)
@@ -46,6 +58,12 @@ class PreparedCases:
         """Refuse, with a `DataError`, to go on if a class of these cases has none left that could be prepared."""
         lost = [case for case in cases if case.case_id in self.skipped and case.split != "test"]
         check_classes_left(lost, list(self.cases.values()), outputs, self.skipped)
+
+
+class NonePreparedError(DataError):
+    """No case could be prepared. The ``outcome`` may still hold refused ones."""
+
+    outcome: PreparedCases
 
 
 class Preparation(Protocol):

@@ -132,7 +132,7 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
         return []
     if info.rate:
         return _warn_of_analysed_rates(info, cases)
-    if not info.fps:
+    if not info.fps or info.preprocess:  # a preprocessor may choose the frames
         return []
     low, high = min(info.fps), max(info.fps)
     adapts = bool(info.form) if adapt is None else adapt
@@ -164,18 +164,23 @@ def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]
 
 
 def _keeps_rate(info: ModelInfo) -> bool:
-    """Flow links neighbouring frames, and a preprocessor chooses them, so no stride makes up for another frame rate."""
-    return "flow" in info.clip.streams or bool(info.preprocess)
+    """Whether the network gets neighbouring frames, or every n-th, whatever the frame rate is."""
+    return not info.preprocess.get("rate") and ("flow" in info.clip.streams or "stride" in info.preprocess)
 
 
 def _warn_of_pace(info: ModelInfo, video: Case) -> list[str]:
-    """Return a caution if the frames of a prepared video follow each other faster or more slowly than in training."""
-    if not (info.fps and video.fps and _keeps_rate(info)) or min(info.fps) / 1.15 <= video.fps <= 1.15 * max(info.fps):
+    """Return a caution if a video was recorded at another frame rate, and the model cannot make up for that."""
+    if not (info.fps and video.fps and _keeps_rate(info)):
         return []
-    factor = video.fps / min(info.fps, key=lambda rate: abs(rate - (video.fps or 0)))
+    frames = video.source_frames
+    fps = video.fps * (frames[-1] - frames[0]) / (len(frames) - 1) if len(frames) > 1 else video.fps  # as recorded
+    low, high = min(info.fps), max(info.fps)
+    if low / 1.15 <= fps <= 1.15 * high:
+        return []
+    learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
     return [
-        f"The frame rate is {factor:.2g} times that of the training videos, so movements seem "
-        f"{'slower' if factor > 1 else 'faster'} to the model. Convert the video to the rate of training."
+        f"The video has {fps:.3g} frames a second, and the model was trained at {learnt}: movements seem "
+        f"{'slower' if fps > high else 'faster'} to it. Convert the video to the rate of training."
     ]
 
 

@@ -411,8 +411,8 @@ class Predictor:
         of_segments = dict.fromkeys(caution for timeline in timelines for caution in timeline.list_cautions())
         of_horizon = warn_of_horizon(self.model, case, scored) if scored else ()
         unused = (*warn_of_unused(self.info, case, windows.clip, adaptations), *of_points, *of_segments, *of_horizon)
-        examined = [video.examination for video in case.videos if video.examination]
-        unused += tuple(dict.fromkeys(caution for each in examined for caution in each.cautions))
+        assessed = [video.assessment for video in case.videos if video.assessment]
+        unused += tuple(dict.fromkeys(caution for each in assessed for caution in each.cautions))
         found = Prediction(
             case=case,
             outputs=self.info.outputs,
@@ -427,8 +427,8 @@ class Predictor:
             timelines=timelines,
             agreement=self.info.agreement,
         )
-        if examined and not case.clips:
-            found = replace(found, measurements=examined[0].measurements, findings=examined[0].findings)
+        findings = tuple(dict.fromkeys(sentence for each in assessed for sentence in each.findings))
+        found = replace(found, measurements=case.assessment.measurements if case.assessment else {}, findings=findings)
         return found.add_measurements(read_mask, unlike=bool(cautions), blocks=blocks) if read_mask else found
 
 

@@ -17,7 +17,7 @@ from medvid.cohort._inheritance import Inheritance
 from medvid.cohort._new_data import NewData
 from medvid.cohort.index import find_loose_videos, index_data
 from medvid.cohort.notes import case_notes
-from medvid.cohort.preparation import Preparation
+from medvid.cohort.preparation import NonePreparedError, Preparation
 from medvid.prediction.clips import plan_clips
 from medvid.settings.composition import compose
 from medvid.settings.datasets import datasets_for, located
@@ -46,7 +46,7 @@ class Opened:
         preparation: the preprocessing that this model's videos need first; None for none.
         paths: see `Index`.
         notes: what the user should know about how the videos were found.
-        refused: those of the failed videos that the preprocessor has examined, each with the name of its folder.
+        refused: those of the failed videos that the preprocessor has assessed, each with the name of its folder.
     """
 
     cases: Sequence[tuple[Case, str]]
@@ -183,7 +183,11 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
         progress.say(f"note     {note}")
     if opened.preparation is None:
         return opened
-    found = opened.preparation.prepare(videos, cache, front, progress)
+    try:
+        found = opened.preparation.prepare(videos, cache, front, progress)
+    except NonePreparedError as error:
+        if not (found := error.outcome).refused:
+            raise
     for line in prepare_lines(found.record, most=None):
         progress.say(line)
     kept = [

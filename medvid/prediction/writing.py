@@ -30,7 +30,7 @@ from medvid.settings.parsing import GivenSettings, to_words
 from medvid.system.header import scan_lines
 from medvid.system.nvidia import card_lines
 from medvid.system.open_files import releasing_files
-from medvid_core.data.cases import Array, Case, Examination
+from medvid_core.data.cases import Array, Case
 from medvid_core.data.loader import find_crop
 from medvid_core.data.readers import image_size
 from medvid_core.errors import ReportError, counted, report_failed, trouble
@@ -165,9 +165,12 @@ class _Job:
 
     def write(self, case: Case, folder: Path) -> None:
         """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
-        if case.examination and case.examination.refusal:
-            self._write_refusal(case, case.examination, folder)
-            return
+        if assessment := case.assessment:
+            self._show("medvid_assessed", assessment=assessment, folder=folder, video=self.video)
+            if assessment.refusal:
+                self.cautions[case.case_id] = own = " ".join(assessment.cautions)
+                write_rows(folder / TABLE, [assessment.row | {"cautions": " ".join([*self.predictor.cautions(), own])}])
+                return
         predicted = self._write_files(case, folder)
         if predicted.cautions != self.predictor.cautions():
             self.cautions[case.case_id] = " ".join(predicted.cautions[len(self.predictor.cautions()) :])
@@ -175,20 +178,11 @@ class _Job:
         self.predictor.say("note", unread_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)
-        self._show(predicted)
+        self._show("medvid_predicted", predicted=predicted)
 
-    def _write_refusal(self, case: Case, examination: Examination, folder: Path) -> None:
-        """Write the reason in place of the answers."""
-        cautions = (*self.predictor.cautions(), *examination.cautions)
-        self.cautions[case.case_id] = " ".join(examination.cautions)
-        write_rows(folder / TABLE, [examination.row | {"cautions": " ".join(cautions)}])
-        self._show(
-            Predicted(folder=folder, case=case, outputs=(), masks=(), scored=None, video=self.video, cautions=cautions)
-        )
-
-    def _show(self, predicted: Predicted) -> None:
+    def _show(self, hook: str, **arguments: object) -> None:
         try:
-            self.reports.notify("medvid_predicted", predicted=predicted)
+            self.reports.notify(hook, **arguments)
         except ReportError as error:  # the prediction is written, and the other videos are waiting
             if isinstance(error.__cause__, OSError) and trouble(error.__cause__):
                 raise error.__cause__ from None  # a full disk: the repeated command starts with this video

@@ -7,9 +7,9 @@ from .batches import select_clips as select_clips
 from .batches import to_device as to_device
 from .box import Box as Box
 from .cases import UNLABELLED as UNLABELLED
+from .cases import Assessment as Assessment
 from .cases import Batch as Batch
 from .cases import Case as Case
-from .cases import Examination as Examination
 from .cases import Index as Index
 from .cases import Point as Point
 from .cases import Region as Region

@@ -172,7 +172,7 @@ class Stamps(tuple[float, ...]):
 
 
 @dataclass(frozen=True)
-class Examination:
+class Assessment:
     """What a preprocessor has found out about a recording. Predictions show it beside the model's answers.
 
     Attributes:
@@ -244,7 +244,7 @@ class Case:
             once, with the cases it applies to, so a text must name no file and no number that differs between cases.
         unknown_classes: the values of the classes that its masks leave out, although the video may show them. medvid
             sets this from ``train.partial_classes``.
-        examination: what the preprocessor that has made this case has found out about the recording.
+        assessment: what the preprocessor that has made this case has found out about the recording.
     """
 
     case_id: str
@@ -278,7 +278,7 @@ class Case:
     clips: tuple[Case, ...] = ()
     notes: tuple[str, ...] = ()
     unknown_classes: tuple[int, ...] = ()
-    examination: Examination | None = field(default=None, compare=False, repr=False)
+    assessment: Assessment | None = field(default=None, compare=False, repr=False)
 
     @property
     def videos(self) -> tuple[Case, ...]:

@@ -84,4 +84,5 @@ def _shape(info: ModelInfo) -> dict[str, object]:
     own = ("name", "version", "config", "fps", "outputs", "calibration", "shrinkage", *OF_TRAINING)
     clip = {item.name: getattr(info, item.name) for item in dataclasses.fields(info) if item.name not in own}
     clip["pooling"] = {**info.pooling, "fitted": ""}
+    clip["preprocess"] = {name: value for name, value in info.preprocess.items() if value}  # older files lack new keys
     return {**clip, "outputs": [(output.name, output.task, output.classes) for output in info.outputs]}

@@ -27,7 +27,7 @@ class Predicted:
     Attributes:
         folder: of this case alone.
         case: the video.
-        outputs: what the model predicts; empty if the case's `Examination` allows no answer.
+        outputs: what the model predicts.
         masks: the PNG file of each frame, where the value of a pixel is its class; empty if none are predicted.
         scored: all other predictions, with the ground truth; None: there are none.
         video: whether the user wants videos.

@@ -10,7 +10,7 @@ import torch
 from PIL import Image
 
 from medvid import Predictor
-from medvid.prediction.cautions import on_rates
+from medvid.prediction.cautions import _warn_of_pace
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
 from medvid_core.io.tables import read_rows
 from medvid_core.models import ModelInfo
@@ -127,9 +127,9 @@ def test_the_form_is_published_whole_but_without_identifiers():
         public(replace(info, form={"other": "2021-03-04"}), {}, {})
 
 
-def test_a_note_says_that_flow_is_not_adapted_to_the_frame_rate():
+def test_a_caution_says_that_flow_is_not_adapted_to_the_frame_rate():
     info = make_model().medvid
-    info = replace(info, fps=(30, 30), preprocess={"name": "gait"}, clip=replace(info.clip, streams=("video", "flow")))
-    cases = [SimpleNamespace(case_id=name, fps=fps) for name, fps in (("same", 29.97), ("fast", 60), ("none", None))]
-    assert "not adapted to the rate of fast (60):" in on_rates(info, cases, None)[0]
-    assert on_rates(info, cases[::2], None) == []
+    info = replace(info, fps=(30, 30), clip=replace(info.clip, streams=("video", "flow")))
+    same, fast, unknown = (_warn_of_pace(info, SimpleNamespace(fps=fps, source_frames=())) for fps in (29.97, 60, None))
+    assert fast[0].startswith("The video has 60 frames a second, and the model was trained at 30")
+    assert same == unknown == []

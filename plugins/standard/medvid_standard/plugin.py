@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
     from medvid_core.arrays import Array
     from medvid_core.config import AugmentConfig, ClipConfig, ResolvedConfig, RunConfig
-    from medvid_core.data import Adaptation, Case, FrameCache, Index
+    from medvid_core.data import Adaptation, Assessment, Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
     from medvid_core.inference import Judge, Predicted, Preview
     from medvid_core.metrics import ScoredCase
@@ -388,6 +388,14 @@ def medvid_scored(scored: Scored) -> None:
     from medvid_standard.report.show import show_scored
 
     show_scored(scored)
+
+
+@hookimpl(tryfirst=True)
+def medvid_assessed(assessment: Assessment, folder: Path, video: bool) -> None:
+    """Write what the page shows of a preprocessor's measurements."""
+    from medvid_standard.report._assessment import write_assessment
+
+    write_assessment(assessment, folder, video)
 
 
 @hookimpl(tryfirst=True)

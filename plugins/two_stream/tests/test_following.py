@@ -16,7 +16,7 @@ def detect(image, tracker):
     for channel in range(3):
         mask = (image[..., channel] > 200) & (image.sum(-1, dtype=int) < 400)
         rows, columns = np.nonzero(mask)
-        if len(rows) and np.ptp(rows) > 0.3 * len(image) and 0 < rows.min() and rows.max() < len(image) - 1:
+        if len(rows) and np.ptp(rows) > 0.3 * len(image) and rows.min() > 0 and rows.max() < len(image) - 1:
             landmarks = np.ones((33, 3))
             landmarks[:, 0] = columns.mean() / len(image)
             landmarks[list(LANDMARKS), 1] = (rows.min() + np.ptp(rows) * np.array(LEVELS)) / len(image)

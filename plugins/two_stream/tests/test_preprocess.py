@@ -212,7 +212,7 @@ def test_too_few_frames_a_second(tmp_path):
 def test_an_unknown_rate_is_assumed_and_said(tmp_path):
     (case,) = open_dataset("gait-phantom", patients=1, assistants=0.0, videos_per_patient=[1, 1]).cases
     prepared = prepare(replace(case, fps=None), tmp_path, streams=("video",))
-    assert "The frame rate is unknown: 30 per second are assumed." in prepared.case.examination.cautions
+    assert "The frame rate is unknown: 30 per second are assumed." in prepared.case.assessment.cautions
 
 
 def test_a_single_frame_is_no_walk(tmp_path):
@@ -663,15 +663,15 @@ def test_a_rate_gives_the_same_flow_at_any_frame_rate(tmp_path, fps):
     flow = read_stream(case.streams["flow"], range(13))
     assert case.frames == 15
     assert np.median(flow[:, 0], axis=(1, 2)) == pytest.approx([-2] * 13, abs=0.25)
-    assert bool(case.examination) == (fps == 10), "repeated frames get a caution"
+    assert bool(case.assessment) == (fps == 10), "repeated frames get a caution"
 
 
 @pytest.mark.parametrize("needs_walk", [False, True])
 def test_a_glimpse_is_no_walk(tmp_path, needs_walk):
     path = write(tmp_path / "glimpse.mp4", scene(12, step=4) + scene(28, start=1000))
-    examination = prepare(case_of(path), tmp_path, ("video",), needs_walk=needs_walk).case.examination
-    assert examination.cautions[0].startswith("No walk is shown")
-    assert bool(examination.refusal) == needs_walk
+    assessment = prepare(case_of(path), tmp_path, ("video",), needs_walk=needs_walk).case.assessment
+    assert assessment.cautions[0].startswith("No walk is shown")
+    assert bool(assessment.refusal) == needs_walk
 
 
 def test_somebody_who_comes_nearer_is_preferred_to_a_passer_by():

@@ -131,7 +131,9 @@ class DicomWriter:
                     f"The answer for {case.case_id} would mix {len(found)} {what}, say the DICOM headers. Give each "
                     "its own study_id, or set study.pool=none."
                 )
-        if folder.exists() and read_json(folder / FINDINGS).get("cines") != [self._name(cine) for cine in cines]:
+        if (folder / FINDINGS).exists() and read_json(folder / FINDINGS).get("cines") != [
+            self._name(cine) for cine in cines
+        ]:
             raise DataError(
                 f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
             )

@@ -19,6 +19,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 
 from medvid.prediction import predict
 from medvid.system import release_files
+from medvid_core.data import Assessment
 from medvid_core.errors import DataError, MedvidError, StoppedError
 from medvid_core.hookspecs import hookimpl
 from medvid_core.inference import Predicted
@@ -161,6 +162,8 @@ class Trial:
                 )
         finally:
             registry().manager.unregister(watcher)
+        if watcher.refusal:
+            raise DataError(watcher.refusal)
         found = watcher.predicted  # its folder has been renamed since
         masks = [folder / mask.relative_to(found.folder) for mask in found.masks]
         notes = [line.removeprefix("note").strip() for line in said.getvalue().splitlines() if line.startswith("note ")]
@@ -175,6 +178,11 @@ class _Watcher:
     """Receives the prediction as objects, like any report."""
 
     predicted: Predicted
+    refusal = ""
+
+    @hookimpl
+    def medvid_assessed(self, assessment: Assessment) -> None:
+        self.refusal = assessment.refusal
 
     @hookimpl
     def medvid_predicted(self, predicted: Predicted) -> None:

@@ -24,7 +24,8 @@ _NUMBER = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?")
 
 def is_result(folder: Path) -> bool:
     """Whether medvid wrote a folder as a run, a prediction or an evaluation: its videos and masks are no data."""
-    return any((folder / name).is_file() for name in ("made.json", StoredRun.RECORD, StoredRun.CV, "evaluation.html"))
+    marks = ("made.json", StoredRun.RECORD, StoredRun.CV, "evaluation.html", "measurements.html")
+    return any((folder / name).is_file() for name in marks)
 
 
 def natural_key(text: str) -> tuple[tuple[int, int, str], ...]:

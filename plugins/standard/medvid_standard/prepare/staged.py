@@ -72,12 +72,9 @@ class Staged:
         found = gather_results(own, front.num_processes, group)
         prepared = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], Prepared)}
         skipped = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], str)}
-        examined = {name: each.case.examination for name, each in prepared.items() if each.case.examination}
-        refused = {name: prepared.pop(name).case for name, each in examined.items() if each.refusal}
-        skipped |= {name: examined[name].refusal for name in refused}
-        if cases and not prepared and not refused:
-            reasons = "\n".join(f"  {name}: {reason}" for name, reason in list(skipped.items())[:5])
-            raise DataError(f"None of {len(cases)} case(s) could be prepared by {self.name}:\n{reasons}")
+        assessed = {name: each.case.assessment for name, each in prepared.items() if each.case.assessment}
+        refused = {name: prepared.pop(name).case for name, each in assessed.items() if each.refusal}
+        skipped |= {name: assessed[name].refusal for name in refused}
         record = {
             **self.to_dict(),
             "stages": [stage.name for stage in self.stages],
@@ -89,7 +86,9 @@ class Staged:
             "left_out": len(skipped),
             "remarks": {name: list(each.notes) for name, each in prepared.items() if each.notes},
         }
-        return PreparedCases({name: each.case for name, each in prepared.items()}, skipped, record, refused)
+        return PreparedCases(
+            {name: each.case for name, each in prepared.items()}, skipped, record, refused
+        ).require_any(self.name)
 
 
 def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence[str], version: str = "1") -> Staged:

@@ -17,7 +17,7 @@ import torch
 
 from medvid.system import hash_of, plain
 from medvid_core.arrays import Array
-from medvid_core.data import Case, Examination, Source, read_images, read_stream
+from medvid_core.data import Assessment, Case, Source, read_images, read_stream
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io import write_json
 from medvid_standard.formats import stored
@@ -166,7 +166,7 @@ class Prepared:
     """A case after all stages.
 
     Attributes:
-        case: with its new streams, and with its `Case.examination` if the stages have anything to say.
+        case: with its new streams, and with its `Case.assessment` if the stages have anything to say.
         keys: cache key of each stage's result.
         computed: stages whose result was not in the cache.
         seconds: time that these stages took.
@@ -255,11 +255,11 @@ def prepare_case(
         entries.append(entry)
         if entry.content.get("refusal"):
             break
-    now = replace(now, examination=_gather_examination(case, entries))
+    now = replace(now, assessment=_gather_assessment(case, entries))
     return Prepared(now, tuple(keys.values()), computed, seconds, tuple(notes))
 
 
-def _gather_examination(recording: Case, entries: Sequence[Entry]) -> Examination | None:
+def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment | None:
     """Join what the stages have found out. Entries that an earlier release has cached have only a note."""
     contents = [entry.content for entry in entries]
     measurements = {name: value for each in contents for name, value in each.get("measurements", {}).items()}
@@ -270,7 +270,7 @@ def _gather_examination(recording: Case, entries: Sequence[Entry]) -> Examinatio
     display = next((str(entry.folder / _DISPLAY) for entry in entries if (entry.folder / _DISPLAY).is_file()), "")
     if not (measurements or findings or cautions or display):
         return None
-    return Examination(recording, measurements, tuple(findings), tuple(cautions), refusal, display)
+    return Assessment(recording, measurements, tuple(findings), tuple(cautions), refusal, display)
 
 
 def identity(case: Case, streams: Sequence[str], cache: Cache) -> Any:

@@ -14,7 +14,7 @@ from medvid_core.errors import counted
 from medvid_core.io import read_json, write_text
 from medvid_standard.measuring.reasons import IMPLAUSIBLE
 from medvid_standard.render.text import as_float, document, esc, facts, section, tag
-from medvid_standard.report._examination import EVENTS, render_examination
+from medvid_standard.report._assessment import EVENTS, render_assessment
 from medvid_standard.report._playback import TIMELINE, render_playback
 from medvid_standard.report.embed import list_colours, player
 from medvid_standard.report.names import name_structure
@@ -74,8 +74,8 @@ def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, 
     links = [tag("a", words, href=_link(folder, name)) for name, words in files.items() if (folder / name).is_file()]
     playback = render_playback(folder / TIMELINE, lambda name: _link(folder, name), _link(folder, POSTER), plays)
     is_still = row.get("frames") == "1" and bool(row.get("lesion_count"))
-    measured, examination = render_examination(folder, lambda name: _link(folder, name), plays)
-    has_overlay = is_still or not (playback or examination)
+    measured, assessment = render_assessment(folder, lambda name: _link(folder, name), plays)
+    has_overlay = is_still or not (playback or assessment)
     overlay = _show_overlay(folder, row["case_id"], plays and not is_still) if has_overlay else ""
     numbers = _list_numbers(row, shows_areas=not row.get("lesion_count") or (folder / "areas.svg").is_file())
     words = [
@@ -87,7 +87,7 @@ def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, 
         tag("p", esc(row["findings"])) if row.get("findings") and not row.get("lesion_count") else "",
         playback,
         _show_legend(folder) if playback and not overlay else "",
-        examination,
+        assessment,
         _show_curves(folder),
         tag("p", " · ".join(links)),
     ]

@@ -30,7 +30,6 @@ from medvid_standard.mapping.match import Matched
 from medvid_standard.render.plots import write_figure
 from medvid_standard.render.text import as_float
 from medvid_standard.report._closing import say_closing
-from medvid_standard.report._examination import write_examination
 from medvid_standard.report._playback import TIMELINE, write_playback
 from medvid_standard.report._robustness import describe_changes, describe_findings, list_breaks
 from medvid_standard.report.breakdown import in_lines, in_rows, looked_at, write_breakdowns
@@ -156,10 +155,6 @@ def _list_worst_cases(scored: Scored) -> list[dict[str, Any]]:
 
 def show_predicted(predicted: Predicted) -> None:
     """Write the plot of a case's organ areas or course and, if requested, its video with the predictions."""
-    if predicted.case.examination and not predicted.case.clips:
-        write_examination(predicted.case.examination, predicted.folder, predicted.video)
-    if not predicted.outputs:
-        return
     has_organs = (masks := masks_of(predicted.outputs)) and len(masks.lesions) < len(masks.mask_classes) - 1
     if has_organs and predicted.masks and predicted.prediction is not None:
         write_figure(predicted.prediction.plot_curves(), predicted.folder / "areas.svg")

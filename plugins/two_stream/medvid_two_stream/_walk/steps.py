@@ -69,7 +69,7 @@ class Walk:
     Attributes:
         times_s: of the frames.
         joints: [T,17,2], with exchanged legs put right.
-        visibility: of these, from 0 to 1, [T,17].
+        visibility: from 0 to 1, [T,17]. The network averages it over time, so brief exchanges do not affect it.
         activities: the `Activity` in each frame.
         bouts: in their order.
     """
@@ -214,7 +214,7 @@ def _find_peaks(spread: Array) -> Array:
     """Return where the ankles are farthest apart, if they come close to each other between such moments."""
     peaks, found = signal.find_peaks(np.pad(spread, 1), prominence=_LEAST_SWING, distance=_STEP_S[0] * RATE)
     peaks -= 1
-    is_inside = (_MARGIN_S * RATE <= peaks) & (peaks < len(spread) - _MARGIN_S * RATE)
+    is_inside = (peaks >= _MARGIN_S * RATE) & (peaks < len(spread) - _MARGIN_S * RATE)
     return np.asarray(peaks[is_inside & (found["prominences"] > 0.4 * spread[peaks])])
 
 

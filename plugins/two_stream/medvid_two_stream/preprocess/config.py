@@ -91,7 +91,7 @@ class GaitConfig:
             raise ConfigError(f"preprocess.score={self.score} cannot be used: it must be from 0 to 1.")
         if self.size < 16:
             raise ConfigError(f"preprocess.size={self.size} cannot be used: it must be at least 16 pixels.")
-        if not 0 <= self.rate <= 1000:
-            raise ConfigError(f"preprocess.rate={self.rate} cannot be used: it must be from 0 to 1000.")
+        if not self.rate >= 0:
+            raise ConfigError(f"preprocess.rate={self.rate} cannot be used: it must be 0 or more.")
         if self.stride < 1:
             raise ConfigError(f"preprocess.stride={self.stride} cannot be used: it must be at least 1.")

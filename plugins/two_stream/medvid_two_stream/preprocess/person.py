@@ -47,6 +47,8 @@ def cut_out(config: GaitConfig, detector: Published | Landmarker, work: Work) ->
             frames, boxes, made = *_recall_boxes(work.details["walk"], grid), Made()
         else:
             frames, boxes, made = _follow_boxes(config, detector, work, grid, step_s)
+        if made.refusal:
+            return made
         squares = smooth_squares(boxes, step_s)
         if len(frames) < len(grid) and not isinstance(detector, Landmarker):  # the stage walk has said it
             notes.append(f"shows frames {frames[0]} to {frames[-1]} of {work.case.frames}, where the walker is seen")
@@ -89,6 +91,8 @@ def _follow_boxes(
     width, most_missing = work.read([0]).shape[2], round(GAP_S / step_s)
     found = _detected(config, detector, work, grid) if detector.needed else _moving(work, grid)
     tracks = link(found, most_missing)
+    if config.needs_walk and all(len(track.frames) < SHORTEST for track in tracks):
+        return [], np.zeros((0, 4)), Made(refusal="No walk is shown: nobody is in view.")
     track = choose(tracks, config.who, len(grid), width)
     cautions, note, no_walk = [], "", ""
     if any(_walks_apart(other, track, step_s) for other in tracks):

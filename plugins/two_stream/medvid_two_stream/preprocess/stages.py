@@ -19,7 +19,7 @@ import torch
 import torchvision
 
 from medvid_standard.prepare import Stage, Staged, in_stages, plain
-from medvid_two_stream.preprocess._examining import examine_walk, find_poses
+from medvid_two_stream.preprocess._assessing import assess_walk, find_poses
 from medvid_two_stream.preprocess.config import BACKGROUND, FLOW_METHODS, GIVEN, POSES, WHOLE, GaitConfig
 from medvid_two_stream.preprocess.flow import make_flow
 from medvid_two_stream.preprocess.mask import make_masks
@@ -36,10 +36,10 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
     joints = Landmarker("joints", config.joints, f"If the data have joints, use them: preprocess.joints={GIVEN}.")
     flow = Published("flow", config.flow, FLOW_METHODS)
     changed = plain(config)  # so future options do not invalidate videos prepared without them
-    examining = _list_examining_stages(config, person) if isinstance(person, Landmarker) else ()
-    of_walk = ("walk",) if examining else ()
+    assessing = _list_assessing_stages(config, person) if isinstance(person, Landmarker) else ()
+    of_walk = ("walk",) if assessing else ()
     return (
-        *examining,
+        *assessing,
         Stage(
             name="person",
             provides=("video",),
@@ -49,7 +49,7 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
                 **{key: changed[key] for key in _OF_PERSON if key in changed},
                 "libraries": _libraries(person, av, PIL),
             },
-            ready=None if examining else person.settings,
+            ready=None if assessing else person.settings,
             version="4",
             details_of=of_walk,
         ),
@@ -59,7 +59,7 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
             requires=("video",),
             run=partial(make_masks, config, mask),
             settings={"mask": config.mask, "libraries": _libraries(mask, av, PIL)},
-            ready=None if examining and config.mask == config.person else mask.settings,
+            ready=None if assessing and config.mask == config.person else mask.settings,
             version="3",
             details_of=("person", *of_walk),
         ),
@@ -85,7 +85,7 @@ def stages(config: GaitConfig) -> Sequence[Stage]:
     )
 
 
-def _list_examining_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[Stage, ...]:
+def _list_assessing_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[Stage, ...]:
     """Return the stages that no network's settings change, so that all models share the poses."""
     return (
         Stage(
@@ -101,7 +101,7 @@ def _list_examining_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[
             name="walk",
             provides=(),
             requires=("video",),
-            run=partial(examine_walk, config),
+            run=partial(assess_walk, config),
             settings={"who": config.who, "needs_walk": config.needs_walk},
             details_of=("poses",),
         ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import math
 import statistics
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -17,7 +18,7 @@ from medvid_core.plan import Choice
 from medvid_core.specs import Settings, Weights
 from medvid_core.weights import downloads
 from medvid_two_stream._walk.measures import FEWEST_STEPS
-from medvid_two_stream.preprocess._examining import analyse_people, describe_people
+from medvid_two_stream.preprocess._assessing import analyse_people, describe_people
 from medvid_two_stream.preprocess._timing import USUAL_RATE
 from medvid_two_stream.preprocess.background import Scene
 from medvid_two_stream.preprocess.boxes import Boxes, centres
@@ -51,6 +52,9 @@ def choose_framing(
     cases: Sequence[Case], settings: Settings, fetch: Callable[[Weights], object] | None = None
 ) -> Choice | None:
     """Choose how the patient is followed, and at which rate; see `Candidate.inspect`."""
+    only_measures = settings.get("command") == "preprocess"
+    if only_measures and "preprocess.person" in settings:
+        return None
     person, needs_walk, reasons = _choose_method(_spread(cases, VIDEOS), settings, fetch)
     needs_walk = bool(settings.get("preprocess.needs_walk", needs_walk))
     chosen: dict[str, Any] = {"preprocess.person": person} | ({"preprocess.needs_walk": True} if needs_walk else {})
@@ -58,6 +62,8 @@ def choose_framing(
         chosen["preprocess.mask"] = person
     if person in POSES:
         chosen["preprocess.joints"] = person
+    if only_measures and person in POSES:  # no network is chosen yet
+        return Choice("walker", "a pose network follows the patient", chosen | {"preprocess.size": 64})
     what = "the network sees whole frames" if person == WHOLE else "the network follows the walker"
     if "preprocess.stride" not in settings and (rate := _choose_rate(cases, person == WHOLE)):
         chosen["preprocess.rate"] = settings.get("preprocess.rate", rate)
@@ -76,12 +82,14 @@ def _choose_method(
     landmarker, by_pose = Landmarker("person", given or PLANNED.name, ""), None
     if lacking := _obtain(landmarker, fetch):
         reason = f"No walk is measured: {lacking}"
+    elif settings.get("command") == "preprocess":
+        return landmarker.name, False, []
     else:
         looked, heights, walks = _count_people(landmarker, sample)
         reason = f"A pose network finds people in {len(heights)} of {looked} videos, and a walk in {walks}"
         if given or 2 * len(heights) > looked:
             by_pose = landmarker.name, 3 * walks >= looked > 0, [reason]
-            if given or statistics.median(heights) >= _LEAST_HEIGHT or settings.get("command") == "preprocess":
+            if given or statistics.median(heights) >= _LEAST_HEIGHT:
                 return by_pose
             reason += f", but it often loses people of under {_LEAST_HEIGHT} pixels"
     if given:
@@ -118,11 +126,11 @@ def _obtain(landmarker: Landmarker, fetch: Callable[[Weights], object] | None) -
 
 
 def _count_people(landmarker: Landmarker, sample: Sequence[Case]) -> tuple[int, list[float], int]:
-    """Return how many videos were looked at, the tallest person's height in those with any, and how many show a walk."""
+    """Return the number of videos seen, the tallest person's height in each that has any, and the number of walks."""
     looked, heights, walks = 0, [], 0
     for case in _spread(sample, _POSE_VIDEOS):
         fps = case.fps or USUAL_RATE
-        first = max(0, round(case.frames - _POSE_SECONDS * fps) // 2)
+        first = max(0, math.floor(case.frames - _POSE_SECONDS * fps) // 2)
         frames = list(range(first, case.frames - first, max(1, round(fps / FRAMES_PER_S))))
         with suppress(DataError):  # preparing it says why it cannot be read
             read = partial(read_images, case.streams["video"])

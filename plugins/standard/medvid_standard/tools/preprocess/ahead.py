@@ -25,7 +25,7 @@ from medvid_core.runtime import Progress
 from medvid_core.specs import PreprocessorSpec
 from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.planning._options import inspect_videos
-from medvid_standard.report._examination import write_examination
+from medvid_standard.report._assessment import write_assessment
 from medvid_standard.report._gallery import write_gallery
 
 
@@ -50,12 +50,11 @@ def prepare_dataset(
     # what suits the model's own phantom does not suit videos from elsewhere, so another data set stands for them
     named = "echo-phantom" if loose else data
     request = TrainingRequest(model=model, data=named, settings=settings)
-    is_planned = request.wants_plan()
-    composed = compose(plugins, model, named, settings, plan=Plan() if is_planned else None)
+    composed = compose(plugins, model, named, settings)
     front = create_accelerator()
     progress = Progress(front.is_main_process)
     streams, index = composed.input_spec.streams, None
-    if is_planned and composed.config.prepares_videos:
+    if composed.config.prepares_videos and composed.model.candidates and request.wants_plan():
         index = find_loose_videos(loose) if loose else index_data(composed)
         given = {**request.given, "command": "preprocess"}
         if choice := inspect_videos(composed.model.candidates[0], index.cases, given, request.fetch):
@@ -93,8 +92,8 @@ def prepare_dataset(
 def _write_measurements(found: PreparedCases, skipped: Mapping[str, str], out: Path, progress: Progress) -> None:
     """Write the table, its page, and a folder for each video. An earlier result of this command is replaced."""
     cases = sorted({**found.cases, **found.refused}.items())
-    examined = {name: case.examination for name, case in cases if case.examination}
-    if not any(each.measurements for each in examined.values()):
+    assessed = {name: case.assessment for name, case in cases if case.assessment}
+    if not any(each.measurements for each in assessed.values()):
         return
     table = out / "measurements.csv"
     if out.is_file() or (table.exists() and not table.with_suffix(".html").exists()):
@@ -102,12 +101,12 @@ def _write_measurements(found: PreparedCases, skipped: Mapping[str, str], out: P
     out.mkdir(parents=True, exist_ok=True)
     rows = []
     with progress:
-        for name, examination in progress.track(
-            list(zip(safe_names(list(examined)), examined.values(), strict=True)), "pages"
+        for name, assessment in progress.track(
+            list(zip(safe_names(list(assessed)), assessed.values(), strict=True)), "pages"
         ):
-            write_examination(examination, out / name)
-            rows.append({"folder": name, **examination.row})
-    unread = {name: reason for name, reason in skipped.items() if name not in examined}
+            write_assessment(assessment, out / name)
+            rows.append({"folder": name, **assessment.row})
+    unread = {name: reason for name, reason in skipped.items() if name not in assessed}
     write_rows(table, [*rows, *({"case_id": name, "cautions": reason} for name, reason in unread.items())])
     progress.say(f"list     {table}")
     progress.say(f"page     {write_gallery(out, list(read_rows(table))[: len(rows)], (), unread, 'measurement')}")

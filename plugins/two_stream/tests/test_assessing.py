@@ -18,7 +18,7 @@ from medvid.cohort import find_loose_videos
 from medvid.training import TrainingRequest
 from medvid_core.errors import DataError
 from medvid_core.io import read_rows
-from medvid_two_stream.preprocess import _examining, pose, walker
+from medvid_two_stream.preprocess import _assessing, pose, walker
 from medvid_two_stream.preprocess._following import Trail
 from medvid_two_stream.preprocess._poses import Pose
 
@@ -50,7 +50,7 @@ def checkpoints(tmp_path, monkeypatch):
     monkeypatch.setattr(torch.hub, "_hub_dir", str(tmp_path / "hub"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setattr(pose, "_start_network", lambda file: None)
-    monkeypatch.setattr(_examining, "follow_people", follow_phantoms)
+    monkeypatch.setattr(_assessing, "follow_people", follow_phantoms)
     pytest.importorskip("mediapipe")
     return tmp_path / "hub/checkpoints"
 
@@ -113,11 +113,23 @@ def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
     assert float(walks["cadence_steps_min"]) == pytest.approx(120 / 1.1, rel=0.02)
     assert (stands["predicted/label"], nobody["predicted/label"]) == ("", "")
     assert stands["cautions"].endswith("the person is standing.")
+    assert "frames a second" not in walks["cautions"]
     assert "109 steps a minute" in (tmp_path / "out/predictions.html").read_text("utf-8")
     predictor = medvid.Predictor.load(run)
     assert predictor(tmp_path / "new/walks.mp4").measurements["steps"] == 3
     with pytest.raises(DataError, match="the person is standing"):
         predictor(tmp_path / "new/stands.mp4")
+
+
+@pytest.mark.slow
+def test_a_model_without_a_rate_cautions_another_one(checkpoints, tmp_path):
+    for number in range(4):
+        write(tmp_path / f"data/{'ab'[number % 2]}/v{number}.mp4", "walks", 2 * number)
+    settings = ["preset=tiny", "preprocess.person=none", "preprocess.flow=dis", "preprocess.size=32", *QUICK]
+    predictor = medvid.Predictor.load(medvid.train("two-stream", tmp_path / "data", settings, out=tmp_path / "run"))
+    usual, fast = (" ".join(predictor(tmp_path / "data/a/v0.mp4", fps=fps).cautions) for fps in (30, 60))
+    assert "frames a second" not in usual
+    assert "The video has 60 frames a second, and the model was trained at 30: movements seem slower" in fast
 
 
 @pytest.mark.parametrize("served", [b"weights", b"something else", None])

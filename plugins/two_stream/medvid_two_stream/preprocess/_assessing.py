@@ -118,7 +118,7 @@ def analyse_people(poses: Mapping[str, Any]) -> list[_Person]:
     return people
 
 
-def examine_walk(config: GaitConfig, work: Work) -> Made:
+def assess_walk(config: GaitConfig, work: Work) -> Made:
     """Choose the patient and measure the walk. The details are the patient's entry of ``people``."""
     poses = work.details["poses"]
     if not (others := analyse_people(poses)):

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from PIL import Image
 
 from medvid.prediction import FrameClock, Segment, Timeline, palette, to_hex
-from medvid_core.data import Case, Examination, image_size, read_images
+from medvid_core.data import Assessment, Case, image_size, read_images
 from medvid_core.io import read_json, write_json, write_rows
 from medvid_standard.render.draw import fitted_size, resize_image
 from medvid_standard.render.plots import write_figure
@@ -28,12 +28,13 @@ _VIDEO, _POSTER = "measured.webm", "measured.jpg"
 _SHORTEST, _LONGEST = 360, 640  # the sides of the video
 
 
-def write_examination(examination: Examination, folder: Path, video: bool = True) -> None:
-    """Write the files that `render_examination` shows, and `EVENTS`. DataError: the recording cannot be read."""
-    if not examination.display:
+def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -> None:
+    """Write the files that `render_assessment` shows, and `EVENTS`. DataError: the recording cannot be read."""
+    (folder / _NUMBERS).unlink(missing_ok=True)  # those of an earlier video with this name
+    if not assessment.display:
         return
     folder.mkdir(parents=True, exist_ok=True)
-    display, case = read_json(Path(examination.display)), examination.recording
+    display, case = read_json(Path(assessment.display)), assessment.recording
     clock = FrameClock.from_case(case)
     timelines = _make_timelines(display, clock, case.frames)
     columns = ("label", "start_s", "end_s", "start_frame", "end_frame")
@@ -55,7 +56,7 @@ def write_examination(examination: Examination, folder: Path, video: bool = True
     write_playback(folder / _TIMELINE, case, timelines, played)
 
 
-def render_examination(folder: Path, locate: Callable[[str], str], plays: bool) -> tuple[list[tuple[str, str]], str]:
+def render_assessment(folder: Path, locate: Callable[[str], str], plays: bool) -> tuple[list[tuple[str, str]], str]:
     """Return the names and values of the measurements in a folder, and its timelines, video and curves as HTML."""
     if not (stored := read_json(folder / _NUMBERS)):
         return [], ""
