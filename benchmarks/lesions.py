@@ -38,6 +38,7 @@ SCORES_ONLY = ("evaluate.overlays=0", "evaluate.frames_alone=0", "evaluate.chang
 
 MODELS = {
     "vivim": ("--model", "vivim"),
+    "resnet": ("--model", "vivim", "--weights", "resnet18", "preset=auto"),
     "medivista-sam": ("--model", "medivista-sam"),
 }
 RIVAL = "rival"

@@ -281,6 +281,7 @@ class Candidate:
         switch: the key in ``settings`` that turns its method on. If the user sets that key, the run is still planned,
             and the value decides for or against this candidate.
         allows_patches: whether it may learn small structures from patches of its frames, as a convolutional one can.
+        for_lesions: whether it is chosen only for lesions, or if the user names its weights.
     """
 
     summary: str
@@ -310,6 +311,7 @@ class Candidate:
     segments: str = ""
     switch: str = ""
     allows_patches: bool = False
+    for_lesions: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -26,7 +26,7 @@ from medvid_core.runtime.progress import Progress
 from medvid_core.specs import ModelSpec, Weights, resolve
 from medvid_core.weights import downloads, read_state, unwrap_state
 
-LARGE_MB = 100
+LARGE_MB = 120
 """Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""
 
 

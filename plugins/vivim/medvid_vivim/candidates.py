@@ -10,6 +10,7 @@ from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
 from medvid_vivim.config import VARIANTS, VivimConfig
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
+_CONVNEXT = "timm/convnext_tiny.fb_in22k_ft_in1k"
 
 WEIGHTS = (
     Weights(
@@ -25,6 +26,20 @@ WEIGHTS = (
         trained_on="photographs (ImageNet-1k, ADE20K)",
         keys={r"segformer\.encoder\.block\.2\.17\.layer_norm_1\.weight": (320,), r".*\.block\.2\.18\..*": None},
         settings={"model.encoder": "", "model.variant": "mit_b3"},
+    ),
+    Weights(
+        name="convnext-tiny",
+        source="timm",
+        file="convnext_tiny.fb_in22k_ft_in1k.safetensors",
+        repository=_CONVNEXT,
+        revision="bc48a87f119bae1b06418f5340bfa97ef75d4609",
+        page=f"https://huggingface.co/{_CONVNEXT}",
+        megabytes=114,
+        sha256="77b619e187de71bce58721689da0c009e84cc20677293d7d43105307e34d868a",
+        terms="Apache-2.0",
+        trained_on="photographs (ImageNet-22k, ImageNet-1k)",
+        keys={r"stages\.2\.blocks\.8\.gamma": (384,), r"stages\.2\.blocks\.9\..*": None},
+        settings={"model.encoder": "convnext_tiny"},
     ),
     *TIMM_WEIGHTS,
 )
@@ -59,6 +74,30 @@ def _extend_unet(base: Candidate) -> Candidate:
     return _with_mamba(base, {}, frames=5, memory=2.52)
 
 
+_FOR_LESIONS = Candidate(
+    summary="ConvNeXt-T pretrained on ImageNet, without its last stage",
+    weights="convnext-tiny",
+    settings={
+        "model.encoder": "convnext_tiny",
+        "model.coarsest": 16,
+        "train.trainable": "convnext",
+        "optimizer.name": "muon",
+        "optimizer.lr": 2e-3,
+        "optimizer.lr_scale": {"encoder.net": 0.15},
+        "optimizer.weight_decay": 0.05,
+        "optimizer.decay": "weights",
+        "schedule.name": "cosine",
+        "schedule.unit": "step",
+        "schedule.warmup": 0.05,
+    },
+    sides=(96, 128, 160, 192, 224, 256, 320),
+    cost=7.5,
+    memory=0.7,
+    least_steps=400,
+    output_stride=4,
+    for_lesions=True,
+)
+
 _PUBLISHED = Candidate(
     summary="Vivim on SegFormer, its published encoder",
     weights="segformer-b3",
@@ -79,7 +118,7 @@ _PUBLISHED = Candidate(
 )
 
 CANDIDATES = (
-    *map(_extend_unet, UNET_CANDIDATES),
+    *map(_extend_unet, (_FOR_LESIONS, *UNET_CANDIDATES)),
     _PUBLISHED,
     replace(_PUBLISHED, summary="Vivim on SegFormer, its published encoder, from random weights", weights=""),
 )

@@ -117,6 +117,10 @@ _OVARIAN = {
 
 _HEADS = ("encoder.narrow.", "decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head.", "temporal_stage.")
 
+# With its first two stages and its depthwise convolutions frozen, a ConvNeXt takes twice as many steps on a CPU.
+_OF_CONVNEXT = tuple(f"encoder.net.stages.[23].*{part}" for part in ("downsample.*", "norm.*", "mlp.*", "gamma"))
+_NEW_LAYERS = ("stages.", "maxima.", "statistics.", "motion.", "encoder.finest.", *_HEADS)
+
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
@@ -152,16 +156,18 @@ def medvid_models() -> list[ModelSpec]:
             trainable={
                 "decoder": _HEADS,
                 "temporal": ("encoder.stages.", "stages.", *_HEADS),
+                "convnext": (*_OF_CONVNEXT, *_NEW_LAYERS),
             },
             # loss.edge=none does not read the edges, and the stage is trained last
             unused_parameters=("edgeocr_cls_head.*", "temporal_stage.*"),
             streaming=True,
             variant="medvid_vivim.candidates:describe_variant",
-            shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck"),
+            shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck", "ConvNeXtBlock"),
             card=Card(
                 summary=(
                     "Masks of every frame, with Mamba layers over time. The published network has them in each stage "
-                    "of a SegFormer. Plans use medvid's variant: a U-Net on a ResNet, with light Mamba layers."
+                    "of a SegFormer. Plans use medvid's variant: a U-Net on a ResNet or, for lesions, a ConvNeXt, with "
+                    "light Mamba layers."
                 ),
                 paper=_PAPER,
                 upstream="https://github.com/scott-yjyang/Vivim",

@@ -4,10 +4,12 @@ import pytest
 import timm
 import torch
 
+from medvid.training.optimizer import freeze
 from medvid_core import CheckpointError, ConfigError, OutputSpec
 from medvid_standard.layers.pyramid import import_timm
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
+from medvid_vivim.plugin import medvid_models
 
 OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("background", "a", "b")),)
 
@@ -115,3 +117,11 @@ def test_timm_weights_need_a_timm_encoder():
     segformer = vivim("", depths=(1, 1, 1, 1), widths=(4, 4, 8, 8), heads=(1, 1, 2, 2))
     with pytest.raises(CheckpointError, match=r"Set model\.encoder"):
         import_timm({}, segformer)
+
+
+def test_a_convnext_trains_the_mixing_of_its_deep_stages_and_all_new_layers():
+    model = vivim("test_convnext", clip_maximum=True, clip_statistics=True, full_resolution=True)
+    freeze(model, medvid_models()[0], "convnext")
+    for name, parameter in model.named_parameters():
+        is_early = name.startswith(("encoder.net.stem", "encoder.net.stages.0", "encoder.net.stages.1"))
+        assert parameter.requires_grad != (is_early or "conv_dw" in name), name

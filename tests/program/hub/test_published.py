@@ -41,7 +41,7 @@ def test_a_small_free_file_is_downloaded_once(theirs, tmp_path, capsys):
         found("theirs", theirs).fetch()
 
 
-@pytest.mark.parametrize("change", [{"megabytes": 101}, {"megabytes": 0}, {"restricted": True}])
+@pytest.mark.parametrize("change", [{"megabytes": 121}, {"megabytes": 0}, {"restricted": True}])
 def test_others_need_consent(theirs, change, monkeypatch, capsys):
     class Terminal(io.StringIO):
         def isatty(self):

@@ -227,8 +227,11 @@ def _imitate_scanners(data: Survey, factor: int) -> dict[str, float]:
 
 
 def _choose_mirroring(data: Survey, candidate: Candidate, patients: int) -> tuple[str, Settings]:
-    """Mirror the masks of few patients, unless left and right may carry meaning. A covariate may name the side."""
+    """Mirror lesions and the masks of few patients, unless left and right may matter, as with a covariate."""
     masks = masks_of(data.outputs) if len(data.outputs) == 1 else None
+    has_grey_lesions = data.has_lesions and not data.has_colour  # polyps gain nothing
+    if masks and has_grey_lesions and not (names_sides(data.outputs) or data.has_other_streams):
+        return "mirrored, since a lesion may lie on either side", {"horizontal_flip": 0.5}
     if masks and patients >= FEW_PATIENTS:
         return f"not mirrored, since {counted(patients, 'patient')} show enough variety", {}
     if masks and not (names_sides(data.outputs) or data.has_sided_masks or data.has_other_streams):

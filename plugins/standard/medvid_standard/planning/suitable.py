@@ -33,6 +33,7 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
         changed = {key: given[key] for key in trained if key in given}
         able = [each for each in able if data.segments_s or each.segments in ("", "normal")] or able
         return match_candidates(model, _keep_trainable(able, given), {**trained, **changed}, theirs.name)
+    able = [each for each in able if not each.for_lesions or _is_wanted_for_lesions(request, each, data)] or able
     able = _follow_switches(able, given)
     able = [each for each in able if each.segments in ("", classify_segments(data, given))] or able
     able = [each for each in able if each.segments == "normal"] or able
@@ -82,6 +83,15 @@ def _choose_published_or_not(request: PlanRequest, candidates: list[Candidate]) 
         return published
     its_weights = {each.weights for each in published} - {each.weights for each in others}
     return published if not others or (request.draft.weights and request.draft.weights.name in its_weights) else others
+
+
+def _is_wanted_for_lesions(request: PlanRequest, candidate: Candidate, data: Survey) -> bool:
+    """Whether the user gives weights for a candidate's network or, without any, has lesions and leaves it unchanged."""
+    theirs = request.draft.weights
+    wanted = theirs.settings if theirs else request.given
+    shared = [key for key in candidate.settings if key.startswith("model.") and key in wanted]
+    is_same = all(wanted[key] == candidate.settings[key] for key in shared)
+    return is_same and (bool(shared) if theirs else data.has_lesions and request.obtain is not None)
 
 
 def _follow_switches(candidates: list[Candidate], given: Settings) -> list[Candidate]:

@@ -29,11 +29,18 @@ def offline(monkeypatch, tmp_path):
 
 @pytest.fixture
 def served(monkeypatch, tmp_path):
-    """Stand in for the download of ResNet-18; return the state."""
-    state = timm.create_model("resnet18").state_dict()
-    save_file(state, tmp_path / "resnet18.safetensors")
-    monkeypatch.setattr(published.Found, "fetch", lambda self, agreed=False: tmp_path / "resnet18.safetensors")
-    return state
+    """Stand in for the downloads from timm; return the state of each encoder that has been fetched."""
+    states = {}
+
+    def fetch(found, agreed=False):
+        encoder = found.listed.settings["model.encoder"]
+        if encoder not in states:
+            states[encoder] = timm.create_model(encoder).state_dict()
+            save_file(states[encoder], tmp_path / f"{encoder}.safetensors")
+        return tmp_path / f"{encoder}.safetensors"
+
+    monkeypatch.setattr(published.Found, "fetch", fetch)
+    return states
 
 
 def printed(medvid, capsys, *words):
@@ -73,7 +80,7 @@ def test_a_file_without_a_preset_keeps_its_meaning(medvid, capsys, vtus, tmp_pat
     (tmp_path / "own.yaml").write_text("train:\n  epochs: 3\n")
     words = ("--model", "vivim", "--data", vtus(), "--config", tmp_path / "own.yaml")
     assert printed(medvid, capsys, *words)["preset"] == "full"
-    assert printed(medvid, capsys, *words, "preset=auto")["model.encoder"] == "resnet18"
+    assert printed(medvid, capsys, *words, "preset=auto")["model.encoder"] == "convnext_tiny"
 
 
 @pytest.mark.slow
@@ -83,13 +90,14 @@ def test_a_planned_run_starts_from_its_weights_and_can_be_repeated(medvid, refus
     shown = capsys.readouterr().err
     assert "plan     validation: none, and the last weights are kept" in shown
     record = json.loads((run / "run.json").read_text("utf-8"))
-    assert (record["preset"], record["weights"]["name"], record["plan"]["weights"]) == ("auto", "resnet18", "resnet18")
+    assert record["preset"] == "auto"
+    assert record["weights"]["name"] == record["plan"]["weights"] == "convnext-tiny"
     assert record["origins"]["clip.frames"] == "plan: motion"
     trained = load_model(run).state_dict()
-    torch.testing.assert_close(trained["encoder.net.conv1.weight"], served["conv1.weight"])
+    torch.testing.assert_close(trained["encoder.net.stem.0.weight"], served["convnext_tiny"]["stem.0.weight"])
     medvid("--config", run / "config.yaml", "--out", again)
     torch.testing.assert_close(load_model(again).state_dict(), trained, rtol=0, atol=0)
-    assert json.loads((again / "run.json").read_text("utf-8"))["plan"]["weights"] == "resnet18"
+    assert json.loads((again / "run.json").read_text("utf-8"))["plan"]["weights"] == "convnext-tiny"
     assert "give its --weights again" not in capsys.readouterr().err
     (again / "run.json").write_text(json.dumps(record | {"plan": record["plan"] | {"weights": ""}}), "utf-8")
     medvid("--config", again / "config.yaml", "--out", tmp_path / "third")
@@ -141,7 +149,8 @@ def test_a_comparison_plans_each_model_on_the_same_split(medvid, vtus, served, t
     medvid(*words)
     medvid(*words)  # accepts its own runs
     runs = [tmp_path / "both" / model / "seed0" for model in ("vivim", "unet")]
-    assert [json.loads((run / "run.json").read_text("utf-8"))["weights"]["name"] for run in runs] == ["resnet18"] * 2
+    weights = {json.loads((run / "run.json").read_text("utf-8"))["weights"]["name"] for run in runs}
+    assert weights == {"convnext-tiny", "resnet18"}
     assert len({(run / "splits.json").read_text("utf-8") for run in runs}) == 1
 
 

@@ -876,6 +876,29 @@ def test_labels_of_videos_leave_the_other_methods_as_they_are():
 LESIONS = replace(MASKS, outputs=(NODULE,), has_lesions=True)
 
 
+@pytest.mark.parametrize("machine", [LAPTOP, SERVER])
+def test_only_lesions_get_the_convnext(machine):
+    plan, config = planned(LESIONS, machine=machine)
+    assert (plan.weights, config.train.trainable) == ("convnext-tiny", "convnext")
+    assert planned(MASKS, machine=machine)[0].weights.startswith("resnet")
+
+
+@pytest.mark.parametrize(
+    ("words", "options"),
+    [
+        ((), {"lacking": ("convnext-tiny",)}),
+        ((), {"obtain": None}),
+        (("model.encoder=resnet18",), {}),
+        (("model.coarsest=8",), {}),
+        (("model.encoder=resnet34",), {}),
+        (("model.encoder=resnet34",), {"obtain": None}),
+    ],
+)
+def test_no_other_encoder_and_no_random_one_is_frozen_like_the_convnext(words, options):
+    config = planned(LESIONS, *words, **options)[1]
+    assert (config.train.trainable, config.model.config.encoder[:6]) == ("all", "resnet")
+
+
 def test_beside_stills_a_video_gives_more_clips():
     mixed = replace(LESIONS, videos=1000, still_share=0.98, video_length=101, length=101, mean_length=3, labelled=3)
     plan, config = planned(replace(mixed, val=0.3, val_fixed=True), "train.epochs=1")
@@ -884,3 +907,9 @@ def test_beside_stills_a_video_gives_more_clips():
     assert planned(LESIONS)[1].clip.per_still == 0
     plan, _ = planned(replace(mixed, val=0.3, val_fixed=True), "train.epochs=1", "clip.per_still=0")
     assert f"about {500 * 16 // 4:,} steps of 4 clips" in reason(plan, "schedule")
+
+
+@pytest.mark.parametrize(("has_colour", "chance"), [(False, 0.5), (True, 0)])
+def test_grey_lesions_are_mirrored_however_many_the_patients_are(has_colour, chance):
+    augment = planned(replace(LESIONS, has_colour=has_colour))[1].augment
+    assert (augment.horizontal_flip, augment.vertical_flip) == (chance, 0)
