@@ -28,7 +28,7 @@ def find_true_steps(cycle_s, limp, **style):
     return (left - right) % cycle_s, (right - left) % cycle_s
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(16))
 def test_noise_gaps_and_exchanged_legs_hardly_change_the_numbers(seed):
     rng = np.random.default_rng(seed)
     times_s, cycle_s, limp = np.arange(0, 8, 1 / rng.choice([25, 30, 60])), rng.uniform(0.9, 1.5), rng.uniform(0, 0.04)

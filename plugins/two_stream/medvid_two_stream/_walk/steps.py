@@ -201,7 +201,7 @@ class _Body:
         activities[self.is_turning] = Activity.TURNING
         activities[self.is_sitting] = Activity.SITTING
         shares = [ndimage.uniform_filter1d(1.0 * (activities == each), RATE // 2) for each in Activity]
-        return np.array(list(Activity), object)[np.argmax(shares, axis=0)]  # without flickers
+        return np.asarray(np.array(list(Activity), object)[np.argmax(shares, axis=0)])  # without flickers
 
 
 def _measure_range(values: Array, seconds: float) -> Array:

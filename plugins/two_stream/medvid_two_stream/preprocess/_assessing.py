@@ -92,11 +92,11 @@ class _Person:
 
     @property
     def span_s(self) -> Array:
-        return self.walk.times_s[np.take(self.found["places"], [0, -1])]
+        return np.asarray(self.walk.times_s[np.take(self.found["places"], [0, -1])])
 
     @property
     def score(self) -> float:
-        """Each frame of walking counts fully, one of other movement a fifth, and one at rest hardly."""
+        """How much the person walks. A frame of other movement counts a fifth, and one at rest hardly at all."""
         weights = {Activity.WALKING: 1.0, Activity.TURNING: 0.2, Activity.OTHER: 0.2}
         return sum(weights.get(self.walk.activities[place], 0.01) for place in self.found["places"])
 
@@ -106,14 +106,14 @@ def analyse_people(poses: Mapping[str, Any]) -> list[_Person]:
     times_s, (width, height), people = np.array(poses["times_s"]), poses["size"], []
     for found in poses["people"]:
         own = np.array(found["joints"])
-        joints, visibility = (
-            np.full((len(times_s), *own.shape[1:]), np.nan),
-            np.full((len(times_s), len(JOINTS)), np.nan),
-        )
-        middles, margins = np.median(own[..., 0], axis=1), _EDGE * np.median(measure_height(own))
-        own[(np.minimum(middles, width - middles) < margins) & (width > 6 * margins)] = np.nan
+        middles, margin = np.median(own[..., 0], axis=1), _EDGE * np.median(measure_height(own))
+        if width > 6 * margin:  # in a narrower picture, people are near its sides all the time
+            own[np.minimum(middles, width - middles) < margin] = np.nan
         own[own[..., 1] > height] = np.nan
-        joints[found["places"]], visibility[found["places"]] = own, found["visibility"]
+        joints = np.full((len(times_s), len(JOINTS), 2), np.nan)
+        joints[found["places"]] = own
+        visibility = np.full(joints.shape[:2], np.nan)
+        visibility[found["places"]] = found["visibility"]
         people.append(_Person(found, find_steps(times_s, joints, visibility)))
     return people
 
@@ -157,7 +157,7 @@ def _describe_following(patient: _Person, others: Sequence[_Person]) -> Iterator
 
 
 def _warn_of_others(patient: _Person, others: Sequence[_Person]) -> Iterator[str]:
-    """Somebody who leaves the picture and returns counts as another person."""
+    """Yield a caution for each other person who may be the patient, such as one who has left and come back."""
     advice = "Check on the page that the skeleton lies on the patient."
     for other in others:
         start_s, end_s = other.span_s

@@ -84,7 +84,7 @@ def follow_people(detect: Detector, read: Callable[[int], Array], times_s: Seque
         times_s: when the frames were taken, rising.
     """
     follower = _Follower(detect)
-    windows, searched_s = list(list_windows(*read(0).shape[:2])), 0.0
+    windows, searched_s = list(_list_windows(*read(0).shape[:2])), 0.0
     for place, time_s in enumerate(times_s):
         before_s = searched_s
         searched_s += (time_s - times_s[max(0, place - 1)]) * (1 if follower.live else 2)  # the trackers leave time
@@ -109,7 +109,7 @@ def follow_people(detect: Detector, read: Callable[[int], Array], times_s: Seque
     return [Trail(dict(sorted(trail.poses.items()))) for trail in lasting]
 
 
-def list_windows(height: int, width: int) -> Iterator[tuple[Boxes, float, float]]:
+def _list_windows(height: int, width: int) -> Iterator[tuple[Boxes, float, float]]:
     """Yield the overlapping windows of the search, each with its period and with the share of it that has passed."""
     for level in range(3):
         side = max(height, width) / 2**level
@@ -160,8 +160,9 @@ class _Follower:
             ):
                 continue
             lost = (each for each in self.live.values() if time_s not in each.poses and each.fits(pose, time_s))
-            if (trail := next(lost, None)) is None:
-                self.trails.append(trail := Trail())
+            trail = next(lost, Trail())
+            if not trail.poses:
+                self.trails.append(trail)
                 self.start(trail)
             trail.poses[time_s] = pose
 
