@@ -30,6 +30,7 @@ COMMON_OPTIONS = ("--help", "--verbose", "--strict-plugins", "--device")
 """Options that the page of commands explains once, at its top."""
 OUR_LICENCE = "Apache-2.0"
 """The licence that the page of models names once, at its top."""
+_MAIN_COMMANDS = ("train", "predict")
 _OPTION_COLUMNS = ("argument", "meaning")
 _SETTING_COLUMNS = ("key", "type", "default", "meaning")
 _ADDRESS = re.compile(r"https://\S*[\w/]")
@@ -142,14 +143,16 @@ def commands() -> dict[str, argparse.ArgumentParser]:
 
 
 def options(*command: str) -> str:
-    """Return the options of a sub-command. Those that it shares with `train` are only named, if there are several."""
+    """Return the options of a sub-command. Several that it shares with `train` or `predict` are only named."""
     name, parsers = " ".join(command), commands()
-    rows = _list_options(parsers[name])
-    shared = [row for row in _list_options(parsers["train"]) if row in rows and row[0].startswith("`--")]
-    if name == "train" or len(shared) < 2:
-        return table(_OPTION_COLUMNS, rows)
-    own = table(_OPTION_COLUMNS, [row for row in rows if row not in shared])
-    return f"{own}\n\nAs for [train](#train): {', '.join(option for option, _ in shared)}."
+    rows, references = _list_options(parsers[name]), []
+    for other in () if name in _MAIN_COMMANDS else _MAIN_COMMANDS:
+        shared = [row for row in _list_options(parsers[other]) if row in rows]
+        if len(shared) > 1:
+            rows = [row for row in rows if row not in shared]
+            references.append(f"As for [{other}](#{other}): {', '.join(option for option, _ in shared)}.")
+    own = [table(_OPTION_COLUMNS, rows)] if rows else []
+    return "\n\n".join(own + references)
 
 
 def _list_options(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
@@ -286,8 +289,11 @@ def plugin_api() -> str:
 
 
 def describe_objects(paths: Iterable[str]) -> str:
-    """Return a section for each dotted path, without the internal members."""
-    sections = [describe_object(path, INTERNAL_MEMBERS.get(path.rpartition(".")[2], "").split()) for path in paths]
+    """Return a section for each dotted path, without the internal members, and the card that all specs share."""
+    sections = []
+    for path in paths:
+        internal = INTERNAL_MEMBERS.get(path.rpartition(".")[2], "").split()
+        sections.append(describe_object(path, [*internal, "card"]))
     return "\n\n".join(sections)
 
 
