@@ -36,10 +36,10 @@ def write_clips(root: Path, patients: int, seed: int) -> None:
                 Image.fromarray(mask).save(masks / f"{number:04d}.png")
 
 
-def write_video(path: Path) -> None:
+def write_video(path: Path, frames: int = 4, rate: int = 25) -> None:
     with av.open(str(path), "w") as container:
-        stream = container.add_stream("mpeg4", rate=25, width=48, height=32)
-        for frame in np.random.default_rng(0).integers(0, 255, (4, 32, 48, 3), np.uint8):
+        stream = container.add_stream("mpeg4", rate=rate, width=48, height=32)
+        for frame in np.random.default_rng(0).integers(0, 255, (frames, 32, 48, 3), np.uint8):
             container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, "rgb24")))
         container.mux(stream.encode())
 
@@ -97,6 +97,23 @@ def test_the_walk_through_writes_what_the_home_page_says(docs, walked):
     assert [Image.open(path).size for path in (walked / "masks/video/masks").iterdir()] == [(48, 32)] * 4
     (table,) = (walked / "runs/mine").glob("evaluation-*/cases.csv")
     assert [row["case_id"] for row in read_rows(table)] == ["patient01", "patient02"]
+
+
+def test_the_table_of_phases_passes_the_check(docs, medvid, tmp_path, monkeypatch, capsys):
+    page = docs.text("docs/how-to/phases.md")
+    monkeypatch.chdir(tmp_path)
+    table = Path("operations/phases.csv")
+    table.parent.mkdir()
+    table.write_text(page.blocks("text")[0], "utf-8")
+    write_video(table.parent / "op1.mp4", frames=160, rate=1)
+    write_video(table.parent / "op2.mp4", frames=170, rate=1)
+
+    medvid(*page.blocks("bash")[0].splitlines()[0].split()[1:])
+
+    lines = [line.split() for line in capsys.readouterr().out.splitlines()]
+    seconds = {words[1]: int(words[-1]) for words in lines if words[:1] == ["frame_label"]}
+    assert seconds == {"preparation": 40 + 55, "dissection": 95 + 95, "closure": 25 + 20}
+    assert Path("check/check.html").is_file()
 
 
 @pytest.mark.slow
