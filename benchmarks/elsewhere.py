@@ -27,7 +27,7 @@ from typing import Any
 import numpy as np
 from measuring import RIVALS, measured, say, table
 from other_scanners import HELD_OUT, KNOWN, apply_changes
-from real_patients import format_hearts, run_nnunet, score_hearts, set_aside
+from real_patients import format_hearts, score_hearts, set_aside
 from real_videos import Question, write_data
 
 import medvid
@@ -130,10 +130,6 @@ def run_model(name: str, model: str, arguments: argparse.Namespace) -> None:
     keep("unchanged", score_cases, predictor, cases, "unchanged")
     if name == "camus":
         keep("hearts", score_hearts, folder / "run", held, folder / "held")
-    if name == "camus" and model == "vivim" and arguments.nnunet:
-        keep(
-            "nnunet", run_nnunet, arguments.nnunet, data / "nnunet", folder, *map(medvid.open_dataset, (training, held))
-        )
     if name == "camus" and arguments.clips:
         keep("clips", predict_clips, folder / "run", arguments.clips, folder / "clips")
     for change in CHANGES[name]:
@@ -181,7 +177,6 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=CHANGES, default=list(CHANGES))
     parser.add_argument("--models", nargs="+", choices=MODELS, default=MODELS)
     parser.add_argument("--minutes", type=float, help="train.minutes, without timings; 24 suits one thread")
-    parser.add_argument("--nnunet", metavar="PYTHON", help="an interpreter with nnunetv2, to train it on CAMUS too")
     parser.add_argument("--table", action="store_true", help="train nothing; show what is finished")
     arguments = parser.parse_args()
     for name in arguments.only:
@@ -194,8 +189,6 @@ def main() -> None:
             format_table(name, {model: dict(list_figures(name, each)) for model, each in results.items()}), end="\n\n"
         )
         if hearts := {model: each["hearts"] for model, each in results.items() if "hearts" in each}:
-            if nnunet := results.get("vivim", {}).get("nnunet"):
-                hearts["nnU-Net 2D"] = nnunet
             print(format_hearts(hearts), end="\n\n")
         if clips := {model: each["clips"] for model, each in results.items() if "clips" in each}:
             print(format_table("real clip", clips), end="\n\n")

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-import re
-import resource
 import subprocess
 import sys
 import time
@@ -17,7 +14,6 @@ from typing import Any
 import torch
 
 RIVALS = Path(__file__).with_name("rivals")
-MIB = 2**20
 
 
 def seconds(run: Callable[[], Any], device: torch.device) -> float:
@@ -44,28 +40,6 @@ def measured(*words: object) -> dict[str, float]:
         sys.exit(f"{words[0]} failed.")
     peak = used.ru_maxrss / (2**30 if sys.platform == "darwin" else 2**20)
     return {"cpu_s": used.ru_utime + used.ru_stime, "wall_s": time.perf_counter() - began, "peak_gib": peak}
-
-
-def forget_peak(device: torch.device) -> float:
-    """Reset the measurement of peak memory; return the memory in use, in MiB."""
-    if device.type == "cuda":
-        torch.cuda.reset_peak_memory_stats(device)
-        return torch.cuda.memory_allocated(device) / MIB
-    with contextlib.suppress(OSError):  # outside Linux only growth beyond the peak so far can be measured
-        Path("/proc/self/clear_refs").write_text("5")
-    return peak(device)
-
-
-def peak(device: torch.device) -> float:
-    """Peak memory since `forget_peak`, in MiB: resident set of this process, or allocated on the GPU."""
-    if device.type == "cuda":
-        return torch.cuda.max_memory_allocated(device) / MIB
-    try:  # not ru_maxrss first: on Linux, a child's starts from its parent's
-        status = Path("/proc/self/status").read_text()
-        return int(re.search(r"^VmHWM:\s+(\d+) kB", status, re.MULTILINE)[1]) / 1024
-    except (OSError, TypeError):
-        unit = 1 if sys.platform == "darwin" else 1024
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / MIB
 
 
 def in_child(script: str, *words: str, **environment: str) -> Any:
@@ -107,11 +81,6 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """A Markdown table; all columns but the first are aligned to the right."""
     lines = [head, ["---", *["---:"] * (len(head) - 1)], *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
-
-
-def verdict(what: str, holds: bool, found: str) -> str:
-    """One line that says whether a check of correctness has passed."""
-    return f"- {what}: **{'yes' if holds else 'NO'}** ({found})"
 
 
 def machine(device: torch.device) -> str:

@@ -22,8 +22,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 
-from measuring import table
-from real_patients import measured
+from measuring import measured, table
 
 from medvid.settings.composition import compose
 from medvid_core import plugins

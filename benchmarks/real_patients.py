@@ -1,9 +1,8 @@
-"""Set patients aside, score masks of their hearts, and train nnU-Net beside our models, for ``elsewhere.py``."""
+"""Set patients aside, and score masks of their hearts, for ``elsewhere.py``."""
 
 from __future__ import annotations
 
 import csv
-import json
 import random
 import shutil
 from collections.abc import Callable, Iterator
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from measuring import RIVALS, measured, table
+from measuring import table
 from PIL import Image
 
 import medvid
@@ -51,12 +50,12 @@ def name_of(case: Case) -> str:
     return safe_names([case.case_id])[0]
 
 
-def labelled(case: Case) -> Iterator[tuple[int, Array, Array]]:
-    """Yield number, grey picture and mask of each labelled frame."""
+def labelled(case: Case) -> Iterator[tuple[int, Array]]:
+    """Yield the number and the mask of each labelled frame."""
     frames = list(case.annotated or range(case.frames))
     images = read_images(case.streams["video"], frames)
     masks, _ = read_case_masks(case, frames, images.shape[1:3])
-    yield from zip(frames, images.mean(3).round().astype(np.uint8), masks, strict=True)
+    yield from zip(frames, masks, strict=True)
 
 
 def scored(index: Index, mask_file: Callable[[Case, int], Path]) -> Result:
@@ -70,7 +69,7 @@ def scored(index: Index, mask_file: Callable[[Case, int], Path]) -> Result:
     dice: dict[str, dict[str, list[float]]] = {name: {} for name in task_of(output).classes(output)}
     fractions, alone = {}, len({case.group_id for case in index.cases}) == len(index.cases)
     for case in index.cases:
-        pairs = [(true, np.asarray(Image.open(mask_file(case, frame)))) for frame, _, true in labelled(case)]
+        pairs = [(true, np.asarray(Image.open(mask_file(case, frame)))) for frame, true in labelled(case)]
         for number, by_patient in enumerate(dice.values(), 1):
             for true, found in pairs:
                 one, other = true == number, (found == number) & (true != UNLABELLED)
@@ -92,29 +91,6 @@ def score_hearts(run: Path, held: Path, out: Path) -> Result:
     medvid.predict(run, held, out, video=False, progress=False)
     index = medvid.open_dataset(held)
     return scored(index, lambda case, frame: sorted((out / name_of(case)).glob("masks/*.png"))[frame])
-
-
-def run_nnunet(python: str, folder: Path, beside: Path, dev: Index, held: Index) -> Result:
-    """Train nnU-Net on the patients of another result's run, for as long as that took."""
-    parts = json.loads((beside / "run" / "splits.json").read_text())
-    learnt = [case for case in dev.cases if case.case_id in {*parts["train"], *parts["val"]}]
-    raw, output = folder / "raw" / "Dataset001_frames", masks_of(dev.outputs)
-    assert output is not None
-    shutil.rmtree(folder, ignore_errors=True)
-    for name in ("imagesTr", "labelsTr", "imagesTs"):
-        (raw / name).mkdir(parents=True)
-    for kind, cases in (("Tr", learnt), ("Ts", held.cases)):
-        for case in cases:
-            for frame, image, mask in labelled(case):
-                Image.fromarray(image).save(raw / f"images{kind}" / f"{name_of(case)}-{frame}_0000.png")
-                if kind == "Tr":
-                    Image.fromarray(mask).save(raw / "labelsTr" / f"{name_of(case)}-{frame}.png")
-    labels = {name: number for number, name in enumerate(("background", *task_of(output).classes(output)))}
-    about = {"channel_names": {"0": "grey"}, "labels": labels, "file_ending": ".png"}
-    (raw / "dataset.json").write_text(json.dumps(about | {"numTraining": len(list((raw / "labelsTr").iterdir()))}))
-    seconds = json.loads((beside / "result.json").read_text())["cost"]["cpu_s"]
-    measured(python, RIVALS / "nnunet_2d.py", folder, seconds, 0)
-    return scored(held, lambda case, frame: folder / "predicted" / f"{name_of(case)}-{frame}.png")
 
 
 def format_mean(values: Array, digits: int) -> str:

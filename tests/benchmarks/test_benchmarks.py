@@ -97,25 +97,6 @@ def test_what_one_frame_says(benchmark_named, capsys):
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-def test_whole_systems(benchmark_named, capsys):
-    words = ["--quick", "--rounds", "1", "--threads", "1", "--recipes", "Vivim, ResNet-18", "--precision", "bf16"]
-    assert benchmark_named("systems").main(words) == 0
-    text = capsys.readouterr().out
-    assert text.count("| Vivim, ResNet-18 |") == text.count("| MONAI ") == 2
-    assert "agree with those in plain float32: **yes**" in text
-
-
-def test_operations_of_attention_and_grouped_convolutions(benchmark_named):
-    """The gradient of each operand costs as much as the product itself."""
-    operations = benchmark_named("recipes").operations
-    x, conv = torch.randn(2, 4, 6, 8, requires_grad=True), torch.nn.Conv2d(4, 4, 3, padding=1, groups=4)
-    assert operations(lambda: conv(x).sum().backward()) == 3 * 2 * x.numel() * 9
-    attention = torch.nn.functional.scaled_dot_product_attention
-    assert operations(lambda: attention(x, x, x).sum().backward()) == 3 * 2 * 2 * x.numel() * 6
-
-
-@pytest.mark.exhaustive
-@pytest.mark.slow
 def test_reading(benchmark_named, tmp_path, capsys):
     reading = benchmark_named("reading")
     reading.write_inputs(tmp_path, 24, shrink=12)
