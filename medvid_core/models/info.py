@@ -49,7 +49,8 @@ SYNTHETIC = "The model was trained on synthetic clips: expect it to fail on real
 
 NO_HEALTHY_FRAMES = (
     "No training frame is without a lesion, so false alarms on healthy tissue are neither learnt nor measured. Add "
-    "healthy videos, which need no drawing: write none in their column mask."
+    "healthy videos, which need no drawing: write none in their column mask, or put them into a folder called "
+    "healthy and set dataset=paired."
 )
 
 POSITION_CAUTION = (

@@ -14,26 +14,24 @@ from medvid_core.data import stem
 
 Words = tuple[str, ...]
 
-_MASK_WORD = re.compile(r"(gt|ground|truth|groundtruth|mask|seg|segmentation|label|labelmap|ann|annotation)s?")
-_PICTURE_WORD = re.compile(r"(image|img|picture|frame|video|original|input|jpegimage)s?")
+MASK_WORD = re.compile(r"(gt|(ground[-_. ]?)?truth|mask|seg|segmentation|label|labelmap|ann|annotation)s?")
+_ROLE_WORD = re.compile(rf"{MASK_WORD.pattern}|(image|img|picture|frame|video|original|input|jpegimage)s?")
 
 
 def split_words(name: str) -> Words:
     """Return the words and numbers of a name in lower case, without leading zeros."""
     spaced = re.sub(r"(?<=[a-z]{3})(?=[A-Z])", " ", name)
-    return tuple(word.lstrip("0") or "0" for word in re.findall(r"\d+|[^\W\d_]+", spaced.lower()))
+    return tuple(word.lstrip("0") or "0" for word in re.findall(r"ground[-_. ]truths?|\d+|[^\W\d_]+", spaced.lower()))
 
 
 def strip_roles(name: str) -> Words:
     """Return the words of a name without those that mean picture or mask."""
-    return tuple(
-        word for word in split_words(name) if not (_MASK_WORD.fullmatch(word) or _PICTURE_WORD.fullmatch(word))
-    )
+    return tuple(word for word in split_words(name) if not _ROLE_WORD.fullmatch(word))
 
 
 def has_mask_word(name: str) -> bool:
     """Whether a word of a name means mask."""
-    return any(map(_MASK_WORD.fullmatch, split_words(name)))
+    return any(map(MASK_WORD.fullmatch, split_words(name)))
 
 
 def are_parallel(folders: Sequence[Path]) -> bool:

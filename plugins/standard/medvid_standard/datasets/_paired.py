@@ -36,11 +36,17 @@ from medvid_standard.datasets.ovarian import read_cases
 from medvid_standard.datasets.unlabelled import listed
 from medvid_standard.datasets.videos import VideosConfig
 from medvid_standard.formats.series import DICOM_READERS
-from medvid_standard.vocabulary import names_organ
+from medvid_standard.vocabulary import names_lesion, names_organ
 
 LAYOUT = "images/NAME.png with masks/NAME.png, or NAME.png with NAME_mask.png, in any subfolders"
-_HEALTHY = Remark("clips without masks in a folder called healthy or normal are taken to show no class in any frame")
+_HEALTHY = "clips without masks in a folder called healthy or normal are taken to show no class in any frame"
+_IF_ORGAN = "That is wrong for an organ: rename the folder then. For a lesion, confirm it with dataset.classes=[lesion]"
 _DEPTH, _MOST_FOLDERS, _LOOKED_AT = 6, 200, 5
+_MOST_FILES = 50
+_BOX_FORMATS = {
+    "YOLO": ("txt", re.compile(rb"\A\s*\d+([ \t]+[01](\.\d+)?){4,}\s*$", re.MULTILINE)),
+    "Pascal VOC": ("xml", re.compile(rb"<bndbox>")),
+}
 
 
 class _Folder(NamedTuple):
@@ -62,6 +68,19 @@ def can_read(root: Path) -> bool:
     return not any(check(root) for check in checks if check is not can_read)
 
 
+def explain_boxes(root: Path) -> str:
+    """Return advice if a folder holds boxes of YOLO or Pascal VOC, and otherwise an empty text."""
+    for (name, (ending, pattern)), depth in itertools.product(_BOX_FORMATS.items(), range(4)):
+        for path in itertools.islice(filter(Path.is_file, root.glob(f"{'*/' * depth}*.{ending}")), _MOST_FILES):
+            with path.open("rb") as file:
+                if pattern.search(file.read(4096)):
+                    return (
+                        f"{path} is in the {name} format for boxes, which medvid does not read: training needs masks. "
+                        "Export the annotations as COCO or CVAT, and make masks of the boxes with medvid-run annotate."
+                    )
+    return ""
+
+
 def index(root: Path | None, config: VideosConfig) -> Index:
     """List the clips that have masks or are healthy.
 
@@ -79,11 +98,12 @@ def index(root: Path | None, config: VideosConfig) -> Index:
     suffixes = {find_suffix(path, mask) for path, own in masks.items() for mask in own}
     settled, cases, skipped, notes = plan(config), [], dict[str, str](), list[str]()
     has_organs = any(map(names_organ, settled.classes))  # healthy people have them too
+    healthy = Remark(_HEALTHY) if any(map(names_lesion, settled.classes)) else f"{_HEALTHY}. {_IF_ORGAN}"
     for case, media in _list_cases(root, folders, config, skipped, notes):
         if any(path in masks for path in media.paths):
             cases.append(_add_masks(case, media, [masks.get(path, []) for path in media.paths], settled, suffixes))
         elif not has_organs and any(map(_is_healthy, media.paths[0].parent.relative_to(root).parts)):
-            cases.append(join_masks(replace(case, notes=(*case.notes, _HEALTHY)), [], settled))
+            cases.append(join_masks(replace(case, notes=(*case.notes, healthy)), [], settled))
         else:
             skipped[case.case_id] = UnlabelledRemark("it has no mask")
     parts = {case.split or "train" for case in cases}

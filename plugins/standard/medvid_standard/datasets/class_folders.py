@@ -152,10 +152,13 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
     if not any(found.values()):  # NRRD files count only if there are no other clips
         skipped, masks = {}, []
         found = {name: _cases(folders[name], skipped, masks, config, volumes=True) for name in chosen}
-    shown = few([path.relative_to(root).as_posix() for path in masks], 3)
     new = NewData.get_current()
     is_sure = config.classes or (new and folders.keys() & new.list_classes("classification", "ordinal"))
-    if masks and not is_sure and _are_numbered(folders):
+    if may_be_patients := not is_sure and _are_numbered(folders):  # a mask may lie in another folder than its picture
+        firsts = ([Path(case.streams["video"].paths[0]) for case in own] for own in found.values())
+        masks += sorted(path for paths in firsts for path in masks_among(paths))
+    shown = few([path.relative_to(root).as_posix() for path in masks], 3)
+    if masks and may_be_patients:
         raise DataError(
             f"The folders in {root} are numbered and hold clips with masks ({shown}): they look like patients, not "
             f"like classes. {_LEARN_MASKS} If the folders are classes, name them with dataset.classes=[…]."

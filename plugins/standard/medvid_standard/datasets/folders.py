@@ -15,8 +15,6 @@ from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.frame_order import in_frame_order, with_order_notes
 
-"""In the notes on sound clips that are left out on purpose."""
-
 _DIGITS = re.compile(r"([0-9]+)")
 _FRAME = re.compile(r"(?<![a-z])(?:frames?|frm)[-_ =]?([0-9]+)(?!\.?[0-9])", re.IGNORECASE)
 _NUMBER = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?")

@@ -13,11 +13,11 @@ from medvid_core.data import read_images, stem
 from medvid_core.data.readers.frames import SUFFIXES
 from medvid_core.data.readers.masks import squares
 from medvid_core.errors import DataError
+from medvid_standard.datasets._mask_names import MASK_WORD
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.media import Media, clip_reader, clips_of
 
-_WORD = r"(?:gt|ground[-_ ]?truth|masks?|segs?|segmentations?|labels?|labelmap|annotations?|roi)"
-_MARKED = re.compile(rf"(?:^|[-_. ]){_WORD}(?:$|[-_. 0-9])", re.IGNORECASE)
+_MARKED = re.compile(rf"(?:^|[-_. ])(?:{MASK_WORD.pattern}|roi)(?:$|[-_. 0-9])", re.IGNORECASE)
 _CERTAIN = re.compile(r"[-_.](?:gt|masks?)$", re.IGNORECASE)
 _MOST_VALUES = 16
 

@@ -10,7 +10,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid.cohort import find_loose_videos
+from medvid.cohort import Remark, find_loose_videos
 from medvid.settings.layers import user_settings
 from medvid_core.data import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
@@ -172,6 +172,33 @@ def test_a_normal_heart_without_a_mask_is_unlabelled(data):
     save_stills(data)
     save(data / "normal/1.png", draw_tissue(20))
     assert list(medvid.open_dataset(data, classes=["lv"]).skipped) == ["normal/1"]
+
+
+def test_a_normal_folder_is_doubted_until_the_class_is_named_as_a_lesion(data):
+    save_stills(data)
+    save(data / "normal/1.png", draw_tissue(20))
+    doubt, remark = (medvid.open_dataset(data, classes=names).cases[-1].notes[-1] for names in ([], ["lesion"]))
+    assert (type(doubt), type(remark)) == (str, Remark)
+    assert "wrong for an organ: rename the folder" in doubt
+    (data / "normal").rename(data / "volunteers")
+    assert list(medvid.open_dataset(data).skipped) == ["volunteers/1"]
+
+
+@pytest.mark.parametrize("with_regions", [[], [3]])
+def test_patients_with_a_folder_for_each_file_are_no_classes(data, with_regions):
+    picture, mask = "IMD00{0}/IMD00{0}_Dermoscopic_Image/IMD00{0}.bmp", "IMD00{0}/IMD00{0}_lesion/IMD00{0}_lesion.bmp"
+    save_stills(data, picture, mask)
+    save_stills(data, picture, "IMD00{0}/IMD00{0}_roi/IMD00{0}_R1_Label4.bmp", with_regions)
+    with pytest.raises(DataError, match=r"IMD000_lesion.bmp.*look like patients.*write a manifest"):
+        medvid.open_dataset(data)
+    (data / "manifest.csv").write_text("\n".join(["file,mask", *map(f"{picture},{mask}".format, range(8))]))
+    assert [count_pixels(case) for case in medvid.open_dataset(data).cases] == [[100]] * 8
+
+
+def test_ground_glass_is_no_ground_truth(data):
+    save_stills(data, "ground_glass/a{}.png", "ground_glass/a{}_mask.png")
+    save_stills(data, "solid/b{}.png", "solid/b{}_mask.png")
+    assert [count_pixels(case) for case in medvid.open_dataset(data, stills=True).cases] == [[100]] * 16
 
 
 def test_none_in_a_manifest_means_healthy(data):
