@@ -113,7 +113,12 @@ class Scorer:
         assert own is not None
         for block in segment_case(model, own, case, self.windows, self.prompts(case)):
             self.on_masks(case, block)
-            yield replace(block, probabilities=self._convert({own.name: block.probabilities})[own.name])
+            detections = {
+                frame: (self._convert({own.name: confidence[None]})[own.name][0], affine)
+                for frame, (confidence, affine) in block.detections.items()
+            }
+            probabilities = self._convert({own.name: block.probabilities})[own.name]
+            yield replace(block, probabilities=probabilities, detections=detections)
 
     def predict(self, model: nn.Module, case: Case, adaptation: Adaptation | None = None) -> ScoredCase:
         """Return the predictions for a case other than masks, with the ground truth."""

@@ -66,8 +66,8 @@ class FrameBlock:
         source_size: height and width of the source in pixels.
         adaptation: what was done to the video for the network. It is already undone in the probabilities.
         quality: in the last block of a video, the estimate for all its masks; None if there is none.
-        detections: by frame, the confidence [h,w] of all lesions, also below the threshold, with its own ``affine``.
-            It is -1 in faint pixels, which connect the fragments of a lesion.
+        detections: by frame, the confidence [K,h,w] of all lesions, also below the threshold, with its own ``affine``.
+            It lies in each pixel's likeliest class of lesions, and is -1 in the faint pixels that connect fragments.
         tracks: the lesions that the masks show. They are complete once the last block has come.
     """
 
@@ -77,7 +77,7 @@ class FrameBlock:
     source_size: tuple[int, int]
     adaptation: Adaptation | None = field(default=None, kw_only=True)
     quality: Quality | None = field(default=None, kw_only=True)
-    detections: Mapping[int, tuple[Array, Array]] = field(default_factory=dict, kw_only=True)
+    detections: Mapping[int, tuple[Tensor, Array]] = field(default_factory=dict, kw_only=True)
     tracks: Sequence[Any] = field(default=(), kw_only=True)
 
     def classes(self, places: Sequence[int]) -> Array:

@@ -123,7 +123,7 @@ def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
     if not own.matrix and not own.outline:
         return replace(block, adaptation=adaptation)
     maps = block.probabilities
-    inside = _fill_outline(own, block.affine, (maps.shape[2], maps.shape[3])).numpy()
+    inside = _fill_outline(own, block.affine, (maps.shape[2], maps.shape[3]))
     detections = {frame: (confidence * inside, affine) for frame, (confidence, affine) in block.detections.items()}
     box, size = _find_seen_box(block)
     affine = crop_affine(box, size)

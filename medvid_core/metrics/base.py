@@ -58,7 +58,7 @@ class ScoredFrames:
     ) -> None:
         self.probabilities, self._mask, self.labelled = probabilities, mask, labelled
         self.spacing, self.indices, self.case, self.window = spacing, tuple(indices), case, window
-        self.detections: Mapping[int, tuple[Array, Array]] = {}
+        self.detections: Mapping[int, tuple[Tensor, Array]] = {}
 
     @functools.cached_property
     def mask(self) -> Tensor:

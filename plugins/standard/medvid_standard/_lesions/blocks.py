@@ -34,8 +34,9 @@ def follow_blocks(
 ) -> Iterator[FrameBlock]:
     """Yield the blocks without the lesions below a threshold; see `FrameBlock.detections` and `FrameBlock.tracks`."""
     times_s = find_seconds(video, np.arange(video.frames))
-    gap_s = measure_gap(times_s)
-    follower, waiting = LesionFollower(list_lesion_values(output), threshold, gap_s), deque[FrameBlock]()
+    follower = LesionFollower(list_lesion_values(output), threshold, measure_gap(times_s))
+    channels = torch.tensor(follower.classes if len(output.classes) > 1 else [0])
+    waiting = deque[FrameBlock]()
 
     def list_frames() -> Iterator[tuple[int, float, Array, Array]]:
         for block in blocks:
@@ -47,6 +48,9 @@ def follow_blocks(
     for first in decided:
         block = waiting.popleft()
         maps, confidences = zip(first, *itertools.islice(decided, len(block.frames) - 1), strict=True)
-        detections = {frame: (own, block.affine.numpy()) for frame, own in zip(block.frames, confidences, strict=True)}
+        likeliest = channels[block.probabilities[:, channels].max(1, keepdim=True).indices]
+        by_class = torch.zeros_like(block.probabilities, dtype=torch.float64)
+        by_class.scatter_(1, likeliest, torch.from_numpy(np.stack(confidences))[:, None])
+        detections = {frame: (own, block.affine.numpy()) for frame, own in zip(block.frames, by_class, strict=True)}
         probabilities = torch.from_numpy(np.stack(maps)) if threshold else block.probabilities
         yield replace(block, probabilities=probabilities, detections=detections, tracks=follower.kept)

@@ -21,6 +21,7 @@ from medvid_core.data import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_standard._lesions.blocks import find_seconds, list_lesion_values
 from medvid_standard._lesions.following import MOST_PIECES, Linker, find_pieces
+from medvid_standard.metrics.gather import remembered
 
 THRESHOLDS = np.append(0, special.expit(np.arange(0.25, 10, 0.25)).round(5))
 """The confidences at which the curves are taken. They are denser towards 1."""
@@ -34,18 +35,46 @@ class _LesionRatio(Metric):
 
     thread_safe = True
 
+    def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
+        """Return the columns of `_compare`, which all scores of lesions share."""
+        columns = remembered(frames, "lesions", lambda: self._compare(frames))
+        return {f"{self.name}/{name}": torch.from_numpy(column) for name, column in columns.items()}
+
+    def _compare(self, frames: ScoredFrames) -> dict[str, Floats]:
+        """Return the maxima [T,3] of `_read`, the rows [T,2,32,7] of `match_pieces`, and the times and durations."""
+        count, video = len(frames.labelled), frames.case
+        maxima, pieces = np.zeros((count, 3)), np.full((count, 2, MOST_PIECES, 7), np.nan)
+        for place in range(count):
+            maps = self._read(frames, place)
+            maxima[place] = [each.max() for each in maps]
+            for side, found in enumerate(match_pieces(*maps)):
+                pieces[place, side, : len(found)] = found
+        times_s = find_seconds(video, np.array(frames.indices or range(count)))
+        last = video.frames - 1 if video else 1
+        durations_s = np.full(count, np.ptp(find_seconds(video, np.array([0, last]))) / max(1, last))  # 0 in a still
+        return {"maxima": maxima, "pieces": pieces, "times": times_s, "durations": durations_s}
+
     def _read(self, frames: ScoredFrames, place: int) -> tuple[Bools, Bools, Floats]:
         """Return where lesions are drawn, where they are marked, and the confidence of all candidates, [H,W] each."""
         values, mask = list_lesion_values(self.outputs[0]), frames.mask_array[place]
         is_labelled = mask != UNLABELLED
         is_marked = np.isin(frames.predicted_array[place], values) & is_labelled
         confidence: Array = is_marked.astype(np.float64)
-        if frames.detections:
-            confidence, affine = frames.detections[frames.indices[place]]
-            confidence = cv2.warpAffine(
-                confidence, affine[:2], mask.shape[::-1], flags=cv2.WARP_INVERSE_MAP | cv2.INTER_NEAREST
-            )
+        if frames.detections and self.outputs[0].lesions:
+            by_class, affine = frames.detections[frames.indices[place]]
+            confidence = (by_class[0] if len(by_class) == 1 else by_class[values].sum(0)).numpy()
+            flags = cv2.WARP_INVERSE_MAP | cv2.INTER_NEAREST
+            confidence = cv2.warpAffine(confidence, affine[:2], mask.shape[::-1], flags=flags)
         return np.isin(mask, values), is_marked, confidence * is_labelled
+
+    def _link(self, values: Mapping[str, Floats], side: int) -> Floats:
+        """Return the last three columns of `match_pieces` [3,N], each as its highest value along a track."""
+        linker, tracks = Linker(), defaultdict(list)
+        for both, time_s in zip(*(values.get(f"{self.name}/{name}", ()) for name in ("pieces", "times")), strict=True):
+            pieces = both[side][~np.isnan(both[side, :, 0])]
+            for track, piece in zip(linker.link(pieces[:, :4], time_s), pieces, strict=True):
+                tracks[track].append(piece[4:])
+        return np.reshape([np.max(own, axis=0) for own in tracks.values()], (-1, 3)).T
 
     def _tabulate(self, is_marked: Array, confidences: Floats, total: float) -> dict[str, float | Floats]:
         count, curve = float(is_marked.sum()), (confidences[confidences > 0, None] >= THRESHOLDS).sum(0)
@@ -62,43 +91,14 @@ class _LesionRatio(Metric):
 class EmptyFramesMarked(_LesionRatio):
     """Share of the frames without a drawn lesion in which one is marked."""
 
-    def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return whether each frame has a drawn lesion, whether it has a marked one, and its highest confidence."""
-        rows = [[each.max() for each in self._read(frames, place)] for place in range(len(frames.labelled))]
-        return {f"{self.name}/frames": torch.from_numpy(np.array(rows, np.float64))}
-
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Count the empty frames."""
-        rows = values.get(f"{self.name}/frames", np.zeros((0, 3)))
+        rows = values.get(f"{self.name}/maxima", np.zeros((0, 3)))
         _, is_marked, confidences = rows[rows[:, 0] == 0].T
         return self._tabulate(is_marked, confidences, len(is_marked))
 
 
-class _OfTracks(_LesionRatio):
-    def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the pieces [T,2,32,7] of `match_pieces`, and each frame's time and duration, which is 0 in a still."""
-        count, video = len(frames.labelled), frames.case
-        pieces = np.full((count, 2, MOST_PIECES, 7), np.nan)
-        for place in range(count):
-            for side, found in enumerate(match_pieces(*self._read(frames, place))):
-                pieces[place, side, : len(found)] = found
-        times_s = find_seconds(video, np.array(frames.indices or range(count)))
-        last = video.frames - 1 if video else 1
-        durations_s = np.full(count, np.ptp(find_seconds(video, np.array([0, last]))) / max(1, last))
-        columns = {"pieces": pieces, "times": times_s, "durations": durations_s}
-        return {f"{self.name}/{name}": torch.from_numpy(column) for name, column in columns.items()}
-
-    def _link(self, values: Mapping[str, Floats], side: int) -> Floats:
-        """Return the last three columns of `match_pieces` [3,N], each as its highest value along a track."""
-        linker, tracks = Linker(), defaultdict(list)
-        for both, time_s in zip(*(values.get(f"{self.name}/{name}", ()) for name in ("pieces", "times")), strict=True):
-            pieces = both[side][~np.isnan(both[side, :, 0])]
-            for track, piece in zip(linker.link(pieces[:, :4], time_s), pieces, strict=True):
-                tracks[track].append(piece[4:])
-        return np.reshape([np.max(own, axis=0) for own in tracks.values()], (-1, 3)).T
-
-
-class LesionsFound(_OfTracks):
+class LesionsFound(_LesionRatio):
     """Share of the drawn lesions that are found."""
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
@@ -107,7 +107,7 @@ class LesionsFound(_OfTracks):
         return self._tabulate(is_marked, confidences, len(is_marked))
 
 
-class FalseLesions(_OfTracks):
+class FalseLesions(_LesionRatio):
     """False alarms in a minute of annotated video. Stills have a count, but add nothing to the rate."""
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:

@@ -45,23 +45,20 @@ class Segmentation(Task):
         return follow_blocks(output, case, blocks, threshold)
 
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
-        """Return the metrics of lesions and of hearts, where they apply."""
-        return (*(LESION_METRICS if output.lesions else ()), *self._choose_cardiac_metrics(output, cases))
-
-    def _choose_cardiac_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
-        """Return the cardiac metrics that the data allow; none unless one class is the left ventricle.
+        """Return the metrics of lesions, if any, and those of hearts if one class is the left ventricle.
 
         Distances need no more. End diastole and end systole need a case with two annotated frames. The ejection
         fraction also needs the long axis in every case: a short-axis slice gives no volume.
         """
+        of_lesions = LESION_METRICS if output.lesions else ()
         structures = [found.name for name in self.classes(output) if (found := term(name, "structure"))]
         drawn = [case for case in cases if self.is_known(case, output)]
         if structures.count("lv") != 1 or not drawn:
-            return ()
+            return of_lesions
         if not any((case.frames if case.labelled is None else len(case.labelled)) > 1 for case in drawn):
-            return _DISTANCES
+            return (*of_lesions, *_DISTANCES)
         volumes = all(_shows_long_axis(case, "la" in structures) for case in drawn)
-        return (*_DISTANCES, *_AT_PHASES, *(("ejection-fraction",) if volumes else ()))
+        return (*of_lesions, *_DISTANCES, *_AT_PHASES, *(("ejection-fraction",) if volumes else ()))
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
         """Whether any frame has a mask."""

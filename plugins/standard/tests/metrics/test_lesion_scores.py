@@ -1,6 +1,7 @@
 """The scores of lesions, and their threshold."""
 
 import math
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -25,7 +26,7 @@ def score(name, true, confidence, threshold, fps=10):
     video = Case(case_id="a", group_id="a", frames=count, streams={}, fps=fps)
     marked = torch.tensor(confidence >= threshold).float()[:, None]
     frames = ScoredFrames(marked, torch.tensor(true), torch.ones(count, dtype=bool), None, range(count), video)
-    frames.detections = {frame: (own, np.eye(3)) for frame, own in enumerate(confidence)}
+    frames.detections = {frame: (torch.tensor(own)[None], np.eye(3)) for frame, own in enumerate(confidence)}
     return metric.per_case({key: value.numpy() for key, value in metric.per_frame(frames).items()})
 
 
@@ -63,10 +64,19 @@ def test_false_alarms_are_counted_as_they_are_listed(between, count):
     assert row["false-alarms-a-minute/count"] == len(follower.kept) == count
 
 
+def test_the_scores_share_one_matching():
+    frames = ScoredFrames(torch.ones(1, 1, 4, 4), torch.ones(1, 4, 4), torch.ones(1, dtype=bool))
+    with mock.patch("medvid_standard.metrics._lesions.match_pieces", wraps=match_pieces) as matching:
+        for name in ("lesions-found", "false-alarms-a-minute", "empty-frames-marked"):
+            build_metric(registry().get(MetricSpec, name), (OUTPUT,)).per_frame(frames)
+    assert matching.call_count == 1
+
+
 def test_what_lies_outside_a_sector_is_no_candidate():
-    block = FrameBlock([0], torch.ones(1, 1, 8, 8), torch.eye(3), (8, 8), detections={0: (np.ones((8, 8)), np.eye(3))})
+    detections = {0: (torch.ones(1, 8, 8), np.eye(3))}
+    block = FrameBlock([0], torch.ones(1, 1, 8, 8), torch.eye(3), (8, 8), detections=detections)
     restored = restore_block(block, Adaptation(outline=((0, 0), (3, 0), (3, 7), (0, 7))))
-    assert restored.detections[0][0].tolist() == restored.classes([0])[0].tolist() == [[1] * 4 + [0] * 4] * 8
+    assert restored.detections[0][0][0].tolist() == restored.classes([0])[0].tolist() == [[1] * 4 + [0] * 4] * 8
 
 
 def test_a_still_has_false_alarms_but_no_minutes():
