@@ -57,9 +57,8 @@ def training_items(
             items += balanced
             continue
         if clip.sampling == "random":
-            items += [ClipItem(number, None)] * (
-                clip.per_still if clip.per_still and case.frames == 1 else clip.per_case
-            )
+            count = clip.per_still if clip.per_still and case.frames == 1 else clip.per_case
+            items += [ClipItem(number, None)] * count
             continue
         if clip.sampling == "equispaced":
             starts = _space_evenly(last_start(case.frames, clip), clip.per_case)

@@ -64,6 +64,9 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
                 "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
             )
         info = model.medvid = _inherit(info, theirs, composed)  # type: ignore[assignment]
+        fits = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
+        lost = tuple(words for name, words in fits.items() if getattr(theirs, name) and not getattr(info, name))
+        begun = dataclasses.replace(begun, lost_fits=lost) if isinstance(begun, Transfer) else begun
     return model, info, begun
 
 
@@ -92,16 +95,6 @@ def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> Mo
             kept.discard(name)
     inherited = {name: getattr(theirs, name) for name in kept}
     return dataclasses.replace(ours, outputs=outputs, synthetic=ours.synthetic or theirs.synthetic, **inherited)
-
-
-def describe_lost_fits(ours: ModelInfo, weights: Path) -> list[str]:
-    """Return a note if a network that learns nothing has not inherited its thresholds or its calibration."""
-    if not (header := checkpoint.peek(weights)).get("model"):
-        return []
-    theirs = stored_info(weights, header)
-    fits = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
-    lost = [words for name, words in fits.items() if getattr(theirs, name) and not getattr(ours, name)]
-    return [f"not taken from --weights, since your classes or settings differ: the {few(lost)}"] if lost else []
 
 
 def fits_anew(composed: ResolvedConfig, begun: ImportReport | None) -> bool:

@@ -42,7 +42,7 @@ from medvid.training.advice import on_data, on_training
 from medvid.training.header import say_header, say_import
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import OWN_WEIGHTS, base_of, describe_lost_fits, fits_anew, initial_network
+from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
 from medvid.training.start import Start
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
@@ -145,7 +145,8 @@ def _prepare_completion(session: Session, start: Start) -> None:
         earlier = StoredRun.of_model(start.weights).training_record
         remarks = {key: earlier[key] for key in ("caveat", "fitted_on_validation") if key in earlier}
         session.run.update(inherits=True, **remarks)
-        session.notes += describe_lost_fits(session.info, start.weights)
+        for fit in getattr(session.begun, "lost_fits", ()):
+            session.notes.append(f"not taken from --weights, since your classes or settings differ: the {fit}")
     if session.completion.judges_network and session.config.train.patience:
         session.notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
     elif session.completion.judges_network:

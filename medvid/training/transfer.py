@@ -29,6 +29,7 @@ class Transfer(ImportReport):
 
     summary: str
     is_whole: bool = False
+    lost_fits: tuple[str, ...] = ()
 
     def text(self) -> str:
         """Return the line of the run's header."""
