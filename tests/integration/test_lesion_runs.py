@@ -1,5 +1,9 @@
 """Lesions in a run: which classes they are, their threshold, and its way into evaluations, folds and new weights."""
 
+from collections import Counter
+from dataclasses import replace
+from unittest import mock
+
 import numpy as np
 import pytest
 import torch
@@ -10,6 +14,9 @@ from medvid.cli.main import main
 from medvid.training.going_on import list_data_settings
 from medvid_core.errors import ConfigError
 from medvid_core.models import NO_HEALTHY_FRAMES
+from medvid_core.specs import OutputSpec
+from medvid_standard._fitting import lesions, stage
+from medvid_standard.tools.calibrate.fit import calibrate
 
 QUICK = [
     "preset=tiny",
@@ -31,6 +38,14 @@ class Bright(torch.nn.Module):
 
     def forward(self, video):
         return 3 * video[:, :, :1] + self.level
+
+
+class BrightOrGrey(Bright):
+    """It is sure that white discs are of the first class, and guesses that grey ones are of the second."""
+
+    def forward(self, video):
+        red = video[:, :, :1]
+        return torch.cat([0 * red, 20 * (red - 1), 3 * red], 2) + self.level
 
 
 def write_stills(folder, radii):
@@ -93,6 +108,44 @@ def test_validation_patients_set_a_threshold_that_clears_healthy_pictures(data, 
     assert any(note.endswith("settings differ: the threshold of lesions") for note in larger.notes)
 
 
+def test_a_dropped_class_gives_no_candidates(tmp_path):
+    data = write_stills(tmp_path, [0, 8] * 3)
+    classes = ["dataset.classes=[background,polyp,cyst]", "dataset.mask_values=[0,255,100]"]
+    run = medvid.train(BrightOrGrey(), data, [*QUICK, *classes, "train.lesion_threshold=0.9"], out=tmp_path / "run")
+    for rules, false_alarms in (("", 3), ("cyst:-", 0)):
+        scored = medvid.evaluate(run, settings=[f"evaluate.map=[{rules}]"], split="all", model=BrightOrGrey())
+        counts = Counter()
+        for row in scored.table(scored.CURVES):
+            counts[row["curve"]] += float(row["0"])
+        assert counts["lesions-found/curve"] == 3
+        assert counts["false-alarms-a-minute/curve"] == counts["empty-frames-marked/curve"] == false_alarms
+
+
+@pytest.mark.parametrize(("strength", "kept"), [(0, {"threshold": 0.6}), (1, {})])
+def test_a_threshold_lasts_only_while_its_stage_is_unchanged(strength, kept, monkeypatch):
+    session = mock.MagicMock()
+    session.accelerator.gather_objects = lambda own: [own]
+    output = OutputSpec(name="mask", task="segmentation", classes=("polyp",))
+    info = medvid.create_model("unet", outputs=[output], preset="tiny").medvid
+    session.info = session.network.medvid = replace(info, lesions={"threshold": 0.6})
+    monkeypatch.setattr(stage, "_fit_and_judge", lambda layer, *_: torch.nn.init.constant_(layer.strength, strength))
+    stage.fit_temporal_stage(stage.TemporalStage(torch.nn.Identity()), session)
+    assert session.network.medvid.lesions == kept
+
+
+@pytest.mark.slow
+def test_a_refitted_stage_gets_a_new_threshold(data, tmp_path, monkeypatch):
+    network = ["model.encoder=test_resnet", "model.coarsest=8", "model.temporal_stage=true"]
+    monkeypatch.setattr(lesions, "_fit_on_validation", lambda session: 0.6)
+    first = medvid.train("vivim", data, [*FITTED, *network], out=tmp_path / "first")
+    monkeypatch.setattr(lesions, "_fit_on_validation", lambda session: 0.8)
+    settings = ["train.max_steps=0", "train.temporal_steps=2", "evaluate.overlays=0", "evaluate.changed_cases=0"]
+    without_videos = medvid.train(settings=settings, weights=first, out=tmp_path / "same")
+    monkeypatch.setattr(stage, "_fit_and_judge", lambda layer, *_: torch.nn.init.ones_(layer.strength))
+    refitted = medvid.train(settings=settings, weights=first, out=tmp_path / "refitted")
+    assert [run.record["lesions"]["threshold"] for run in (without_videos, refitted)] == [0.6, 0.8]
+
+
 @pytest.mark.slow
 def test_a_model_of_organs_stays_one_unless_it_is_given_a_threshold(data, tmp_path):
     organ = medvid.train(Bright(), data, [*QUICK, "train.lesions=[]"], out=tmp_path / "organ")
@@ -140,5 +193,7 @@ def test_the_folds_of_a_cv_share_their_lesions_and_one_can_get_another_threshold
     main(["cv", "--folds", "2", "--resamples", "100", *words, "--out", str(tmp_path / "cv")])
     assert "Share of lesions found" in (tmp_path / "cv/cv.html").read_text("utf-8")
     assert medvid.Predictor.load(tmp_path / "cv").info.lesions["threshold"] == 0.6
+    with pytest.raises(ConfigError, match="for its lesions, give --threshold"):
+        calibrate(tmp_path / "cv/fold0")
     main(["calibrate", str(tmp_path / "cv/fold0"), "--threshold", "0.99999"])
     assert not medvid.Predictor.load(tmp_path / "cv/fold0/calibrated.safetensors")(data.with_name("3.png")).masks.any()

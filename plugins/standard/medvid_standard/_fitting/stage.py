@@ -48,8 +48,12 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     fitted = copy.deepcopy(stage).cpu().float()  # it is too small to keep a GPU busy
     if session.run.main:
         session.note(f"the temporal stage {_fit_and_judge(fitted, session, steps)}")
+    before = nn.utils.parameters_to_vector(stage.parameters())
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
+    if session.info.lesions and not before.equal(nn.utils.parameters_to_vector(stage.parameters())):
+        session.network.medvid = replace(session.info, lesions={})  # type: ignore[assignment]
+        session.note("the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies")
 
 
 def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:

@@ -136,11 +136,9 @@ def calibrate(
 def _calibrate_classes(predictor: Predictor, data: str | None, settings: Sequence[str], aims: Aims) -> ModelInfo:
     outputs = [output for output in predictor.info.outputs if has_findings(output)]
     if not outputs:
-        remedy = (
-            "for its alarms, give --threshold or --false-alarms"
-            if predictor.info.alarms
-            else "there is nothing to calibrate"
-        )
+        remedy = "for its lesions, give --threshold" if predictor.info.lesions else "there is nothing to calibrate"
+        if predictor.info.alarms:
+            remedy = "for its alarms, give --threshold or --false-alarms"
         raise ConfigError(f"{predictor.stored.home} predicts no classes, grades or labels of whole cases: {remedy}.")
     aims = replace(aims, prevalence={_respell_class(name, outputs): share for name, share in aims.prevalence.items()})
     aims.check(outputs)
