@@ -192,19 +192,23 @@ def count_steps(video: Path) -> float:
     """Return the cadence at which the silhouette's legs spread and close; NaN if they show no clear rhythm."""
     frames, fps = read_video(video)
     grey = np.array(frames)[..., 0].astype(float)
-    spreads = {}
-    for number, difference in enumerate(abs(grey - np.median(grey, axis=0))):
-        rows, columns = np.nonzero(ndimage.gaussian_filter(difference, 1) > 20)
+    differences, spreads = grey - np.median(grey, axis=0), {}
+    differences -= np.median(differences, axis=2, keepdims=True)  # the exposure changes
+    for number, difference in enumerate(abs(differences)):
+        is_moving = ndimage.gaussian_filter(difference, 1) > 20
+        figures = ndimage.label(ndimage.maximum_filter(is_moving, (15, 5)))[0]
+        rows, columns = np.nonzero(is_moving & (figures == np.bincount(figures[is_moving], minlength=1).argmax()))
         if len(rows) > 100 and columns.min() > 1 and columns.max() < grey.shape[2] - 2:
-            top, bottom = np.percentile(rows, [1, 99])
-            spreads[number / fps] = columns[rows >= top + 0.75 * (bottom - top)].std() / (bottom - top)
+            is_shank = abs((rows - rows.min()) / np.ptp(rows) - 0.8) < 0.1
+            if is_shank.any():
+                spreads[number / fps] = columns[is_shank].std() / np.ptp(rows)
     times_s, values = np.array(list(spreads)), np.array(list(spreads.values()))
     if len(values) < fps:
         return np.nan
     cadences = np.arange(60, 180, 0.1)
     values -= np.polyval(np.polyfit(times_s, values, 1), times_s)
     explained = signal.lombscargle(times_s, values, 2 * np.pi * cadences / 60, normalize=True, floating_mean=True)
-    return float(cadences[explained.argmax()]) if explained.max() > 0.5 else np.nan
+    return float(cadences[explained.argmax()]) if explained.max() > 2 / 3 else np.nan
 
 
 def check_kth(bench: Bench, persons: Sequence[str] = WALKERS) -> Iterator[Row]:

@@ -2,9 +2,10 @@
 
 import numpy as np
 import pytest
+from scipy import ndimage
 
 from medvid_two_stream.preprocess._following import follow_people
-from medvid_two_stream.preprocess._poses import LANDMARKS
+from medvid_two_stream.preprocess._poses import LANDMARKS, VIEW_SIDE, cut_view
 
 TIMES_S = [frame / 10 for frame in range(30)]
 LEVELS = [0.05, *np.repeat([0.2, 0.35, 0.5, 0.49, 0.73, 0.98, 1, 1], 2)]
@@ -40,6 +41,24 @@ def follow(*people):
 
 def measure_error(trail, locate):
     return max(abs(pose.centre[0] - locate(time_s)[0]) for time_s, pose in trail.poses.items())
+
+
+@pytest.mark.parametrize("side", [100, 700, 2000])
+def test_a_view_shows_each_point_where_its_window_says(side):
+    image, window = np.zeros((2200, 2200, 3), np.uint8), np.array([30.4, 10.7, 30.4 + side, 10.7 + side])
+    image[50:90, 60:100] = 255
+    image[:150, :150] = ndimage.gaussian_filter(image[:150, :150], (3, 3, 0))
+    found = np.array(ndimage.center_of_mass(cut_view(image, window)[..., 0])[::-1]) + 0.5
+    assert window[:2] + found * side / VIEW_SIDE == pytest.approx([80, 70], abs=0.1)
+
+
+def test_a_skeleton_beside_its_mask_is_nobody():
+    def detect_faces(image, tracker):
+        return [(landmarks, np.roll(mask, 100, axis=1)) for landmarks, mask in detect(image, tracker)]
+
+    image = np.full((240, 400, 3), 90, np.uint8)
+    image[40:200, 180:220] = (255, 0, 0)
+    assert [len(follow_people(each, lambda _: image, TIMES_S[:6])) for each in (detect, detect_faces)] == [1, 0]
 
 
 @pytest.mark.parametrize(

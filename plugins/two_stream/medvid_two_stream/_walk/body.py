@@ -7,7 +7,7 @@ import numpy as np
 from medvid_core.arrays import Array
 
 SIDES = ("left", "right")
-SHOULDERS, ELBOWS, WRISTS, HIPS, KNEES, ANKLES, HEELS, TOES = (slice(first, first + 2) for first in range(1, 17, 2))
+SHOULDERS, HIPS, KNEES, ANKLES, HEELS, TOES = (slice(left, left + 2) for left in (1, 7, 9, 11, 13, 15))
 
 
 def measure_distance(joints: Array, one: slice, other: slice) -> Array:

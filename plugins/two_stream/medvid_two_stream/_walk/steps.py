@@ -127,7 +127,7 @@ class _Body:
         self.width = joints[:, SHOULDERS.start, 0] - joints[:, SHOULDERS.start + 1, 0]  # positive from the front
         forward = self._average((joints[:, TOES, 0] - joints[:, HEELS, 0]).mean(1), 0.3)
         self.heading_deg = np.degrees(np.arctan2(forward / _FOOT, self._average(abs(self.width), 0.3) / _SHOULDERS))
-        self.is_turning = _measure_range(self.heading_deg, 0.6) > 0.6 * _TURN_DEG_S
+        self.is_turning = _measure_moving_range(self.heading_deg, 0.6) > 0.6 * _TURN_DEG_S
         knees, ankles = (self._average(joints[:, pair, 1].max(1), 0.2) for pair in (KNEES, ANKLES))
         self.is_sitting = (knees < ankles / 3) | (ankles < 0.2)  # in standing, the knees are halfway down
 
@@ -193,7 +193,7 @@ class _Body:
         """Return the `Activity` at each time of the grid. A bout reaches one step beyond its heel strikes."""
         activities = np.array([Activity.STANDING] * len(self.grid_s), object)
         spread = self._smooth(np.linalg.norm(self.apart, axis=1))
-        activities[_measure_range(spread, 1.0) > _LEAST_SWING] = Activity.OTHER
+        activities[_measure_moving_range(spread, 1.0) > _LEAST_SWING] = Activity.OTHER
         for bout in bouts:
             step_s = np.diff(bout.strikes_s).mean()
             is_inside = (bout.strikes_s[0] - step_s < self.grid_s) & (self.grid_s < bout.strikes_s[-1] + step_s)
@@ -204,7 +204,7 @@ class _Body:
         return np.asarray(np.array(list(Activity), object)[np.argmax(shares, axis=0)])  # without flickers
 
 
-def _measure_range(values: Array, seconds: float) -> Array:
+def _measure_moving_range(values: Array, seconds: float) -> Array:
     """Return the range of some values on the grid within a moving window."""
     window = round(seconds * RATE)
     return np.asarray(ndimage.maximum_filter1d(values, window) - ndimage.minimum_filter1d(values, window))

@@ -13,12 +13,12 @@ import numpy as np
 from medvid_core.arrays import Array
 from medvid_core.errors import counted
 from medvid_standard.prepare import Made, Work
-from medvid_two_stream._walk.body import SIDES, measure_height
+from medvid_two_stream._walk.body import ANKLES, SIDES, measure_height
 from medvid_two_stream._walk.measures import COLUMNS, FEWEST_STEPS, explain_no_walk, knows_sides, measure_walk
 from medvid_two_stream._walk.steps import Activity, Walk, find_steps
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess._following import follow_people
-from medvid_two_stream.preprocess._timing import read_times, thin_frames
+from medvid_two_stream.preprocess._timing import is_timed, read_times, thin_frames
 from medvid_two_stream.preprocess.config import GaitConfig
 from medvid_two_stream.preprocess.pose import Landmarker
 from medvid_two_stream.preprocess.tracks import pick_patient
@@ -28,6 +28,7 @@ POSE_RATE = 30
 
 _CHUNK = 10  # frames that are read together
 _EDGE = 0.2  # heights: nearer to the side of the picture, a leg or the trunk may be cut off
+_FEET = 0.15  # heights: the length of a foot
 _DRAWN = ("wrist", "elbow", "shoulder", "hip", "knee", "ankle", "heel", "toe")
 _LIMBS = [[JOINTS.index(f"{side} {name}") for name in _DRAWN] for side in SIDES]
 
@@ -107,6 +108,7 @@ def analyse_people(poses: Mapping[str, Any]) -> list[_Person]:
     for found in poses["people"]:
         own = np.array(found["joints"])
         middles, margin = np.median(own[..., 0], axis=1), _EDGE * np.median(measure_height(own))
+        own[_find_merged_legs(own, found["outlines"])] = np.nan
         if width > 6 * margin:  # in a narrower picture, people are near its sides all the time
             own[np.minimum(middles, width - middles) < margin] = np.nan
         own[own[..., 1] > height] = np.nan
@@ -118,13 +120,26 @@ def analyse_people(poses: Mapping[str, Any]) -> list[_Person]:
     return people
 
 
+def _find_merged_legs(joints: Array, outlines: Sequence[Any]) -> Array:
+    """Return in which poses both legs are drawn on one, as happens when the network is unsure of the sides.
+
+    Its mask still shows both feet, and so exceeds the span of their joints by more than it usually does.
+    """
+    height, excess = np.median(measure_height(joints)), []
+    for feet, polygons in zip(joints[:, ANKLES.start :], outlines, strict=True):
+        x, y = np.concatenate(polygons).reshape(-1, 2).T
+        is_low = abs(y - feet[:, 1].mean()) < _FEET * height
+        excess.append(np.ptp([*x[is_low], *feet[:, 0]]) - np.ptp(feet[:, 0]))
+    return np.asarray(excess > np.median(excess) + _FEET * height)
+
+
 def assess_walk(config: GaitConfig, work: Work) -> Made:
     """Choose the patient and measure the walk. The details are the patient's entry of ``people``."""
     poses = work.details["poses"]
     if not (others := analyse_people(poses)):
-        return Made(refusal="No walk is shown: nobody is in view.")
+        return Made(measurements=dict.fromkeys(COLUMNS), refusal="No walk is shown: nobody is in view.")
     patient = others.pop(pick_patient([(each.score, each.height, each.feet) for each in others], config.who))
-    measured = measure_walk(patient.walk, is_timed=bool(work.case.fps or work.case.times_s))
+    measured = measure_walk(patient.walk, is_timed(work))
     no_walk = explain_no_walk(patient.walk)
     values = {name: round(measured.values[name], 3) for name in COLUMNS if name in measured.values}
     return Made(

@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import cv2
 import numpy as np
 
 from medvid_core.arrays import Array
-from medvid_two_stream.preprocess._poses import Pose, read_poses
-from medvid_two_stream.preprocess.boxes import Boxes, crop
+from medvid_two_stream.preprocess._poses import VIEW_SIDE, Pose, cut_view, read_poses, shows_body
+from medvid_two_stream.preprocess.boxes import Boxes
 
 Detector = Callable[[Array, int | None], Sequence[tuple[Any, Array]]]
 """See `PoseProcess.detect`."""
@@ -25,16 +26,15 @@ HIDDEN_S = 1.0
 """A person may be hidden for so many seconds, and still be recognised."""
 
 _MOST_PEOPLE = 5
-_SIDE = 384  # of a window as the network gets it
 _WINDOW = 1.8  # the side of a person's window, in heights of the person
 _FOLLOWING = 0.3  # the share of its way that a window moves in a frame; a quicker one makes the joints tremble
-_SEARCH_S = 0.5  # between two searches of the whole frame; it doubles for each smaller size of window
+_SEARCH_S = 1.0  # between two searches of the whole frame; it doubles for each smaller size of window
+_IDLE_HASTE = 4  # while nobody is followed, the search goes so many times as fast
 _SMALLEST_WINDOW = 80  # pixels of the recording
 _REACH, _DRIFT = 0.2, 0.6  # heights, and heights a second, by which a person may be off the expected place
 _GROWTH = 1.4  # the largest factor between a person's height and the recent ones
 _OTHER_COLOUR = 30.0  # a distance in CIELAB
 _SAME_JOINTS = 0.12  # heights: poses that lie this close are those of one person
-_WHOLE = 0.6  # heights: a smaller mask shows a part of somebody, or something that only resembles a face
 _SMALLEST = 0.15  # of a window: smaller people are left to the smaller windows
 _RECENT = 10  # poses
 _GRACE_S = 0.1  # beyond this, a lost person is looked for only as long as the trail has lasted
@@ -87,7 +87,7 @@ def follow_people(detect: Detector, read: Callable[[int], Array], times_s: Seque
     windows, searched_s = list(_list_windows(*read(0).shape[:2])), 0.0
     for place, time_s in enumerate(times_s):
         before_s = searched_s
-        searched_s += (time_s - times_s[max(0, place - 1)]) * (1 if follower.live else 2)  # the trackers leave time
+        searched_s += (time_s - times_s[max(0, place - 1)]) * (1 if follower.live else _IDLE_HASTE)
         due = [
             window
             for window, period_s, offset in windows
@@ -149,15 +149,14 @@ class _Follower:
 
     def search(self, image: Array, time_s: float, window: Boxes) -> None:
         """Look for people in a window, in which those who are already known are painted over."""
-        view = crop(image, window, _SIDE).copy()
+        view, side = cut_view(image, window), window[2] - window[0]
         for trail in self.live.values():
             if time_s in trail.poses:
-                view[_locate(trail.poses[time_s].box, window)] = 128
-        for pose in read_poses(self._detect(view, None), view, window):
-            extent = (pose.box[2:] - pose.box[:2]).max()
-            if extent < max(_WHOLE * pose.height, _SMALLEST * (window[2] - window[0])) or self._find_owner(
-                pose, time_s
-            ):
+                view[_locate(trail.poses[time_s].box, window)] = cv2.mean(view)[:3]
+        bodies = [found for found in self._detect(view, None) if shows_body(*found)]
+        for pose in read_poses(bodies, view, window):
+            is_plausible = pose.is_upright or side >= max(image.shape[:2])  # close up, furniture can look like a body
+            if not is_plausible or pose.height < _SMALLEST * side or self._find_owner(pose, time_s):
                 continue
             lost = (each for each in self.live.values() if time_s not in each.poses and each.fits(pose, time_s))
             trail = next(lost, Trail())
@@ -187,9 +186,9 @@ class _Follower:
         window = np.tile(centre, 2) + _WINDOW / 2 * height * np.array([-1, -1, 1, 1])
         is_lost = trail.window is None
         trail.window = window = window if trail.window is None else trail.window + _FOLLOWING * (window - trail.window)
-        view = crop(image, window, _SIDE).copy()
+        view = cut_view(image, window)
         if is_lost:
-            view[:, : _SIDE // 4] = view[:, -_SIDE // 4 :] = 128  # the tracker must not take a neighbour
+            view[:, : VIEW_SIDE // 4] = view[:, -VIEW_SIDE // 4 :] = cv2.mean(view)[:3]  # this hides any neighbour
             if tracker not in self._empty:
                 self._detect(np.zeros_like(view), tracker)  # it forgets whom it has followed
         poses = read_poses(found := self._detect(view, tracker), view, window)
@@ -207,5 +206,6 @@ class _Follower:
 
 def _locate(box: Boxes, window: Boxes) -> tuple[slice, slice]:
     """Return the rows and the columns of a box in the view of a window."""
-    left, top, right, bottom = ((box - np.tile(window[:2], 2)) * _SIDE / (window[2] - window[0])).clip(0).astype(int)
+    scale = VIEW_SIDE / (window[2] - window[0])
+    left, top, right, bottom = ((box - np.tile(window[:2], 2)) * scale).clip(0).astype(int)
     return slice(top, bottom), slice(left, right)

@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 import cv2
 import numpy as np
+from scipy import ndimage
 
 from medvid_core.arrays import Array
-from medvid_two_stream._walk.body import HIPS, KNEES, SHOULDERS, measure_height
+from medvid_two_stream._walk.body import ANKLES, HIPS, KNEES, SHOULDERS, measure_height
 from medvid_two_stream.preprocess.boxes import Boxes
 
 LANDMARKS = (0, 11, 12, 13, 14, 15, 16, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32)
 """The numbers of `JOINTS` among BlazePose's 33 landmarks."""
+
+VIEW_SIDE = 384
+"""The side of a window as the network gets it."""
 
 
 @dataclass(frozen=True)
@@ -38,16 +44,41 @@ class Pose:
         """The middle of the hips."""
         return np.asarray(self.joints[HIPS].mean(0))
 
-    @property
+    @cached_property
     def height(self) -> float:
         """The height that the person would have when upright."""
         return float(measure_height(self.joints))
+
+    @property
+    def is_upright(self) -> bool:
+        """Whether the ankles lie well below the shoulders, as in standing, stooping and sitting."""
+        return bool((self.joints[ANKLES, 1] - self.joints[SHOULDERS, 1]).max() > 0.45 * self.height)
 
     @property
     def box(self) -> Boxes:
         """The box around the outlines."""
         points = np.concatenate(self.outlines)
         return np.concatenate([points.min(0), points.max(0)]).astype(np.float64)
+
+
+def cut_view(image: Array, window: Boxes) -> Array:
+    """Return a window of a frame for the network, many times as fast as `crop` would.
+
+    Outside the frame, it has the mean colour: beside a black border, the network misses faint people.
+    """
+    side = window[2] - window[0]
+    finer = min(4, math.ceil(side / VIEW_SIDE / 2))  # each sample averages two pixels of a row
+    step = side / VIEW_SIDE / finer
+    to_frame = np.column_stack([step * np.eye(2), window[:2] + (step - 1) / 2])
+    flags, colour = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP, cv2.mean(image[::16, ::16])
+    samples = cv2.warpAffine(image, to_frame, (finer * VIEW_SIDE,) * 2, flags=flags, borderValue=colour)
+    return cv2.resize(samples, (VIEW_SIDE, VIEW_SIDE), interpolation=cv2.INTER_AREA)
+
+
+def shows_body(landmarks: Any, mask: Array) -> bool:
+    """Whether trunk and knees lie on the mask. They do not for a part of somebody, or for what resembles a face."""
+    x, y, _ = np.take(landmarks, [LANDMARKS[pair] for pair in (SHOULDERS, HIPS, KNEES)], axis=0).T * len(mask)
+    return bool(ndimage.map_coordinates(mask, [y, x], order=0).mean() > 0.6)
 
 
 def read_poses(found: Sequence[tuple[Any, Array]], image: Array, window: Boxes) -> list[Pose]:

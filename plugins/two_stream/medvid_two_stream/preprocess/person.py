@@ -12,7 +12,7 @@ import torch
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 from medvid_standard.prepare import Made, Work
-from medvid_two_stream.preprocess._timing import USUAL_RATE, read_times
+from medvid_two_stream.preprocess._timing import USUAL_RATE, is_timed, read_times
 from medvid_two_stream.preprocess.background import Scene
 from medvid_two_stream.preprocess.boxes import Boxes, crop, overlaps, smooth_squares
 from medvid_two_stream.preprocess.config import WHOLE, GaitConfig
@@ -34,11 +34,10 @@ def cut_out(config: GaitConfig, detector: Published | Landmarker, work: Work) ->
         DataError: the frames are too few or too far apart, nobody walks, or (without a detector) the camera moves.
     """
     times_s = read_times(work)
-    is_timed = work.case.fps is not None or bool(work.case.times_s)
-    cautions = [] if is_timed else [f"The frame rate is unknown: {USUAL_RATE:.0f} per second are assumed."]
+    cautions = [] if is_timed(work) else [f"The frame rate is unknown: {USUAL_RATE:.0f} per second are assumed."]
     grid, step_s, notes = even_frames(times_s, config.stride, config.rate)
     if len(set(grid)) < _FEWEST_DISTINCT * len(grid) and config.rate:
-        cautions.append(f"The video has fewer than the {config.rate:.3g} frames a second that a network is to get.")
+        cautions.append(f"The model expects {config.rate:.3g} frames a second, and the video has fewer.")
     if config.person == WHOLE:
         frames, (boxes, squares), made = grid, _frame_whole(work, len(grid)), Made()
     else:
@@ -99,7 +98,7 @@ def _follow_boxes(
         cautions.append("Several people walk. Check on the page that the patient is shown.")
     if not detector.needed:
         if not is_walk(track, step_s):
-            no_walk = "No walk is shown: nobody moves by half a body height, and is seen for a second."
+            no_walk = "No walk is shown: nobody stays in view for a second and covers half a body height."
         if (still := on_the_spot(track, found)) is not track:
             track, note = still, "the walker stays in place: masks by background miss parts that hardly move"
     if no_walk and not config.needs_walk:

@@ -21,7 +21,7 @@ _MOST = 4
 """Number of people that are looked for in a frame."""
 
 _LEAST_CONFIDENCE = 0.25
-"""The detector's usual 0.5 misses small people. The network of the joints still has to confirm each."""
+"""A tracker looks where somebody is expected, so its detector need not reach the usual 0.5."""
 
 _PAUSE_MS = 100_000
 """A tracker smooths joints with a delay that would shift the steps, unless its frames seem to lie this far apart."""
@@ -92,11 +92,11 @@ def _answer_requests(file: str) -> None:
 
         def start(**options: object) -> Any:
             shared = {"base_options": BaseOptions(model_asset_path=file), "output_segmentation_masks": True}
-            shared["min_pose_detection_confidence"] = _LEAST_CONFIDENCE
             return vision.PoseLandmarker.create_from_options(vision.PoseLandmarkerOptions(**shared, **options))
 
         detector = start(num_poses=_MOST)
-        trackers = defaultdict[int, Any](lambda: start(running_mode=vision.RunningMode.VIDEO))
+        tracking = {"running_mode": vision.RunningMode.VIDEO, "min_pose_detection_confidence": _LEAST_CONFIDENCE}
+        trackers = defaultdict[int, Any](lambda: start(**tracking))
         send(None)
         for time_ms in itertools.count(step=_PAUSE_MS):
             image, tracker = pickle.load(sys.stdin.buffer)

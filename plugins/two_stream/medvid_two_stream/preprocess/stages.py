@@ -95,6 +95,7 @@ def _list_assessing_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[
             run=partial(find_poses, landmarker),
             settings={"libraries": _libraries(landmarker, av, PIL)},
             ready=landmarker.settings,
+            version="2",
             details_of=(),
         ),
         Stage(
