@@ -264,7 +264,7 @@ class Candidate:
         inspect: a reference to a function that chooses further settings of this network. ``(outline) -> choices``
             gets the planner's ``Outline`` and must be quick. ``(training cases, settings) -> Choice`` is
             called only for the chosen candidate, and may read the videos. With a parameter ``fetch``, it also gets
-            `PlanRequest.fetch`. ``preprocess`` asks the first candidate, and names itself in the setting ``command``.
+            `PlanRequest.fetch`. ``preprocess`` asks the first candidate, and offers ``only_measures=True``.
         is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
             candidates with the same weights do.
         is_published: whether it is the network as its paper describes it. Such candidates are chosen only if the user

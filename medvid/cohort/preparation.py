@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
 from accelerate import Accelerator
@@ -13,7 +13,6 @@ from medvid.system.header import prepare_lines
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, Chosen
 from medvid_core.data.cases import Case, Index
-from medvid_core.errors import DataError
 from medvid_core.plugins import Registry
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import OutputSpec, PreprocessorSpec, resolve
@@ -27,28 +26,15 @@ class PreparedCases:
         cases: those that were prepared, by id.
         skipped: id of those that could not be → the reason.
         record: plain data for the record of a run, see `prepare_lines`.
-        refused: those of the skipped cases that could be assessed, by id; see `Assessment.refusal`.
     """
 
     cases: Mapping[str, Case]
     skipped: Mapping[str, str]
     record: Mapping[str, Any]
-    refused: Mapping[str, Case] = field(default_factory=dict)
 
     def of(self, cases: Sequence[Case]) -> list[Case]:
         """Return those of the given cases that were prepared, in order."""
         return [self.cases[case.case_id] for case in cases if case.case_id in self.cases]
-
-    def require_any(self, preprocessor: str) -> PreparedCases:
-        """Return this outcome, unless all cases were left out; that raises a `NonePreparedError`."""
-        if self.skipped and not self.cases:
-            reasons = "\n".join(f"  {name}: {reason}" for name, reason in list(self.skipped.items())[:5])
-            error = NonePreparedError(
-                f"None of {len(self.skipped)} case(s) could be prepared by {preprocessor}:\n{reasons}"
-            )
-            error.outcome = self
-            raise error
-        return self
 
     def lines(self) -> list[str]:
         """Return the lines that say what was prepared, with all remarks."""
@@ -58,12 +44,6 @@ class PreparedCases:
         """Refuse, with a `DataError`, to go on if a class of these cases has none left that could be prepared."""
         lost = [case for case in cases if case.case_id in self.skipped and case.split != "test"]
         check_classes_left(lost, list(self.cases.values()), outputs, self.skipped)
-
-
-class NonePreparedError(DataError):
-    """No case could be prepared. The ``outcome`` may still hold refused ones."""
-
-    outcome: PreparedCases
 
 
 class Preparation(Protocol):

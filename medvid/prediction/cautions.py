@@ -128,11 +128,9 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
 
     ``adapt`` is ``clip.adapt``. With it, the stride makes up for a higher rate, and for a lower one until it is 1.
     """
-    if _keeps_rate(info):  # each video gets a caution of its own
-        return []
     if info.rate:
         return _warn_of_analysed_rates(info, cases)
-    if not info.fps or info.preprocess:  # a preprocessor may choose the frames
+    if not info.fps or info.preprocess or _keeps_rate(info):  # for these, see `_warn_of_pace`
         return []
     low, high = min(info.fps), max(info.fps)
     adapts = bool(info.form) if adapt is None else adapt

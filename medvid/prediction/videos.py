@@ -17,7 +17,7 @@ from medvid.cohort._inheritance import Inheritance
 from medvid.cohort._new_data import NewData
 from medvid.cohort.index import find_loose_videos, index_data
 from medvid.cohort.notes import case_notes
-from medvid.cohort.preparation import NonePreparedError, Preparation
+from medvid.cohort.preparation import Preparation
 from medvid.prediction.clips import plan_clips
 from medvid.settings.composition import compose
 from medvid.settings.datasets import datasets_for, located
@@ -46,7 +46,6 @@ class Opened:
         preparation: the preprocessing that this model's videos need first; None for none.
         paths: see `Index`.
         notes: what the user should know about how the videos were found.
-        refused: those of the failed videos that the preprocessor has assessed, each with the name of its folder.
     """
 
     cases: Sequence[tuple[Case, str]]
@@ -55,13 +54,12 @@ class Opened:
     preparation: Preparation | None
     paths: Mapping[str, str] = field(default_factory=dict)
     notes: Sequence[str] = ()
-    refused: Sequence[tuple[Case, str]] = ()
 
-    def include_refused(self) -> Opened:
-        """Return these videos with the refused ones among the cases, for a command that can show the reason."""
-        names = {case.case_id for case, _ in self.refused}
-        failed = {name: reason for name, reason in self.failed.items() if name not in names}
-        return replace(self, cases=[*self.cases, *self.refused], failed=failed, refused=())
+    def keep_refused(self) -> Opened:
+        """Return these videos, such that preparing keeps those that it refuses. A study must do without them."""
+        keep = getattr(self.preparation, "keep_refused", None)
+        has_studies = any(case.clips for case, _ in self.cases)
+        return replace(self, preparation=keep()) if keep and not has_studies else self
 
 
 def open_videos(
@@ -183,11 +181,7 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
         progress.say(f"note     {note}")
     if opened.preparation is None:
         return opened
-    try:
-        found = opened.preparation.prepare(videos, cache, front, progress)
-    except NonePreparedError as error:
-        if not (found := error.outcome).refused:
-            raise
+    found = opened.preparation.prepare(videos, cache, front, progress)
     for line in prepare_lines(found.record, most=None):
         progress.say(line)
     kept = [
@@ -195,5 +189,4 @@ def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress)
         for case, name in opened.cases
         if (ready := found.of(case.videos))
     ]
-    refused = [(found.refused[case.case_id], name) for case, name in opened.cases if case.case_id in found.refused]
-    return replace(opened, cases=kept, failed={**opened.failed, **found.skipped}, refused=refused)
+    return replace(opened, cases=kept, failed={**opened.failed, **found.skipped})

@@ -132,12 +132,12 @@ def predict(
     left = folders.left(predictor.accelerator)
     writer = _build_writer(spec, folders, predictor) if spec else None
     _say_start(predictor, len(videos.found), len(left.cases))
-    ready = videos.prepare(left)
+    ready = videos.prepare(left.keep_refused())
     if not pointed:
         _check_positions(predictor, [case for case, _ in ready.cases], videos.windows)
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
-    _, unread = folders.write(ready.include_refused(), predictor.accelerator, predictor.progress, job.write)
+    _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
     predictor.leave_lineage(folders.out)
     job.finish(Path(out), unread)
     return [folders.out / name for _, name in folders.opened.cases]
@@ -169,7 +169,8 @@ class _Job:
             self._show("medvid_assessed", assessment=assessment, folder=folder, video=self.video)
             if assessment.refusal:
                 self.cautions[case.case_id] = own = " ".join(assessment.cautions)
-                write_rows(folder / TABLE, [assessment.row | {"cautions": " ".join([*self.predictor.cautions(), own])}])
+                cautions = " ".join([*self.predictor.cautions(), own])
+                write_rows(folder / TABLE, [assessment.row | {"cautions": cautions, "refused": "yes"}])
                 return
         predicted = self._write_files(case, folder)
         if predicted.cautions != self.predictor.cautions():

@@ -18,6 +18,9 @@ from medvid.cohort import find_loose_videos
 from medvid.training import TrainingRequest
 from medvid_core.errors import DataError
 from medvid_core.io import read_rows
+from medvid_deploy.serve.clips import Clip
+from medvid_deploy.serve.limits import Limits
+from medvid_deploy.serve.trial import Trial
 from medvid_two_stream.preprocess import _assessing, pose, walker
 from medvid_two_stream.preprocess._following import Trail
 from medvid_two_stream.preprocess._poses import Pose
@@ -90,6 +93,25 @@ def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
         main(words)
 
 
+def test_a_single_video_without_a_walk_gets_its_row(with_network, tmp_path):
+    video = write(tmp_path / "room.mp4", "nobody")
+    main(["preprocess", "--model", "two-stream", "--data", str(video), "--out", str(tmp_path / "out")])
+    (row,) = read_rows(tmp_path / "out/measurements.csv")
+    assert (row["cadence_steps_min"], row["cautions"]) == ("", "No walk is shown: nobody is in view.")
+
+
+def test_both_legs_drawn_on_one_do_not_split_a_step():
+    times_s = np.arange(120) / 30
+    true = walkers.film(walkers.stride(times_s))
+    spread, drawn = abs(true[:, 11, 0] - true[:, 12, 0]), true.copy()
+    is_merged = spread > 0.9 * spread.max()
+    drawn[is_merged, 10::2] = true[is_merged, 9::2]
+    found = {"places": list(range(120)), "joints": drawn, "visibility": 1, "outlines": true.reshape(120, 1, -1)}
+    (person,) = _assessing.analyse_people({"times_s": times_s, "size": (5000, 5000), "people": [found]})
+    (bout,) = person.walk.bouts
+    assert bout.cadence == pytest.approx(120 / 1.1, rel=0.02)
+
+
 @pytest.mark.slow
 def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
     with_network, checkpoints, tmp_path, monkeypatch
@@ -119,6 +141,14 @@ def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
     assert predictor(tmp_path / "new/walks.mp4").measurements["steps"] == 3
     with pytest.raises(DataError, match="the person is standing"):
         predictor(tmp_path / "new/stands.mp4")
+    medvid.predict(run, tmp_path / "new/stands.mp4", tmp_path / "alone", progress=False)
+    assert [row["refused"] for row in read_rows(tmp_path / "alone/predictions.csv")] == ["yes"]
+
+    server = Trial(predictor.model, tmp_path, Limits())
+    walking, standing = (Clip(name, (tmp_path / "new" / name).read_bytes()) for name in ("walks.mp4", "stands.mp4"))
+    assert "109 steps a minute" in server.answer(walking)
+    with pytest.raises(DataError, match="the person is standing"):
+        server.answer(standing)
 
 
 @pytest.mark.slow

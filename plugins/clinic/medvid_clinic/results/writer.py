@@ -24,7 +24,7 @@ from medvid_clinic.results.segmentation import segmentation
 from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError, counted, few
 from medvid_core.inference import Predicted, Request
-from medvid_core.io import read_json, write_json
+from medvid_core.io import read_json, read_rows, write_json
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard.formats import dicom, silent
 from medvid_standard.report import leading
@@ -131,9 +131,8 @@ class DicomWriter:
                     f"The answer for {case.case_id} would mix {len(found)} {what}, say the DICOM headers. Give each "
                     "its own study_id, or set study.pool=none."
                 )
-        if (folder / FINDINGS).exists() and read_json(folder / FINDINGS).get("cines") != [
-            self._name(cine) for cine in cines
-        ]:
+        is_answered = folder.exists() and not any(row.get("refused") for row in read_rows(folder / "prediction.csv"))
+        if is_answered and read_json(folder / FINDINGS).get("cines") != [self._name(cine) for cine in cines]:
             raise DataError(
                 f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
             )

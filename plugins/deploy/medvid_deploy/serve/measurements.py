@@ -6,6 +6,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from medvid.prediction import foreground, has_segments, make_timelines, palette,
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
 from medvid_core.inference import Predicted, frame_columns
+from medvid_core.io import read_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
@@ -39,6 +41,11 @@ def blocks(predicted: Predicted) -> Iterator[str]:
         parts = _answer(output, predicted.scored, predicted.doubt or predicted.unlike)
         parts += _course(output, predicted.scored, predicted.case)
         yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
+    if assessment := predicted.case.assessment:
+        numbers = read_json(Path(assessment.display))["numbers"] if assessment.display else ()
+        tiles = "".join(tag("div", tag("b", esc(value)) + esc(name)) for name, value in numbers)
+        if tiles or assessment.findings:
+            yield _card("Measurements", tag("div", tiles, class_="tiles") + _quiet(" ".join(assessment.findings)))
     if masks := masks_of(predicted.outputs):
         found = get_prediction(predicted)
         if (measured := ventricle(predicted, masks)) is not None:

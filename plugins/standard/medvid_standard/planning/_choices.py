@@ -12,7 +12,7 @@ from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, LossSpec, Settings, resolve
 from medvid_standard.planning import rules
-from medvid_standard.planning._options import Option, inspect_videos, omit_fixed
+from medvid_standard.planning._options import Option, choose_from_videos, omit_fixed
 from medvid_standard.planning._patients import HANDFUL
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
@@ -41,7 +41,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
     is_solved = schedule.has_decoder and not schedule.steps  # no loss is ever computed
     has_planned_patch = candidate.allows_patches and schedule.patch
     choices = [
-        inspect_videos(candidate, data.training, schedule.fixed, request.fetch),
+        choose_from_videos(candidate, data.training, schedule.fixed, fetch=request.fetch),
         chosen.validation,
         *_describe_clips(schedule, chosen.why_size),
         _describe_patches(schedule, coarse) if candidate.patches or has_planned_patch else None,

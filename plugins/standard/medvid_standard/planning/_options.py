@@ -128,14 +128,15 @@ def inspects_videos(candidate: Candidate) -> bool:
     return bool(candidate.inspect) and list(inspect.signature(resolve(candidate.inspect)).parameters) != ["outline"]
 
 
-def inspect_videos(
-    candidate: Candidate, cases: Sequence[Case], settings: Settings, fetch: Callable[..., object] | None
+def choose_from_videos(
+    candidate: Candidate, cases: Sequence[Case], settings: Settings, **offered: object
 ) -> Choice | None:
     """Return what a candidate chooses after it has looked at the videos; None if it does not look."""
     if not inspects_videos(candidate):
         return None
     choose: Callable[..., Choice | None] = resolve(candidate.inspect)
-    return choose(cases, settings, **({"fetch": fetch} if "fetch" in inspect.signature(choose).parameters else {}))
+    accepted = {name: value for name, value in offered.items() if name in inspect.signature(choose).parameters}
+    return choose(cases, settings, **accepted)
 
 
 def _make_outline(request: PlanRequest, option: Option) -> Outline:

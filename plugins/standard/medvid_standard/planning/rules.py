@@ -144,7 +144,8 @@ def clip_shape(data: Survey, candidate: Candidate) -> tuple[int, int, str]:
         return fit_whole_videos(data, WHOLE_VIDEO_FRAMES)
     frames, fps = min(candidate.frames, data.length), data.fps or USUAL_FPS
     videos = f"videos have {counted(data.length, 'frame')}" + (f" at {data.fps:.3g} fps" if data.fps else "")
-    videos += " after preprocessing" if data.prepared else ""
+    if data.prepared:  # the plan may yet change its rate
+        videos = "the preprocessor chooses the frames"
     stillness = (data.detail.stillness or 0.0) if data.detail else 0.0
     if data.level == "clip" or (candidate.span_s and has_dense_masks(data)):
         span_s = candidate.span_s or SPAN_S

@@ -38,12 +38,14 @@ class Staged:
         settings: its configuration, as plain data.
         version: version of the preprocessor and its output.
         stages: the stages that the model's streams need, in order.
+        keeps_refused: whether a case with an `Assessment.refusal` counts as prepared, although it lacks the streams.
     """
 
     name: str
     settings: Mapping[str, Any]
     version: str
     stages: tuple[Stage, ...]
+    keeps_refused: bool = False
 
     @property
     def provides(self) -> tuple[str, ...]:
@@ -53,6 +55,10 @@ class Staged:
     def to_dict(self) -> dict[str, Any]:
         """Return name and settings, as stored in the header of a model file."""
         return {"name": self.name, **self.settings}
+
+    def keep_refused(self) -> Staged:
+        """Return this preparation for a command that shows the reason for a refusal in place of an answer."""
+        return replace(self, keeps_refused=True)
 
     def prepare(self, cases: Sequence[Case], cache: str, front: Accelerator, progress: Progress) -> PreparedCases:
         """Process cases in stages, every process its share: see `medvid.cohort.preparation.Preparation`.
@@ -72,9 +78,9 @@ class Staged:
         found = gather_results(own, front.num_processes, group)
         prepared = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], Prepared)}
         skipped = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], str)}
-        assessed = {name: each.case.assessment for name, each in prepared.items() if each.case.assessment}
-        refused = {name: prepared.pop(name).case for name, each in assessed.items() if each.refusal}
-        skipped |= {name: assessed[name].refusal for name in refused}
+        if not prepared and cases:
+            reasons = "\n".join(f"  {name}: {reason}" for name, reason in list(skipped.items())[:5])
+            raise DataError(f"None of {len(cases)} case(s) could be prepared by {self.name}:\n{reasons}")
         record = {
             **self.to_dict(),
             "stages": [stage.name for stage in self.stages],
@@ -86,9 +92,7 @@ class Staged:
             "left_out": len(skipped),
             "remarks": {name: list(each.notes) for name, each in prepared.items() if each.notes},
         }
-        return PreparedCases(
-            {name: each.case for name, each in prepared.items()}, skipped, record, refused
-        ).require_any(self.name)
+        return PreparedCases({name: each.case for name, each in prepared.items()}, skipped, record)
 
 
 def in_stages(name: str, config: Any, stages: Sequence[Stage], streams: Sequence[str], version: str = "1") -> Staged:
@@ -150,6 +154,8 @@ def _one(case: Case, preparation: Staged, cache: Cache, device: torch.device) ->
     except Exception as error:
         error.add_note(f"This happened while {preparation.name} prepared the case {case.case_id!r}.")
         raise
+    if (assessment := found.case.assessment) and assessment.refusal and not preparation.keeps_refused:
+        return assessment.refusal
     if "mask" in case.streams and "mask" not in found.case.streams:
         return f"its masks do not fit the video that {preparation.name} cuts out of it; set preprocess=none"
     return found

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypedDict
 
 import numpy as np
 import torch
@@ -34,6 +34,18 @@ _DISPLAY = "display.json"
 _REPORTED = ("details", "note", "measurements", "findings", "cautions", "refusal")
 
 
+class Display(TypedDict):
+    """What a page shows of some frames of a recording, as plain data."""
+
+    frames: list[int]
+    numbers: list[tuple[str, str]]  # the name of each measurement, and its value as text
+    lines: list[list[tuple[str, Any]]]  # for each frame: a name, and the points to connect
+    classes: Sequence[str]
+    activities: Sequence[str]  # one of the classes for each frame
+    events: list[tuple[str, int, float]]  # the class, the frame and the seconds of each
+    curves: dict[str, dict[str, list[float]]]  # by the label of an axis and by name: a value for each frame, or NaN
+
+
 @dataclass(frozen=True, kw_only=True)
 class Made:
     """What a stage reports about its output.
@@ -47,11 +59,7 @@ class Made:
         findings: whole sentences for that row and for the page, such as the reason why a value is withheld.
         cautions: whole sentences that say why an answer for this video may be wrong.
         refusal: the reason why no model may answer for it. Later stages are then skipped, and training leaves it out.
-        display: plain data for the page, about some frames of the recording. ``frames`` has their numbers, and
-            ``numbers`` pairs of a name and its value as text. ``lines`` has for each frame pairs of a name and the
-            points to connect. ``activities`` has one of the ``classes`` for each frame, and ``events`` the class,
-            the frame and the seconds of each. ``curves`` has by the label of an axis and by name a value for each
-            frame, or NaN.
+        display: what the page shows of the recording.
     """
 
     frames: tuple[int, ...] | None = None
@@ -61,7 +69,7 @@ class Made:
     findings: Sequence[str] = ()
     cautions: Sequence[str] = ()
     refusal: str = ""
-    display: Mapping[str, Any] = field(default_factory=dict)
+    display: Display | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -49,21 +49,26 @@ _SWING_S, _REVISITED = 1.0, 0.9
 
 
 def choose_framing(
-    cases: Sequence[Case], settings: Settings, fetch: Callable[[Weights], object] | None = None
+    cases: Sequence[Case],
+    settings: Settings,
+    fetch: Callable[[Weights], object] | None = None,
+    only_measures: bool = False,
 ) -> Choice | None:
     """Choose how the patient is followed, and at which rate; see `Candidate.inspect`."""
-    only_measures = settings.get("command") == "preprocess"
     if only_measures and "preprocess.person" in settings:
         return None
-    person, needs_walk, reasons = _choose_method(_spread(cases, VIDEOS), settings, fetch)
+    given = settings.get("preprocess.person")
+    landmarker = Landmarker("person", given or PLANNED.name, "")
+    lacking = _obtain(landmarker, fetch) if landmarker.name in POSES else ""
+    if only_measures and not lacking:
+        return Choice("walker", "a pose network follows the patient", {"preprocess.person": landmarker.name})
+    person, needs_walk, reasons = _choose_method(_spread(cases, VIDEOS), landmarker, bool(given), lacking)
     needs_walk = bool(settings.get("preprocess.needs_walk", needs_walk))
     chosen: dict[str, Any] = {"preprocess.person": person} | ({"preprocess.needs_walk": True} if needs_walk else {})
     if person in (*POSES, BACKGROUND):
         chosen["preprocess.mask"] = person
     if person in POSES:
         chosen["preprocess.joints"] = person
-    if only_measures and person in POSES:  # no network is chosen yet
-        return Choice("walker", "a pose network follows the patient", chosen | {"preprocess.size": 64})
     what = "the network sees whole frames" if person == WHOLE else "the network follows the walker"
     if "preprocess.stride" not in settings and (rate := _choose_rate(cases, person == WHOLE)):
         chosen["preprocess.rate"] = settings.get("preprocess.rate", rate)
@@ -73,27 +78,20 @@ def choose_framing(
 
 
 def _choose_method(
-    sample: Sequence[Case], settings: Settings, fetch: Callable[[Weights], object] | None
+    sample: Sequence[Case], landmarker: Landmarker, is_given: bool, lacking: str
 ) -> tuple[str, bool, list[str]]:
     """Return ``preprocess.person``, whether the videos show walks, and the evidence."""
-    given = str(settings.get("preprocess.person", ""))
-    if given and given not in POSES:
-        return given, False, []
-    landmarker, by_pose = Landmarker("person", given or PLANNED.name, ""), None
-    if lacking := _obtain(landmarker, fetch):
-        reason = f"No walk is measured: {lacking}"
-    elif settings.get("command") == "preprocess":
+    if is_given and (lacking or landmarker.name not in POSES):
         return landmarker.name, False, []
-    else:
+    reason, by_pose = f"No walk is measured: {lacking}", None
+    if not lacking:
         looked, heights, walks = _count_people(landmarker, sample)
         reason = f"A pose network finds people in {len(heights)} of {looked} videos, and a walk in {walks}"
-        if given or 2 * len(heights) > looked:
+        if is_given or 2 * len(heights) > looked:
             by_pose = landmarker.name, 3 * walks >= looked > 0, [reason]
-            if given or statistics.median(heights) >= _LEAST_HEIGHT:
+            if is_given or statistics.median(heights) >= _LEAST_HEIGHT:
                 return by_pose
             reason += f", but it often loses people of under {_LEAST_HEIGHT} pixels"
-    if given:
-        return given, False, [reason]
     motions = [_classify_motion(case) for case in sample]
     evidence = f"In {motions.count('crosses')} of {len(sample)} videos, an upright figure crosses a still scene"
     if 2 * motions.count("crosses") > len(sample):

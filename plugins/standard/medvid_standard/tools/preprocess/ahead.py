@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from itertools import takewhile
 from pathlib import Path
 
 from medvid.cohort import (
@@ -24,7 +26,8 @@ from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
 from medvid_core.specs import PreprocessorSpec
 from medvid_standard.datasets.unlabelled import is_loose
-from medvid_standard.planning._options import inspect_videos
+from medvid_standard.planning._options import choose_from_videos
+from medvid_standard.prepare import Staged
 from medvid_standard.report._assessment import write_assessment
 from medvid_standard.report._gallery import write_gallery
 
@@ -40,7 +43,8 @@ def prepare_dataset(
             the one of the model's recipe.
         settings: ``key=value`` words.
         cache: folder for the result; empty: that in ``settings``, else the user's own cache.
-        out: folder for the table and the page of what the preprocessor measures; None: they are not written.
+        out: folder for the table and the page of what the preprocessor measures; None: they are not written. With it,
+            and without a preset, only the stages that measure are run: the others depend on the planned network.
 
     Raises:
         ConfigError: the model uses unprepared videos, or a setting cannot be used. DataError: no video can be prepared.
@@ -53,15 +57,18 @@ def prepare_dataset(
     composed = compose(plugins, model, named, settings)
     front = create_accelerator()
     progress = Progress(front.is_main_process)
-    streams, index = composed.input_spec.streams, None
-    if composed.config.prepares_videos and composed.model.candidates and request.wants_plan():
+    index = choice = None
+    if out is not None and composed.config.prepares_videos and composed.model.candidates and request.wants_plan():
         index = find_loose_videos(loose) if loose else index_data(composed)
-        given = {**request.given, "command": "preprocess"}
-        if choice := inspect_videos(composed.model.candidates[0], index.cases, given, request.fetch):
+        candidate = composed.model.candidates[0]
+        if choice := choose_from_videos(candidate, index.cases, request.given, fetch=request.fetch, only_measures=True):
             progress.say(f"plan     {choice.topic}: {choice.reason}")
             composed = compose(plugins, model, named, settings, plan=Plan((choice,)))
-            streams = ("video",)  # the others depend on the network, which only training chooses
+    streams = ("video",) if choice else composed.input_spec.streams
     preparation = plan_preparation(plugins, composed.config.preprocess, streams)
+    if choice and isinstance(preparation, Staged):
+        measuring = tuple(takewhile(lambda stage: not stage.provides, preparation.stages))
+        preparation = replace(preparation, stages=measuring, keeps_refused=True) if measuring else preparation
     if preparation is None:
         able = [plugins.name_of("preprocessor", spec) for spec in plugins.specs(PreprocessorSpec) if spec.prepare]
         raise ConfigError(
@@ -91,22 +98,18 @@ def prepare_dataset(
 
 def _write_measurements(found: PreparedCases, skipped: Mapping[str, str], out: Path, progress: Progress) -> None:
     """Write the table, its page, and a folder for each video. An earlier result of this command is replaced."""
-    cases = sorted({**found.cases, **found.refused}.items())
-    assessed = {name: case.assessment for name, case in cases if case.assessment}
+    assessed = {name: case.assessment for name, case in sorted(found.cases.items()) if case.assessment}
     if not any(each.measurements for each in assessed.values()):
         return
     table = out / "measurements.csv"
     if out.is_file() or (table.exists() and not table.with_suffix(".html").exists()):
         raise DataError(f"Choose another --out: {out} holds something else. The prepared videos are kept.")
     out.mkdir(parents=True, exist_ok=True)
-    rows = []
+    by_folder = dict(zip(safe_names(list(assessed)), assessed.values(), strict=True))
     with progress:
-        for name, assessment in progress.track(
-            list(zip(safe_names(list(assessed)), assessed.values(), strict=True)), "pages"
-        ):
-            write_assessment(assessment, out / name)
-            rows.append({"folder": name, **assessment.row})
-    unread = {name: reason for name, reason in skipped.items() if name not in assessed}
-    write_rows(table, [*rows, *({"case_id": name, "cautions": reason} for name, reason in unread.items())])
+        for name in progress.track(list(by_folder), "pages"):
+            write_assessment(by_folder[name], out / name)
+    rows = [{"folder": name, **assessment.row} for name, assessment in by_folder.items()]
+    write_rows(table, [*rows, *({"case_id": name, "cautions": reason} for name, reason in skipped.items())])
     progress.say(f"list     {table}")
-    progress.say(f"page     {write_gallery(out, list(read_rows(table))[: len(rows)], (), unread, 'measurement')}")
+    progress.say(f"page     {write_gallery(out, list(read_rows(table))[: len(rows)], (), skipped, 'measurement')}")
