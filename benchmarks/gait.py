@@ -21,7 +21,6 @@ import cv2
 import numpy as np
 import torch
 from measuring import say, table
-from real_videos import WALKERS
 from scipy import ndimage, signal
 
 from medvid.cohort import find_loose_videos
@@ -57,6 +56,9 @@ CHANGES: dict[str, Callable[[float, np.random.Generator], tuple[float, float, fl
     "every second frame": lambda time_s, rng: (1, 0, 0),
 }
 """The zoom and the shift of a frame."""
+
+DESIGNED_ON = ("p01", "p04", "p11", "p12", "p14", "p18", "p23")
+"""These persons of KTH have shaped the finding of steps, and are not scored."""
 
 Row = tuple[str, str]
 
@@ -119,7 +121,8 @@ def check_people(bench: Bench) -> Iterator[Row]:
             if is_there and jumps.max() < 30:
                 right += 1
             else:
-                is_said = any("skeleton" in each or "nobody" in each for each in assessment.cautions)
+                is_said = any("skeleton" in each for each in assessment.cautions)
+                is_said |= bool(assessment.refusal) and abs(nearest_s - time_s) >= 0.2  # nobody is followed then
                 (cautioned if is_said else wrong).append(f"`{name}` {change}")
     others = (f"; {kind}: {', '.join(names)}" for kind, names in (("cautioned", cautioned), ("wrong", wrong)) if names)
     yield "the right person", f"{right} of {len(HIPS) * len(CHANGES)}{''.join(others)}"
@@ -211,16 +214,18 @@ def count_steps(video: Path) -> float:
     return float(cadences[explained.argmax()]) if explained.max() > 2 / 3 else np.nan
 
 
-def check_kth(bench: Bench, persons: Sequence[str] = WALKERS) -> Iterator[Row]:
-    folder, pairs = bench.patients / "kth-backwards", []
-    for row in read_rows(folder / "manifest.csv"):
-        if row["group_id"] in persons and row["label"] == "forward":
-            cadence = bench.assess(folder / row["file"]).measurements.get("cadence_steps_min") or np.nan
-            pairs.append((cadence, count_steps(folder / row["file"])))
-            say(f"cadence {pairs[-1][0]:.1f}, by the silhouette {pairs[-1][1]:.1f}")
-    found, true = np.transpose([pair for pair in pairs if not np.isnan(pair[1])])
-    close, missing = (abs(found / true - 1) <= 0.05).sum(), np.isnan(found).sum()
-    yield "KTH: cadence within 5 % of the silhouette's", f"{close} of {len(true)} passes; {missing} get none"
+def check_kth(bench: Bench) -> Iterator[Row]:
+    folder, errors = bench.patients / "kth-backwards", []
+    rows = (row for row in read_rows(folder / "manifest.csv") if row["group_id"] not in DESIGNED_ON)
+    videos = [folder / row["file"] for row in rows if row["label"] == "forward"]
+    for video in videos:
+        if not np.isnan(reference := count_steps(video)):
+            cadence = bench.assess(video).measurements["cadence_steps_min"] or np.nan
+            say(f"cadence {cadence:.1f}, by the silhouette {reference:.1f}")
+            errors.append(abs(cadence / reference - 1))
+    close, missing = np.less_equal(errors, 0.05).sum(), np.isnan(errors).sum()
+    yield "KTH: passes with a clear reference", f"{len(errors)} of {len(videos)}"
+    yield "KTH: cadence within 5 % of the silhouette's", f"{close} of {len(errors)}; {missing} get none"
 
 
 def check_speed(bench: Bench) -> Iterator[Row]:

@@ -70,6 +70,15 @@ def test_other_views_give_the_steps_of_each_side_but_no_angles_of_the_side_view(
     assert "The forward lean and the knees need a view from the side." in found.reasons
 
 
+@pytest.mark.parametrize("heading_deg", [10, 20, 25, 30, 45, 60, -25, 155, -155])
+def test_wide_steps_in_an_oblique_view_all_count(heading_deg):
+    joints = walkers.stride(TIMES_S, reach=0.7)
+    joints[:, 11:, 2] = [0.06, -0.06] * 3
+    found = measure_walk(analyse(walkers.film(joints, heading_deg))).values
+    assert found["cadence_steps_min"] == pytest.approx(120 / 1.1, rel=0.01)
+    assert (found["step_time_left_s"], found["step_time_right_s"]) == pytest.approx((0.55, 0.55), abs=0.04)
+
+
 def test_the_sway_is_the_range_of_the_trunk_in_a_stride():
     joints = walkers.stride(TIMES_S, lean_deg=0)
     joints[:, :7, 2] += 0.27 * np.tan(np.radians(4 * np.sin(2 * np.pi * TIMES_S / 1.1)))[:, None]

@@ -130,6 +130,14 @@ class _Body:
         self.is_turning = _measure_moving_range(self.heading_deg, 0.6) > 0.6 * _TURN_DEG_S
         knees, ankles = (self._average(joints[:, pair, 1].max(1), 0.2) for pair in (KNEES, ANKLES))
         self.is_sitting = (knees < ankles / 3) | (ankles < 0.2)  # in standing, the knees are halfway down
+        self.step_width = self._estimate_step_width()
+
+    def _estimate_step_width(self) -> Array:
+        """Return by how much the left foot stays to the right of the other one, which hides steps in oblique views."""
+        largest = _SHOULDERS * np.cos(np.radians(self.heading_deg)) ** 2  # more can only come from exchanged legs
+        return np.asarray(
+            np.interp(self.times_s, self.grid_s, self._average(self.apart[:, 0], 0.6).clip(-largest, largest))
+        )
 
     def _average(self, values: Array, seconds: float) -> Array:
         return np.asarray(ndimage.gaussian_filter1d(self._smooth(values), seconds * RATE))
@@ -154,12 +162,13 @@ class _Body:
         """Return how far the left ankle is ahead of the right one in each frame, as the network names them."""
         if abs(heading_deg) < FRONTAL_DEG:
             return np.asarray(self.apart[:, 1] * np.sign(self.width))
-        return np.asarray(self.apart[:, 0] * np.sign(heading_deg))
+        return np.asarray((self.apart[:, 0] - self.step_width) * np.sign(heading_deg))
 
     def _make_bout(self, peaks: Array, lead: Array, heading_deg: float) -> Bout:
         strikes = peaks
         if abs(heading_deg) >= FRONTAL_DEG:
-            ahead = self._smooth((self.joints[:, HEELS, 0] * np.sign(heading_deg)).max(1))
+            heels = self.joints[:, HEELS, 0] - np.outer(self.step_width, [0.5, -0.5])
+            ahead = self._smooth((heels * np.sign(heading_deg)).max(1))
             reach = int(np.diff(peaks).min() // 3)
             firsts = (peaks - reach).clip(0)
             strikes = firsts + [

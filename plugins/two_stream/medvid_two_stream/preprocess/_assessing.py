@@ -27,7 +27,7 @@ POSE_RATE = 30
 """Poses are found about so many times a second, if the video has that many frames."""
 
 _CHUNK = 10  # frames that are read together
-_EDGE = 0.2  # heights: nearer to the side of the picture, a leg or the trunk may be cut off
+_EDGE = 0.15  # heights: nearer to the side of the picture, a leg or the trunk may be cut off
 _FEET = 0.15  # heights: the length of a foot
 _DRAWN = ("wrist", "elbow", "shoulder", "hip", "knee", "ankle", "heel", "toe")
 _LIMBS = [[JOINTS.index(f"{side} {name}") for name in _DRAWN] for side in SIDES]
