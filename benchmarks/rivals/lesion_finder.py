@@ -1,7 +1,8 @@
 """The simple rival for lesions: a pretrained ConvNeXt-T, fine-tuned on small pictures under a light decoder.
 
-A table has the columns ``file``, ``mask`` and ``split``, with absolute paths. A file is a picture or a video, and the
-masks of a video are a folder. For each test table, it prints the Dice and the share of empty frames that are marked.
+The data are a table with the columns ``file``, ``mask`` and ``split``, or a folder with ``image*/`` and ``mask*/``.
+The masks of a video are a folder, and those of a picture may be a pattern. For each test set, the script prints the
+Dice and the share of empty frames that are marked.
 """
 
 import argparse
@@ -25,18 +26,31 @@ RATES = (2e-4, 5e-3)
 """The learning rates of the encoder and of the decoder."""
 
 
-def read_cases(table: Path, split: str) -> Iterator[tuple[Tensor, Tensor]]:
+def list_files(data: Path, split: str) -> list[tuple[Path, Path]]:
+    """Return the file and the masks of each case in a folder, or in one part of a table."""
+    if data.is_dir():
+        return list(zip(sorted(data.glob("image*/*.png")), sorted(data.glob("mask*/*.png")), strict=True))
+    rows = csv.DictReader(data.read_text("utf-8").splitlines())
+    return [(data.parent / row["file"], data.parent / row["mask"]) for row in rows if row["split"] == split]
+
+
+def read_mask(file: Path) -> np.ndarray:
+    """Read a mask of 0 and 1, or of black and white with grey edges."""
+    grey = np.asarray(Image.open(file).convert("L"))
+    return grey > grey.max() / 2
+
+
+def read_cases(data: Path, split: str) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield frames [T,3,SIDE,SIDE] between 0 and 1, and Boolean masks [T,1,H,W] at their own size."""
-    for row in csv.DictReader(table.read_text("utf-8").splitlines()):
-        if row["split"] != split:
-            continue
-        if (drawn := Path(row["mask"])).is_dir():
-            with av.open(row["file"]) as video:
-                pictures, files = [frame.to_image() for frame in video.decode(video=0)], sorted(drawn.iterdir())
+    for file, drawn in list_files(data, split):
+        if drawn.is_dir():
+            with av.open(file) as video:
+                pictures = [frame.to_image() for frame in video.decode(video=0)]
+            masks = np.stack([read_mask(each) for each in sorted(drawn.iterdir())])
         else:
-            pictures, files = [Image.open(row["file"]).convert("RGB")], [drawn]
+            pictures = [Image.open(file).convert("RGB")]
+            masks = np.stack([read_mask(each) for each in drawn.parent.glob(drawn.name)]).any(0, keepdims=True)
         frames = np.stack([each.resize((SIDE, SIDE), Image.Resampling.BILINEAR) for each in pictures])
-        masks = np.stack([Image.open(file) for file in files]) > 0
         yield torch.tensor(frames).permute(0, 3, 1, 2) / 255, torch.tensor(masks)[:, None]
 
 
@@ -95,10 +109,10 @@ def train(cases: list[tuple[Tensor, Tensor]], seconds: float) -> Network:
 
 
 @torch.inference_mode()
-def score(network: Network, table: Path) -> dict[str, float]:
+def score(network: Network, data: Path) -> dict[str, float]:
     """Return the Dice on frames with a lesion as a mean over the cases, and the share of all empty frames marked."""
     scores = defaultdict(list)
-    for frames, true in read_cases(table, "test"):
+    for frames, true in read_cases(data, "test"):
         found = torch.cat([network(part, true.shape[2:]) > 0 for part in frames.split(BATCH)]).flatten(1)
         true = true.flatten(1)
         dice, has_lesion = 2 * (found & true).sum(1) / (found.sum(1) + true.sum(1)), true.any(1)
@@ -116,7 +130,7 @@ def main() -> None:
     arguments = parser.parse_args()
     torch.manual_seed(0)
     network = train(list(read_cases(arguments.training, "train")), arguments.seconds)
-    print(json.dumps([score(network, table) for table in arguments.tests]))
+    print(json.dumps([score(network, data) for data in arguments.tests]))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """The simple rival for labels that motion carries: a small 3D network on frames and their differences.
 
-It starts from random weights. Both folders hold a ``manifest.csv`` with the columns file and label.
+It starts from random weights. Both folders hold a ``manifest.csv`` with the columns file and label. With a
+column split, they may be the same folder.
 """
 
 import argparse
@@ -17,8 +18,9 @@ from torch import Tensor, nn
 SPAN = 16
 
 
-def read_folder(root: Path) -> tuple[list[Tensor], list[str]]:
-    videos, rows = [], list(csv.DictReader((root / "manifest.csv").read_text("utf-8").splitlines()))
+def read_folder(root: Path, split: str) -> tuple[list[Tensor], list[str]]:
+    table = csv.DictReader((root / "manifest.csv").read_text("utf-8-sig").splitlines())
+    videos, rows = [], [row for row in table if row.get("split", split) == split]
     for row in rows:
         with av.open(str(root / row["file"])) as file:
             frames = [frame.reformat(80, 60, "gray").to_ndarray() for frame in file.decode(video=0)]
@@ -69,7 +71,7 @@ def main() -> None:
     parser.add_argument("test", type=Path)
     parser.add_argument("seconds", type=float, help="CPU time of the training")
     arguments = parser.parse_args()
-    (videos, labels), (held, truth) = read_folder(arguments.training), read_folder(arguments.test)
+    (videos, labels), (held, truth) = read_folder(arguments.training, "train"), read_folder(arguments.test, "test")
     classes = sorted(set(labels))
     torch.manual_seed(0)
     network = build_network(len(classes))

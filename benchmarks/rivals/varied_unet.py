@@ -1,7 +1,7 @@
 """The simple rival for data from elsewhere: a U-Net on a pretrained ResNet-18, frame by frame, with wide augmentation.
 
-A folder holds CAMUS patients, or a ``manifest.csv`` of frame folders and mask folders. Dice is the mean over the
-classes that a case has.
+The data are a folder with a ``manifest.csv`` of frame folders and mask folders, or a list of the CAMUS patients that
+lie beside it. Dice is the mean over the classes that a case has.
 """
 
 import argparse
@@ -28,13 +28,14 @@ def read_frames(path: Path, mode: str) -> np.ndarray:
     return np.asarray(nibabel.load(path).dataobj).T[..., None]
 
 
-def read_cases(root: Path, mode: str) -> Iterator[tuple[Tensor, Tensor]]:
+def read_cases(data: Path, mode: str) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield frames [T,C,SIDE,SIDE] between 0 and 1, and masks [T,H,W] at their own size."""
-    if (root / "manifest.csv").exists():
-        rows = csv.DictReader((root / "manifest.csv").read_text("utf-8").splitlines())
-        pairs = [(root / row["file"], root / row["mask"]) for row in rows]
+    if data.is_dir():
+        rows = csv.DictReader((data / "manifest.csv").read_text("utf-8").splitlines())
+        pairs = [(data / row["file"], data / row["mask"]) for row in rows]
     else:
-        pairs = [(path.with_name(path.name.replace("_gt", "")), path) for path in sorted(root.glob("*/*_gt.nii.gz"))]
+        stems = (data.with_name(name) / f"{name}_4CH_half_sequence" for name in data.read_text("utf-8").split())
+        pairs = [(Path(f"{stem}.nii.gz"), Path(f"{stem}_gt.nii.gz")) for stem in stems]
     for video, annotation in pairs:
         frames, masks = torch.tensor(read_frames(video, mode)), read_frames(annotation, "L")[..., 0]
         frames = F.interpolate(frames.permute(0, 3, 1, 2) / 255, SIDE, mode="bilinear", antialias=True)
@@ -123,10 +124,10 @@ def main() -> None:
     mode = "RGB" if arguments.pixels == "colour" else "L"
     torch.manual_seed(0)
     network = train(list(read_cases(arguments.training, mode)), arguments.seconds)
-    for folder in arguments.tests:
-        dice = [list(score(network, *case)) for case in read_cases(folder, mode)]
+    for data in arguments.tests:
+        dice = [list(score(network, *case)) for case in read_cases(data, mode)]
         mean, by_class = np.nanmean(np.nanmean(dice, 1)), np.nanmean(dice, 0).round(3)
-        print(f"{folder.name}: Dice {mean:.3f}; by class {by_class}", flush=True)
+        print(f"{data.name}: Dice {mean:.3f}; by class {by_class}", flush=True)
 
 
 if __name__ == "__main__":

@@ -2,8 +2,9 @@
 
     whole_sequences.py EVERY FOLD [FOLD ...]
 
-It analyses one in EVERY frames. Each FOLD holds ``train/manifest.csv`` and ``test/manifest.csv``. The scores are means
-over videos, and are printed as JSON.
+It analyses one in EVERY frames. Each FOLD holds ``train/manifest.csv`` and ``test/manifest.csv``. A folder of Cholec80
+may take the place of the folds: then each of its videos is tested in turn. The scores are means over videos, and are
+printed as JSON.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import functools
 import json
 import sys
 import time
+from collections.abc import Callable, Iterator
 from itertools import groupby
 from pathlib import Path
 
@@ -29,20 +31,47 @@ Video = tuple[np.ndarray, np.ndarray]
 """The features of the analysed frames, and the labels of all frames; an empty text where there is none."""
 
 
-@functools.cache
-def read_video(network: Dinov2Model, file: str, ranges: str, every: int) -> Video:
+Encoder = Callable[[Path], tuple[np.ndarray, int]]
+
+
+def encode_video(network: Dinov2Model, every: int, file: Path) -> tuple[np.ndarray, int]:
+    """Return the features of the analysed frames, and the number of all frames."""
+    frames, features = [], []
     with av.open(file) as container:
-        frames = np.stack([frame.reformat(168, 112, "rgb24").to_ndarray() for frame in container.decode(video=0)])
-    features = []
-    for part in torch.from_numpy(frames[::every]).split(16):
+        for number, frame in enumerate(container.decode(video=0)):
+            if number % every == 0:
+                frames.append(frame.reformat(168, 112, "rgb24").to_ndarray())
+    for part in torch.from_numpy(np.stack(frames)).split(16):
         with torch.inference_mode():
             tokens = network((part.permute(0, 3, 1, 2) / 255 - 0.45) / 0.225).last_hidden_state
         features.append(torch.cat([tokens[:, 0], tokens[:, 1:].mean(1)], 1))
-    labels = np.full(len(frames), "", object)
-    for span, name in (cell.split(":") for cell in ranges.split(";")):
-        first, last = map(int, span.split("-"))
-        labels[first : last + 1] = name
-    return torch.cat(features).numpy(), labels
+    return torch.cat(features).numpy(), number + 1
+
+
+def read_manifest(folder: Path, encode: Encoder) -> Iterator[Video]:
+    for row in csv.DictReader((folder / "manifest.csv").read_text("utf-8").splitlines()):
+        features, length = encode(folder / row["file"])
+        labels = np.full(length, "", object)
+        for span, name in (cell.split(":") for cell in row["frame_labels"].split(";")):
+            first, last = map(int, span.split("-"))
+            labels[first : last + 1] = name
+        yield features, labels
+
+
+def read_cholec80(folder: Path, encode: Encoder) -> Iterator[Video]:
+    for file in sorted(folder.glob("videos/*.mp4")):
+        features, length = encode(file)
+        table = folder / "phase_annotations" / f"{file.stem}-phase.txt"
+        phases = np.loadtxt(table, object, skiprows=1, usecols=1)[:length]
+        yield features, np.pad(phases, (0, length - len(phases)), constant_values="")
+
+
+def list_folds(folder: Path, encode: Encoder) -> list[tuple[list[Video], list[Video]]]:
+    """Return the training and test videos of each fold in a folder."""
+    if not (folder / "phase_annotations").is_dir():
+        return [(list(read_manifest(folder / "train", encode)), list(read_manifest(folder / "test", encode)))]
+    videos = list(read_cholec80(folder, encode))
+    return [([other for other in videos if other is not video], [video]) for video in videos]
 
 
 def infer_states(evidence: np.ndarray, start: np.ndarray, transitions: np.ndarray, live: bool) -> np.ndarray:
@@ -88,13 +117,10 @@ def fit_and_score(train: list[Video], test: list[Video], every: int) -> dict[str
 
 def main() -> None:
     every, network = int(sys.argv[1]), Dinov2Model.from_pretrained("facebook/dinov2-small").eval()
-
-    def read(folder: Path) -> list[Video]:
-        rows = csv.DictReader((folder / "manifest.csv").read_text("utf-8").splitlines())
-        return [read_video(network, row["file"], row["frame_labels"], every) for row in rows]
-
-    runs = [fit_and_score(read(fold / "train"), read(fold / "test"), every) for fold in map(Path, sys.argv[2:])]
-    print(json.dumps({"runs": runs, "minutes": time.process_time() / 60}))
+    encode = functools.cache(functools.partial(encode_video, network, every))
+    runs = [fit_and_score(*fold, every) for folder in sys.argv[2:] for fold in list_folds(Path(folder), encode)]
+    accuracy = np.mean([run["final"]["frame-accuracy"] for run in runs])
+    print(json.dumps({"runs": runs, "accuracy": accuracy, "minutes": time.process_time() / 60}))
 
 
 if __name__ == "__main__":
