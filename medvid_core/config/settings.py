@@ -72,7 +72,7 @@ class ClipConfig:
         patch: height and width of the random parts of the frames that training sees; empty: whole frames. It makes a
             large ``size`` affordable for segmentation. Validation and prediction always see whole frames.
         adapt: whether a video is brought into the form of the training videos before the network sees it. null: yes,
-            if the model records that form. ``true`` also adapts videos for a model of 0.3.0 or earlier. In training,
+            if the model records that form. ``true`` also adapts videos for a model that records none. In training,
             ``false`` gives a model that records no form, and does not estimate the quality of its masks.
         balance_positions: if only some frames of a video have labels, whether training shows these at every position
             of a clip. Beyond its ends, the video is then mirrored in time. This applies to ``sampling`` ``random`` and

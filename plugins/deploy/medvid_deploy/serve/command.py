@@ -32,7 +32,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="*",
         default=[],
         help="clip.adapt=false shows the frames to the network as they are; clip.adapt=true adapts them even for a "
-        "model of 0.3.0 or earlier",
+        "model that does not record the form of its training videos",
     )
     add(
         "--host", metavar="ADDRESS", default="127.0.0.1", help="where to listen (default: 127.0.0.1, this machine only)"

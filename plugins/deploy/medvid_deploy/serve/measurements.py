@@ -51,7 +51,7 @@ def blocks(predicted: Predicted) -> Iterator[str]:
         if (measured := ventricle(predicted, masks)) is not None:
             unproven = warn_of_measurements(found.agreement, found.measurements)
             yield _card("Left ventricle", _ventricle(predicted.case, measured, unproven))
-        if quality := predicted.quality:
+        if (quality := predicted.quality) and (quality.doubt or found.measurements.get("lesion_count") != 0):
             estimate = f"Estimated Dice {quality.dice:.2f}{', doubtful' if quality.doubt else ''}"
             caveat = _quiet("A Dice of 1 is a perfect outline. This estimate comes from the masks alone: check them.")
             yield _card("Quality of the masks", tag("p", estimate, class_="answer") + caveat)

@@ -39,7 +39,7 @@ class MaskConfig:
             a mask, a frame with an empty mask is unlabelled instead.
         mask_empty: what an empty mask means; this overrides ``mask_sparse``. ``unlabelled``: the frame was not
             annotated. ``absent``: the frame shows no object, and neither do frames that a DICOM Segmentation leaves
-            out. ``absent_in_images``: like ``absent``, but only for masks in image files, as in runs of version 0.1.0.
+            out. ``absent_in_images``: like ``absent``, but only for masks in image files.
         mask_first_frame: the number that a video's first frame has in the names of its mask files; -1: detect whether
             the numbers start at 0 or at 1.
     """

@@ -59,7 +59,7 @@ class Made:
         findings: whole sentences for that row and for the page, such as the reason why a value is withheld.
         cautions: whole sentences that say why an answer for this video may be wrong.
         refusal: the reason why no model may answer for it. Later stages are then skipped, and training leaves it out.
-        display: what the page shows of the recording.
+        display: what the page shows of the recording; `Display` in this module lists the keys.
     """
 
     frames: tuple[int, ...] | None = None
@@ -258,7 +258,7 @@ def prepare_case(
         makers |= dict.fromkeys(entry.content["streams"], stage.name)
         computed += entry.computed
         seconds += entry.seconds if entry.computed else 0.0
-        notes += [note for note in (entry.remark, entry.content["note"]) if note]
+        notes += [note for note in (entry.remark, entry.content["note"], entry.content.get("refusal")) if note]
         notes += entry.content.get("cautions", ())
         entries.append(entry)
         if entry.content.get("refusal"):

@@ -126,6 +126,8 @@ def _link(folder: Path, name: str) -> str:
 
 def _list_numbers(row: Mapping[str, str], shows_areas: bool) -> Iterator[tuple[str, str]]:
     """Yield the names and values of the columns that a reader looks for."""
+    if row.get("lesion_count") == "0":  # the estimate judges outlines, and cannot tell whether a lesion was missed
+        row = {**row, "estimated_dice": ""}
     yield from ((name, form.format(as_float(row[key]))) for key, (name, form) in _NUMBERS.items() if row.get(key))
     for column, cell in row.items():
         (kind, _, name), value = column.partition("/"), as_float(cell)

@@ -15,6 +15,7 @@ from medvid_core.io import read_rows
 from medvid_core.specs import OutputSpec
 from medvid_standard._lesions.following import Track
 from medvid_standard.measuring._lesions import measure_lesion
+from medvid_standard.report._gallery import write_gallery
 from medvid_standard.tools import Streamer
 from medvid_standard.tools.stream.live import LiveFrame
 from medvid_standard.tools.stream.stream import predict_stream, stream
@@ -196,3 +197,9 @@ def test_a_stream_forgets_lesions_that_have_gone_and_lists_all_if_it_breaks_off(
         stream(streamer, record(), tmp_path / "stream.csv")
     assert count_tracks() <= before + 1
     assert [int(row["start_frame"]) for row in read_rows(tmp_path / "lesions.csv")] == list(range(3, 40, 4))
+
+
+@pytest.mark.parametrize("count", [0, 1])
+def test_no_estimate_of_dice_vouches_for_an_empty_answer(tmp_path, count):
+    row = {"folder": "a", "case_id": "a", "lesion_count": str(count), "findings": "", "estimated_dice": "0.93"}
+    assert write_gallery(tmp_path, [row], (), {}).read_text("utf-8").count("Estimated Dice") == count

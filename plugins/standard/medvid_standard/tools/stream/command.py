@@ -22,7 +22,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         nargs="*",
         default=[],
         help="clip.adapt=false shows the frames to the network as they are; clip.adapt=true adapts them even for a "
-        "model of 0.3.0 or earlier",
+        "model that does not record the form of its training videos",
     )
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
     add_options(parser, "device")
