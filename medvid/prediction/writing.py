@@ -134,7 +134,8 @@ def predict(
     _say_start(predictor, len(videos.found), len(left.cases))
     ready = videos.prepare(left.keep_refused())
     if not pointed:
-        _check_positions(predictor, [case for case, _ in ready.cases], videos.windows)
+        answered = [case for case, _ in ready.cases if not (case.assessment and case.assessment.refusal)]
+        _check_positions(predictor, answered, videos.windows)
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
     _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)

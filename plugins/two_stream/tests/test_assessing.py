@@ -32,6 +32,7 @@ _SPEC.loader.exec_module(walkers)
 SHOWS = {"nobody": 40, "stands": 80, "walks": 120, "two": 160}
 """The grey level by which a video tells the stand-in what it shows."""
 
+BY_POSE = f"preprocess.person={pose.PLANNED.name}"
 QUICK = ["train.max_steps=1", "train.measure=false", "clip.size=[32,32]", "train.workers=0", "evaluate.overlays=0"]
 QUICK += ["evaluate.frames_alone=0", "evaluate.changed_cases=0"]
 
@@ -93,9 +94,10 @@ def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
         main(words)
 
 
-def test_a_single_video_without_a_walk_gets_its_row(with_network, tmp_path):
+@pytest.mark.parametrize("settings", [[], [BY_POSE], [BY_POSE, "preset=tiny", "preprocess.flow=dis"]])
+def test_a_single_video_without_a_walk_gets_its_row(with_network, tmp_path, settings):
     video = write(tmp_path / "room.mp4", "nobody")
-    main(["preprocess", "--model", "two-stream", "--data", str(video), "--out", str(tmp_path / "out")])
+    main(["preprocess", "--model", "two-stream", "--data", str(video), "--out", str(tmp_path / "out"), *settings])
     (row,) = read_rows(tmp_path / "out/measurements.csv")
     assert (row["cadence_steps_min"], row["cautions"]) == ("", "No walk is shown: nobody is in view.")
 

@@ -79,6 +79,14 @@ def test_wide_steps_in_an_oblique_view_all_count(heading_deg):
     assert (found["step_time_left_s"], found["step_time_right_s"]) == pytest.approx((0.55, 0.55), abs=0.04)
 
 
+def test_a_heel_strike_before_the_first_frame_does_not_count():
+    joints = walkers.film(walkers.stride(TIMES_S))
+    joints[:, 13:15] = walkers.film(walkers.stride(TIMES_S + 0.13))[:, 13:15]  # real heels lead the ankles' spread
+    for first in range(17):
+        (bout,) = analyse(joints[first:], TIMES_S[first:]).bouts
+        assert np.diff(bout.strikes_s)[0] == pytest.approx(0.55, abs=0.03)
+
+
 def test_the_sway_is_the_range_of_the_trunk_in_a_stride():
     joints = walkers.stride(TIMES_S, lean_deg=0)
     joints[:, :7, 2] += 0.27 * np.tan(np.radians(4 * np.sin(2 * np.pi * TIMES_S / 1.1)))[:, None]

@@ -131,7 +131,8 @@ class DicomWriter:
                     f"The answer for {case.case_id} would mix {len(found)} {what}, say the DICOM headers. Give each "
                     "its own study_id, or set study.pool=none."
                 )
-        is_answered = folder.exists() and not any(row.get("refused") for row in read_rows(folder / "prediction.csv"))
+        rows = read_rows(table) if (table := folder / "prediction.csv").is_file() else ()
+        is_answered = folder.exists() and not any(row.get("refused") for row in rows)
         if is_answered and read_json(folder / FINDINGS).get("cines") != [self._name(cine) for cine in cines]:
             raise DataError(
                 f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."

@@ -53,7 +53,10 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
         stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
     if session.info.lesions and not before.equal(nn.utils.parameters_to_vector(stage.parameters())):
         session.network.medvid = replace(session.info, lesions={})  # type: ignore[assignment]
-        session.note("the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies")
+        session.note(
+            "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
+            "null fits a new one, and 0 keeps every lesion"
+        )
 
 
 def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:

@@ -155,8 +155,8 @@ class _Body:
             gaps = np.diff(peaks) / RATE
             longest_s = min(_STEP_S[1], 1.6 * np.median(gaps)) if len(gaps) else 0  # or else a step is missing
             for some in np.split(peaks, np.flatnonzero(gaps > longest_s) + 1):
-                if len(some) > 1:
-                    yield self._make_bout(some, lead, heading_deg)
+                if len(strikes := self._place_strikes(some, heading_deg)) > 1:
+                    yield self._make_bout(strikes, lead, heading_deg)
 
     def _measure_lead(self, heading_deg: float) -> Array:
         """Return how far the left ankle is ahead of the right one in each frame, as the network names them."""
@@ -164,19 +164,21 @@ class _Body:
             return np.asarray(self.apart[:, 1] * np.sign(self.width))
         return np.asarray((self.apart[:, 0] - self.step_width) * np.sign(heading_deg))
 
-    def _make_bout(self, peaks: Array, lead: Array, heading_deg: float) -> Bout:
-        strikes = peaks
-        if abs(heading_deg) >= FRONTAL_DEG:
-            heels = self.joints[:, HEELS, 0] - np.outer(self.step_width, [0.5, -0.5])
-            ahead = self._smooth((heels * np.sign(heading_deg)).max(1))
-            reach = int(np.diff(peaks).min() // 3)
-            firsts = (peaks - reach).clip(0)
-            strikes = firsts + [
-                np.argmax(ahead[first : peak + reach]) for first, peak in zip(firsts, peaks, strict=True)
-            ]
+    def _place_strikes(self, peaks: Array, heading_deg: float) -> Array:
+        """Return where a heel is farthest ahead near each peak, unless that may have been before the first pose."""
+        if abs(heading_deg) < FRONTAL_DEG or len(peaks) < 2:
+            return peaks
+        heels = self.joints[:, HEELS, 0] - np.outer(self.step_width, [0.5, -0.5])
+        ahead = self._smooth((heels * np.sign(heading_deg)).max(1))
+        reach = int(np.diff(peaks).min() // 3)
+        around = (peaks[:, None] + np.arange(-reach, reach)).clip(0, len(ahead) - 1)
+        strikes = around[np.arange(len(peaks)), ahead[around].argmax(1)]
+        return np.asarray(strikes[strikes > 0])
+
+    def _make_bout(self, strikes: Array, lead: Array, heading_deg: float) -> Bout:
         votes = _expect_lead(self.times_s, self.grid_s[strikes]) * lead
         agreement = float(votes[votes > 0].sum() / abs(votes).sum())
-        sides = (np.arange(len(peaks)) + (agreement < 0.5)) % 2
+        sides = (np.arange(len(strikes)) + (agreement < 0.5)) % 2
         cadence = _fit_cadence(self.times_s, abs(lead), self.grid_s[strikes])
         return Bout(self.grid_s[strikes], sides, cadence, max(agreement, 1 - agreement), heading_deg)
 

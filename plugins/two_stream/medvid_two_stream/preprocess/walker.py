@@ -55,9 +55,9 @@ def choose_framing(
     only_measures: bool = False,
 ) -> Choice | None:
     """Choose how the patient is followed, and at which rate; see `Candidate.inspect`."""
-    if only_measures and "preprocess.person" in settings:
-        return None
     given = settings.get("preprocess.person")
+    if only_measures and given and given not in POSES:
+        return None
     landmarker = Landmarker("person", given or PLANNED.name, "")
     lacking = _obtain(landmarker, fetch) if landmarker.name in POSES else ""
     if only_measures and not lacking:

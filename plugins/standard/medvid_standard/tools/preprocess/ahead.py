@@ -66,9 +66,10 @@ def prepare_dataset(
             composed = compose(plugins, model, named, settings, plan=Plan((choice,)))
     streams = ("video",) if choice else composed.input_spec.streams
     preparation = plan_preparation(plugins, composed.config.preprocess, streams)
-    if choice and isinstance(preparation, Staged):
+    if out is not None and isinstance(preparation, Staged):
         measuring = tuple(takewhile(lambda stage: not stage.provides, preparation.stages))
-        preparation = replace(preparation, stages=measuring, keeps_refused=True) if measuring else preparation
+        if measuring:
+            preparation = replace(preparation, stages=measuring if choice else preparation.stages, keeps_refused=True)
     if preparation is None:
         able = [plugins.name_of("preprocessor", spec) for spec in plugins.specs(PreprocessorSpec) if spec.prepare]
         raise ConfigError(
