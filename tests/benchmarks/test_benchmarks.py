@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import re
 from pathlib import Path
 
@@ -15,12 +14,6 @@ from medvid_scan import SpatioTemporalMixer
 pytestmark = pytest.mark.posix
 
 FOLDER = Path(__file__).parents[2] / "benchmarks"
-
-
-@pytest.fixture
-def benchmark_named(monkeypatch):
-    monkeypatch.syspath_prepend(str(FOLDER))
-    return importlib.import_module
 
 
 @pytest.mark.slow
@@ -46,11 +39,15 @@ def test_real_videos_replaces_only_the_rows_that_it_has_runs_for(benchmark_named
     assert changed == [["DIAS, Dice", "`small_unet.py time`", "1", "0.123"]]
 
 
-def test_the_readme_has_no_blank_cell_and_only_scores_of_the_result_pages():
-    rows = "\n".join(re.findall(r"(?m)^\|.*", (FOLDER.parent / "README.md").read_text("utf-8")))
-    pages = "".join(page.read_text("utf-8") for page in FOLDER.glob("results/*.md"))
-    assert not re.search(r"\| *\|", rows)
-    assert [score for score in re.findall(r"-?\d+\.\d+(?: \(.*?\))?", rows) if f"| {score} " not in pages] == []
+@pytest.mark.parametrize("name", ["README.md", "docs/results.md"])
+def test_a_summary_has_no_blank_cell_and_only_rounds_scores_of_the_linked_pages(name: str) -> None:
+    rows = re.findall(r"(?m)^(\|.*benchmarks/(results/[\w-]+\.md).*)", (FOLDER.parent / name).read_text("utf-8"))
+    assert rows
+    for row, page in rows:
+        stated = re.findall(r"\d+\.\d+", (FOLDER / page).read_text("utf-8"))
+        assert not re.search(r"\| *\|", row)
+        for score, decimals in re.findall(r"(\d+\.(\d+))", row):
+            assert score in {f"{float(each):.{len(decimals)}f}" for each in stated}, row
 
 
 def test_the_index_names_every_script_and_page():
