@@ -75,7 +75,13 @@ def photograph_lesions(folder: Path, out: Path) -> None:
     if not StoredRun(folder / "run").finished:
         write_sweeps(folder / "data", range(40), nodules=1, length=12)
         write_sweeps(folder / "new", range(40, 41), nodules=2, length=80)
-        settings = ["dataset.classes=[nodule]", "split.val=0.3", "split.test=0.05", "train.minutes=6", "train.measure=false"]
+        settings = [
+            "dataset.classes=[nodule]",
+            "split.val=0.3",
+            "split.test=0.05",
+            "train.minutes=6",
+            "train.measure=false",
+        ]
         medvid.train("vivim", folder / "data", settings, out=folder / "run", accept_terms=True)
     if not (folder / "found").exists():
         medvid.predict(folder / "run", folder / "new", folder / "found")
