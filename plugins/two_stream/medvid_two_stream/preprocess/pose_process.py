@@ -94,9 +94,11 @@ def _answer_requests(file: str) -> None:
             shared = {"base_options": BaseOptions(model_asset_path=file), "output_segmentation_masks": True}
             return vision.PoseLandmarker.create_from_options(vision.PoseLandmarkerOptions(**shared, **options))
 
+        def start_tracker() -> Any:
+            return start(running_mode=vision.RunningMode.VIDEO, min_pose_detection_confidence=_LEAST_CONFIDENCE)
+
         detector = start(num_poses=_MOST)
-        tracking = {"running_mode": vision.RunningMode.VIDEO, "min_pose_detection_confidence": _LEAST_CONFIDENCE}
-        trackers = defaultdict[int, Any](lambda: start(**tracking))
+        trackers = defaultdict[int, Any](start_tracker)
         send(None)
         for time_ms in itertools.count(step=_PAUSE_MS):
             image, tracker = pickle.load(sys.stdin.buffer)
