@@ -541,8 +541,8 @@ def test_stopped_predictions_resume_and_reports_grow(data, out, tmp_path, monkey
     monkeypatch.setattr("medvid.cohort.changes.CaseFiles.differ_from", lambda *_: False)  # as in folders of 0.2.0
     with pytest.raises(DataError, match="another header"):
         run()
-    folder, *_ = run(to=tmp_path / "other")
-    (folder / "findings.json").unlink()  # only a refused video may lack it
+    assert run(to=tmp_path / "other")
+    next(tmp_path.glob("other/*/findings.json")).unlink()  # only a refused video may lack it
     with pytest.raises(DataError, match="Choose another --out"):
         run(to=tmp_path / "other")
     assert errors("dciodvfy", only(out, "report")) == []
