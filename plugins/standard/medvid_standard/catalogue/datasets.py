@@ -154,7 +154,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             name="paired",
             tasks=DENSE_TASKS,
             can_read=f"{module}._paired:can_read",
-            hint=f"{module}._paired:explain_boxes",
+            hint=f"{module}._boxes:explain_boxes",
             index=f"{module}._paired:index",
             unlabelled=f"{module}._paired:list_unlabelled",
             config=f"{module}.videos:VideosConfig",

@@ -42,11 +42,6 @@ LAYOUT = "images/NAME.png with masks/NAME.png, or NAME.png with NAME_mask.png, i
 _HEALTHY = "clips without masks in a folder called healthy or normal are taken to show no class in any frame"
 _IF_ORGAN = "That is wrong for an organ: rename the folder then. For a lesion, confirm it with dataset.classes=[lesion]"
 _DEPTH, _MOST_FOLDERS, _LOOKED_AT = 6, 200, 5
-_MOST_FILES = 50
-_BOX_FORMATS = {
-    "YOLO": ("txt", re.compile(rb"\A\s*\d+([ \t]+[01](\.\d+)?){4,}\s*$", re.MULTILINE)),
-    "Pascal VOC": ("xml", re.compile(rb"<bndbox>")),
-}
 
 
 class _Folder(NamedTuple):
@@ -66,19 +61,6 @@ def can_read(root: Path) -> bool:
         return False
     checks = (resolve(spec.can_read) for spec in registry().specs(DatasetSpec) if spec.can_read)
     return not any(check(root) for check in checks if check is not can_read)
-
-
-def explain_boxes(root: Path) -> str:
-    """Return advice if a folder holds boxes of YOLO or Pascal VOC, and otherwise an empty text."""
-    for (name, (ending, pattern)), depth in itertools.product(_BOX_FORMATS.items(), range(4)):
-        for path in itertools.islice(filter(Path.is_file, root.glob(f"{'*/' * depth}*.{ending}")), _MOST_FILES):
-            with path.open("rb") as file:
-                if pattern.search(file.read(4096)):
-                    return (
-                        f"{path} is in the {name} format for boxes, which medvid does not read: training needs masks. "
-                        "Export the annotations as COCO or CVAT, and make masks of the boxes with medvid-run annotate."
-                    )
-    return ""
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:

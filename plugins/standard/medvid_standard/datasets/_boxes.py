@@ -1,0 +1,26 @@
+"""Recognise the boxes of YOLO and Pascal VOC, which are not read, in order to say what to do with them."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from pathlib import Path
+
+_MOST_FILES = 50
+_FORMATS = {
+    "YOLO": ("txt", re.compile(rb"\A\s*\d+([ \t]+[01](\.\d+)?){4,}\s*$", re.MULTILINE)),
+    "Pascal VOC": ("xml", re.compile(rb"<bndbox>")),
+}
+
+
+def explain_boxes(root: Path) -> str:
+    """Return advice if a folder holds such files, and otherwise an empty text."""
+    for (name, (ending, pattern)), depth in itertools.product(_FORMATS.items(), range(4)):
+        for path in itertools.islice(filter(Path.is_file, root.glob(f"{'*/' * depth}*.{ending}")), _MOST_FILES):
+            with path.open("rb") as file:
+                if pattern.search(file.read(4096)):
+                    return (
+                        f"{path} is in the {name} format for boxes, which medvid does not read: training needs masks. "
+                        "Export the annotations as COCO or CVAT, and make masks of the boxes with medvid-run annotate."
+                    )
+    return ""
