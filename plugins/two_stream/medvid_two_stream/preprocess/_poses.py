@@ -62,7 +62,7 @@ class Pose:
 
 
 def cut_view(image: Array, window: Boxes) -> Array:
-    """Return a window of a frame for the network, many times as fast as `crop` would.
+    """Return a window of a frame for the network, in about half the time that `crop` takes.
 
     Outside the frame, it has the mean colour: beside a black border, the network misses faint people.
     """

@@ -93,7 +93,7 @@ def _list_assessing_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[
             provides=(),
             requires=("video",),
             run=partial(find_poses, landmarker),
-            settings={"libraries": _libraries(landmarker, av, PIL)},
+            settings={"libraries": _libraries(landmarker, av, PIL, cv2)},
             ready=landmarker.settings,
             version="2",
             details_of=(),
