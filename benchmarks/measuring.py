@@ -42,34 +42,15 @@ def measured(*words: object) -> dict[str, float]:
     return {"cpu_s": used.ru_utime + used.ru_stime, "wall_s": time.perf_counter() - began, "peak_gib": peak}
 
 
-def in_child(script: str, *words: str, **environment: str) -> Any:
-    """Run a script from this folder with these arguments in a new process; the last line it prints is JSON.
-
-    Returns None, after showing why on stderr, if the child process fails (from lack of memory, say).
-    """
+def measure_in_child(script: str, *words: str) -> Any:
+    """Run a script on one thread, and return the JSON of its last line. If it fails, end the program."""
+    one_thread = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
     done = subprocess.run(
-        [sys.executable, script, *words],
-        stdout=subprocess.PIPE,
-        text=True,
-        check=False,
-        env={**os.environ, **environment},
+        [sys.executable, script, *words], stdout=subprocess.PIPE, text=True, check=False, env=os.environ | one_thread
     )
     if done.returncode != 0:
-        print(f"{Path(script).name} {' '.join(words)}: exit status {done.returncode}", file=sys.stderr)
-        return None
+        sys.exit(f"{Path(script).name} {' '.join(words)}: exit status {done.returncode}")
     return json.loads(done.stdout.strip().splitlines()[-1])
-
-
-def thread_limits(threads: int = 1) -> dict[str, str]:
-    """Return the environment variables that limit a new process to this many threads."""
-    return dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), str(threads))
-
-
-def measure_in_child(script: str, *words: str, threads: int = 1) -> Any:
-    """Call `in_child` with a limit on threads, and end the program if the child process fails."""
-    if (found := in_child(script, *words, **thread_limits(threads))) is None:
-        sys.exit(1)
-    return found
 
 
 def say(line: str) -> None:

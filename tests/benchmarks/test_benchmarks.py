@@ -92,14 +92,23 @@ def test_what_one_frame_says(benchmark_named, capsys):
     assert "| nothing | 0.2" in capsys.readouterr().out
 
 
-@pytest.mark.exhaustive
-@pytest.mark.slow
-def test_reading(benchmark_named, tmp_path, capsys):
-    reading = benchmark_named("reading")
-    reading.write_inputs(tmp_path, 24, shrink=12)
-    rates = reading.decoding("medvid", tmp_path, 24, 1) | reading.loading(tmp_path, 1) | reading.windows(tmp_path)
-    rates["cached"] = reading.feed_epochs(tmp_path, {})
-    reading.table("rates", rates, {"rival": {name: 2 * rate for name, rate in rates.items()}})
-    text = capsys.readouterr().out
-    assert "| H.264 in .ts, random |" in text
-    assert text.count("| 0.50 |") == len(rates)
+def test_augmentation_runs_each_backend_and_gives_the_ratio_of_their_times(benchmark_named, monkeypatch, capsys):
+    augmentation, times = benchmark_named("augmentation"), iter([0.01, 0.03])
+
+    def run_with_given_time(augment, device):
+        video, masks = augment()
+        assert video.shape[-2:] == masks.shape[-2:] == (224, 224)
+        return next(times)
+
+    monkeypatch.setattr(augmentation, "seconds", run_with_given_time)
+    augmentation.main(["--calls", "1"])
+    assert "| `opencv` | 10 | 1.0 |\n| `torchvision` | 30 | 3.0 |" in capsys.readouterr().out
+
+
+def test_a_rival_runs_on_one_thread_and_its_failure_ends_the_benchmark(benchmark_named, tmp_path):
+    measure_in_child = benchmark_named("measuring").measure_in_child
+    script = tmp_path / "rival.py"
+    script.write_text("import os, sys\nprint('ready')\nprint(os.environ['OMP_NUM_THREADS'])\nsys.exit(int(sys.argv[1]))")
+    assert measure_in_child(str(script), "0") == 1
+    with pytest.raises(SystemExit, match=r"rival\.py 3: exit status 3"):
+        measure_in_child(str(script), "3")
