@@ -7,9 +7,9 @@ It analyses one in EVERY frames of the videos in ``FOLDER/manifest.csv``, and pr
 
 from __future__ import annotations
 
+import argparse
 import csv
 import json
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -65,10 +65,14 @@ def score(training: list[Video], test: list[Video], cue: str) -> dict[str, float
 
 
 def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("every", type=int)
+    parser.add_argument("folder", type=Path)
+    arguments = parser.parse_args()
     network = Dinov2Model.from_pretrained("facebook/dinov2-small").eval()
     videos: dict[str, list[Video]] = {"train": [], "test": []}
-    for row in csv.DictReader(Path(sys.argv[2], "manifest.csv").read_text("utf-8-sig").splitlines()):
-        videos[row["split"]].append(read_video(network, row, int(sys.argv[1])))
+    for row in csv.DictReader((arguments.folder / "manifest.csv").read_text("utf-8-sig").splitlines()):
+        videos[row["split"]].append(read_video(network, row, arguments.every))
     scores = {cue: score(videos["train"], videos["test"], cue) for cue in ("looks", "motion")}
     print(json.dumps({"runs": [scores], "minutes": time.process_time() / 60}))
 

@@ -9,10 +9,10 @@ printed as JSON.
 
 from __future__ import annotations
 
+import argparse
 import csv
 import functools
 import json
-import sys
 import time
 from collections.abc import Callable, Iterator
 from itertools import groupby
@@ -116,9 +116,13 @@ def fit_and_score(train: list[Video], test: list[Video], every: int) -> dict[str
 
 
 def main() -> None:
-    every, network = int(sys.argv[1]), Dinov2Model.from_pretrained("facebook/dinov2-small").eval()
-    encode = functools.cache(functools.partial(encode_video, network, every))
-    runs = [fit_and_score(*fold, every) for folder in sys.argv[2:] for fold in list_folds(Path(folder), encode)]
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("every", type=int)
+    parser.add_argument("folds", type=Path, nargs="+")
+    arguments = parser.parse_args()
+    network = Dinov2Model.from_pretrained("facebook/dinov2-small").eval()
+    encode = functools.cache(functools.partial(encode_video, network, arguments.every))
+    runs = [fit_and_score(*fold, arguments.every) for folder in arguments.folds for fold in list_folds(folder, encode)]
     accuracy = np.mean([run["final"]["frame-accuracy"] for run in runs])
     print(json.dumps({"runs": runs, "accuracy": accuracy, "minutes": time.process_time() / 60}))
 
