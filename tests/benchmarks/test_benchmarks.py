@@ -108,7 +108,9 @@ def test_augmentation_runs_each_backend_and_gives_the_ratio_of_their_times(bench
 def test_a_rival_runs_on_one_thread_and_its_failure_ends_the_benchmark(benchmark_named, tmp_path):
     measure_in_child = benchmark_named("measuring").measure_in_child
     script = tmp_path / "rival.py"
-    script.write_text("import os, sys\nprint('ready')\nprint(os.environ['OMP_NUM_THREADS'])\nsys.exit(int(sys.argv[1]))")
+    script.write_text(
+        "import os, sys\nprint('ready')\nprint(os.environ['OMP_NUM_THREADS'])\nsys.exit(int(sys.argv[1]))"
+    )
     assert measure_in_child(str(script), "0") == 1
     with pytest.raises(SystemExit, match=r"rival\.py 3: exit status 3"):
         measure_in_child(str(script), "3")
