@@ -2,8 +2,9 @@
 
     python tests/compat/make_stored.py tests/compat/stored/VERSION.tar.xz
 
-The archive holds synthetic data, what was made from them, ``checks.json`` (name → a command and the folder it writes)
-and ``answers/NAME``: the tables, weights and masks that the command wrote. An archive is never made again: add another.
+The archive holds synthetic data, what was made from them, ``checks.json`` (name → a command, the folder it writes, and
+the fields of the JSON files there) and ``answers/NAME``: the tables, weights and masks that the command wrote. An
+archive is never made again: add another.
 """
 
 import contextlib
@@ -15,9 +16,11 @@ import sys
 import tarfile
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
+import stand_ins
 from PIL import Image
 
 from medvid.cli.main import main
@@ -54,7 +57,24 @@ PHASES_CV = (
     "model.encoder=none model.motion_size=16 model.motion_width=8 "  # an encoder fills the archive
     "train.save_every_s=0 --folds 3 --resamples 100 --out phases-cv"
 )
-CONTINUED = ("interrupted", "cv", "comparison", "planned-interrupted", "planned-cv", "phases-cv", "annotate")
+LESIONS = (
+    f"--model unet --data data/lesions.csv {TINY} dataset.classes=[polyp] metrics=[dice-present,auto] "
+    "optimizer.lr=1e-2 clip.frames=1 train.lesion_threshold=0.8 train.max_steps=30"
+)
+PLANNED_GAIT = (
+    "--model two-stream --data data/walks --weights random model.inputs=[skeleton] clip.size=[32,32] "
+    "train.max_steps=2 train.measure=false train.workers=0 evaluate.overlays=0 cache=cache"
+)
+CONTINUED = (
+    "interrupted",
+    "cv",
+    "comparison",
+    "planned-interrupted",
+    "planned-cv",
+    "phases-cv",
+    "lesions-report",
+    "annotate",
+)
 """The commands that continue a stored folder. They name it last."""
 
 
@@ -179,6 +199,48 @@ def write_phases() -> dict[str, str]:
     }
 
 
+def write_lesions() -> dict[str, str]:
+    """Write a run of lesions with a threshold, and its export."""
+    rows = ["file,mask,fps,spacing_mm"]
+    for number in range(6):
+        rows.append(f"masks/JPEGImages/case{number},masks/Annotations/case{number},5,0.5")
+    rng = np.random.default_rng(0)
+    for number in range(3):
+        Image.fromarray(16 * rng.integers(0, 4, (32, 32), np.uint8)).save(f"data/healthy{number}.png")
+        rows.append(f"healthy{number}.png,none,,0.5")
+    Path("data/lesions.csv").write_text("\n".join(rows) + "\n")
+    medvid(f"{LESIONS} --out lesions")
+    Path("lesions/report.html").unlink()
+    medvid("export lesions --out lesions-onnx")
+    return {
+        "lesions": "evaluate lesions --data data/lesions.csv evaluate.overlays=0 --split all",
+        "lesions-prediction": "predict lesions data/lesions.csv --no-video",
+        "lesions-stream": "stream lesions data/masks/JPEGImages/case0 --frames 4",
+        "lesions-report": "report lesions",
+    }
+
+
+def write_gait() -> dict[str, str]:
+    """Write grey videos, the joints that are to be found in them, and a planned model that follows the patient."""
+    walkers = SimpleNamespace(**runpy.run_path(str(ROOT / "plugins/two_stream/tests/walkers.py")))
+    times_s = np.arange(66) / stand_ins.FPS
+    people = {f"walks/even/{number}": walkers.stride(times_s, 1 + number / 20) for number in range(3)}
+    people |= {f"walks/limping/{number}": walkers.stride(times_s, 1 + number / 20, limp=0.04) for number in range(3)}
+    people["new-walks/walks"] = walkers.stride(times_s, 0.9, limp=0.02)
+    people["new-walks/stands"] = walkers.stand(len(times_s))
+    np.save(stand_ins.JOINTS, np.float32([0.6 * walkers.film(joints) for joints in people.values()]))
+    for number, name in enumerate(people):
+        path = Path("data", f"{name}.mp4")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        walkers.write(path, [np.full((200, 320, 3), stand_ins.GREY_STEP * number, np.uint8)] * len(times_s))
+    medvid(f"{PLANNED_GAIT} --out scratch/gait")
+    write_coarse(Path("scratch/gait/model.safetensors"), Path("models/gait.safetensors"))
+    return {
+        "gait-measurements": "preprocess --model two-stream --data data/new-walks",
+        "gait-prediction": "predict models/gait.safetensors data/new-walks --no-video",
+    }
+
+
 def write_model_labelled():
     """Write a folder of ``predict`` and one of ``annotate``. Both are data sets of model-labelled masks."""
     medvid("predict models/unet.safetensors data/masks --no-video --out predictions")
@@ -219,9 +281,20 @@ def write_things():
     checks["pushed"] = checks["unet"].replace("models/unet.safetensors", "pushed")
     medvid("export scratch/unet --out onnx")
     checks |= write_plans() | write_unlike_video() | write_model_labelled() | write_temporal_stage() | write_phases()
+    checks |= write_lesions() | write_gait()
     write_plugin()
     checks["plugin"] = f"--model pulse {TINY} train.max_steps=4 --strict-plugins"  # its data, loss and metric too
     return checks
+
+
+def list_fields(folder: Path) -> dict[str, list[str]]:
+    """Return the top-level fields of each JSON file in a folder. Most of these files have no format version."""
+    contents = {path: json.loads(path.read_text("utf-8")) for path in sorted(folder.rglob("[!.]*.json"))}
+    return {
+        path.relative_to(folder).as_posix(): sorted(content)
+        for path, content in contents.items()
+        if isinstance(content, dict)
+    }
 
 
 def answer(name, command):
@@ -231,6 +304,7 @@ def answer(name, command):
     if own:
         shutil.copytree(own, f"scratch/before/{own}")
     main(check["words"])
+    check["fields"] = list_fields(Path(check["writes"]))
     for path in Path(check["writes"]).rglob("*"):
         is_mask = command.startswith("predict ") and path.match("masks/*.png")
         if is_mask or path.suffix == ".csv" or path.name == "model.safetensors":
@@ -254,7 +328,9 @@ def write(archive):
     with tempfile.TemporaryDirectory(prefix="medvid-") as folder, contextlib.chdir(folder):
         Path("key").write_text("0b" * 32)  # that of the tests
         os.environ["MEDVID_KEY_FILE"] = str(Path("key").resolve())
-        checks = {name: answer(name, command) for name, command in write_things().items()}
+        os.environ["XDG_CACHE_HOME"] = str(Path("cache").resolve())
+        with stand_ins.replace_pose_network():
+            checks = {name: answer(name, command) for name, command in write_things().items()}
         Path("checks.json").write_text(json.dumps(checks, indent=1))
         archive.parent.mkdir(parents=True, exist_ok=True)
         with tarfile.open(archive, "w:xz") as file:

@@ -13,11 +13,12 @@ from safetensors.numpy import load_file
 
 from medvid.prediction.loading import load
 from medvid.settings.composition import compose
+from medvid.testing.parity import load_module
 from medvid_core import plugins
 from medvid_core.config.values import flatten
 from medvid_standard.analysis.finished import read_settings
 
-OF_THE_MACHINE = ("seconds", "memory", "version")
+OF_THE_MACHINE = ("seconds", "memory", "version", "work_ms", "latency_ms")
 TRAINED = (
     "interrupted",
     "cv",
@@ -62,8 +63,16 @@ def assert_same_mask(stored: Path, found: Path) -> None:
         assert np.count_nonzero(np.asarray(now) != np.asarray(then)) <= 2 + 0.002 * then.width * then.height, found
 
 
+def assert_same_fields(name: str, folder: str) -> None:
+    """Check that each JSON file still has its fields. Releases before 0.7.0 did not list them."""
+    check = json.loads(Path("checks.json").read_bytes())[name]
+    for file, fields in check.get("fields", {}).items():
+        assert set(fields) - json.loads(Path(folder, file).read_bytes()).keys() == set(), file
+
+
 def assert_same_answers(name, folder):
-    """New files and columns are welcome; the stored ones must be there, with their values."""
+    """New files, fields and columns are welcome; the stored ones must be there, and the columns with their values."""
+    assert_same_fields(name, folder)
     answers = Path("answers", name)
     files = [path for path in answers.rglob("*") if path.is_file()]
     assert files
@@ -112,6 +121,10 @@ def assert_same_answers(name, folder):
         "phases",
         "phases-prediction",
         slow("phases-cv"),
+        "lesions",
+        "lesions-prediction",
+        "lesions-stream",
+        "lesions-report",
     ],
 )
 def test_the_answers_are_the_same(name, checks, medvid):
@@ -122,6 +135,16 @@ def test_the_answers_are_the_same(name, checks, medvid):
         # Release 0.4.0 also changed this video's brightness, although only its content differs.
         assert rows(Path(checks[name]["writes"], "predictions.csv"))[0]["adapted"] == "made grey"
         return
+    assert_same_answers(name, checks[name]["writes"])
+
+
+@pytest.mark.parametrize("name", ["gait-measurements", "gait-prediction"])
+def test_the_same_joints_give_the_same_measurements_and_classes(name, checks, medvid, monkeypatch):
+    if name not in checks:
+        pytest.skip("this release stored no such thing")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
+    with load_module(Path(__file__).with_name("stand_ins.py")).replace_pose_network():
+        medvid(*checks[name]["words"])
     assert_same_answers(name, checks[name]["writes"])
 
 
@@ -144,8 +167,9 @@ def test_a_pushed_model_is_pulled(checks, medvid):
 def test_an_export_runs_with_todays_script(stored):
     from medvid_deploy.export.predict import Model
 
-    model = Model(stored / "onnx" / "model.onnx")
-    assert model.check(stored / "onnx" / "golden.npz") <= model.about["tolerance"]
+    for folder in (stored / "onnx", *stored.glob("*-onnx")):
+        model = Model(folder / "model.onnx")
+        assert model.check(folder / "golden.npz") <= model.about["tolerance"]
 
 
 @pytest.fixture
@@ -179,5 +203,6 @@ def test_settings_that_are_newer_than_a_run_have_their_plain_defaults(stored):
     assert flatten(composed.config.to_dict()) | place == read_settings(run) | place
 
 
-def test_a_stored_configuration_knows_no_lesions(checks):
-    assert read_settings(Path("cv/fold0"))["train.lesions"] == []
+def test_a_configuration_from_before_lesions_knows_none(checks):
+    """Since 0.7.0, the stored value is null, which lets the masks decide."""
+    assert read_settings(Path("cv/fold0"))["train.lesions"] == (None if "lesions" in checks else [])
