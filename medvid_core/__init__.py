@@ -37,7 +37,7 @@ import lazy_loader
 
 from medvid_core import _moved
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 try:
     getpass.getuser()

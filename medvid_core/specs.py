@@ -52,7 +52,7 @@ __all__ = [
     "resolve",
 ]
 
-PLUGIN_API = (2, 8)
+PLUGIN_API = (2, 9)
 """The version (major, minor) of this core's plugin API; docs/reference/compatibility.md says what each adds."""
 
 RANDOM = "random"

@@ -2,4 +2,4 @@
 
 import medvid_core  # noqa: F401  (it serves the old import paths of this package too)
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
