@@ -22,6 +22,9 @@ __all__ = ["install_command"]
 
 CORE, SCAN, STANDARD = "medvid-core", "medvid-scan", "medvid-standard"
 
+TORCH_FOR_MONAI = "torch<2.16"
+"""The versions of PyTorch with which MONAI can be imported. medvid-standard declares the same bound."""
+
 
 @dataclass(frozen=True)
 class Package:

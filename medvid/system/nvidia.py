@@ -14,7 +14,7 @@ from pathlib import Path
 import torch
 
 from medvid.system.device_choice import wanted_device
-from medvid_core.packages import uv_command
+from medvid_core.packages import TORCH_FOR_MONAI, uv_command
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
 
@@ -98,7 +98,7 @@ def _diagnose(card: Card) -> str:
     if build is None:
         return f"{reason} First install driver {max(builds.values())} or later."
     again = "--reinstall-package torch --reinstall-package torchvision"
-    command = f"{uv_command()} --no-config --torch-backend {build} {again} torch torchvision"
+    command = f'{uv_command()} --no-config --torch-backend {build} {again} "{TORCH_FOR_MONAI}" torchvision'
     keep = ", and from then on add --no-sync to uv run" if "UV" in os.environ else ""
     return f"{reason} Install one that fits{keep}: {command}"
 

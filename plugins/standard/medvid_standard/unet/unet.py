@@ -6,13 +6,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-from monai.networks.nets.unet import UNet
 from torch import Tensor, nn
 
 from medvid_core.data import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
-from medvid_core.specs import OutputSpec
+from medvid_core.specs import OutputSpec, load_module
 from medvid_standard.layers.pyramid import Pyramid, UpPath, resized
 from medvid_standard.unet.config import UNetConfig
 
@@ -48,7 +47,7 @@ class FrameUNet(_StreamingUNet):
         self.spans, self.neighbours = config.time == "convolutions", config.neighbours * (config.time == "channels")
         self.sees_other_frames = self.spans or self.neighbours > 0
         width = config.channels[0]
-        self.net = UNet(
+        self.net = load_module("monai.networks.nets").UNet(
             spatial_dims=3 if self.spans else 2,
             in_channels=config.in_channels * (1 + 2 * self.neighbours),
             out_channels=width,

@@ -20,7 +20,7 @@ from medvid_core.data import Batch
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.models import ModelInfo
 from medvid_core.packages import install_command
-from medvid_core.specs import OutputSpec
+from medvid_core.specs import OutputSpec, load_module
 from medvid_standard.tables._names import respell
 
 EXPLAINED_TASKS = ("classification", "multilabel", "ordinal", "regression")
@@ -283,6 +283,7 @@ def _grad_cam(asked: Asked, layer: str) -> Callable[[Batch], Tensor]:
 
     It raises ValueError if the layer gives no maps.
     """
+    load_module("monai")  # if this fails, its error says what to install
     from monai.visualize import GradCAM
     from monai.visualize.class_activation_maps import ModelWithHooks
 

@@ -1,0 +1,50 @@
+"""With a PyTorch that is too new for MONAI, only what needs MONAI fails, and its error says what to type."""
+
+import runpy
+import sys
+
+import pytest
+import torch
+
+import medvid
+from medvid_core import OutputSpec
+from medvid_core.errors import PluginError
+from medvid_core.specs import resolve
+from medvid_standard.tools.explain.attribution import _grad_cam
+from medvid_standard.unet import unet
+from medvid_standard.unet.config import UNetConfig
+
+OUTPUTS = (OutputSpec(name="mask", task="segmentation", classes=("lesion",)),)
+ADVICE = r'This PyTorch is too new for MONAI\. Type: .*pip install .*"torch<2\.16" torchvision$'
+
+
+@pytest.fixture(autouse=True)
+def broken_monai(tmp_path, monkeypatch):
+    """Replace MONAI by a module that fails as MONAI 1.6.2 does with PyTorch 2.16."""
+    (tmp_path / "monai.py").write_text("import torch\ntorch.jit.interface")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delattr(torch.jit, "interface", raising=False)
+    for name in [name for name in sys.modules if name.partition(".")[0] == "monai"]:
+        monkeypatch.delitem(sys.modules, name)
+
+
+def test_the_u_net_with_an_encoder_needs_no_monai():
+    build = runpy.run_path(unet.__file__)["build"]  # this runs the module's imports again
+    network = build(UNetConfig(encoder="test_resnet"), OUTPUTS)
+    assert network({"video": torch.zeros(1, 2, 3, 64, 64)})["mask"].shape == (1, 2, 1, 64, 64)
+
+
+def test_the_plain_u_net_says_what_to_type():
+    with pytest.raises(PluginError, match=ADVICE):
+        medvid.create_model("unet", outputs=OUTPUTS, preset="tiny")
+
+
+def test_grad_cam_says_what_to_type():
+    with pytest.raises(PluginError, match=ADVICE):
+        _grad_cam(torch.nn.Identity(), "")
+
+
+def test_the_network_of_a_plugin_says_what_to_type(tmp_path):
+    (tmp_path / "acme_network.py").write_text("from monai.networks.nets import SegResNet")
+    with pytest.raises(PluginError, match=ADVICE):
+        resolve("acme_network:build")
