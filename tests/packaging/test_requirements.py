@@ -11,7 +11,7 @@ from packaging.requirements import Requirement
 from packaging.tags import compatible_tags, cpython_tags, mac_platforms
 from packaging.utils import canonicalize_name, parse_wheel_filename
 
-from medvid_core.packages import CORE, PACKAGES
+from medvid_core.packages import CORE, PACKAGES, STANDARD, TORCH_FOR_MONAI
 
 ROOT = Path(__file__).parents[2]
 FOLDERS = {CORE: ROOT} | {name: ROOT / "plugins" / package.folder for name, package in PACKAGES.items()}
@@ -68,6 +68,20 @@ def test_every_library_has_a_lower_bound(name):
 def test_only_a_mac_refuses_the_pytorch_whose_batch_normalisation_is_wrong_there(system):
     needed = [each for each in requirements(CORE) if not each.marker or each.marker.evaluate({"sys_platform": system})]
     assert all("2.13.0" in each.specifier for each in needed if each.name == "torch") == (system != "darwin")
+
+
+@pytest.mark.parametrize(("name", "library", "version"), [(STANDARD, "torch", "2.16.0"), (CORE, "av", "19.2.0")])
+def test_a_version_that_is_known_to_fail_is_excluded(name, library, version):
+    """``.ci/newest`` shows whether such a bound can be lifted."""
+    (needed,) = [each for each in requirements(name) if each.name == library]
+    assert version not in needed.specifier
+
+
+def test_commands_that_replace_pytorch_keep_its_bound():
+    """An installer does not consider the requirements of packages that the command does not name."""
+    (needed,) = [each for each in requirements(STANDARD) if each.name == "torch"]
+    assert {*Requirement(TORCH_FOR_MONAI).specifier} == {each for each in needed.specifier if each.operator == "<"}
+    assert f'"{TORCH_FOR_MONAI}" torchvision' in (ROOT / "docs/install.md").read_text("utf-8")
 
 
 def test_a_new_plugin_needs_only_pytest_for_its_tests():

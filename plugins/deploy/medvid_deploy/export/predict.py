@@ -480,14 +480,17 @@ def read_video(file: Path, keeps: Callable[[int, float], bool] | None = None) ->
     except ImportError:
         raise ValueError("This is no .npy or .npz file. To read video files, install PyAV: pip install av") from None
     pixels, shapes, stamps, reformatter = bytearray(), set(), list[float | None](), VideoReformatter()
+    # Since version 19, PyAV always accepts tags that are not UTF-8, and refuses this argument.
+    options: dict[str, Any] = {"metadata_errors": "replace"} if int(av.__version__.split(".")[0]) < 19 else {}
     try:
-        with av.open(f"file:{file}", metadata_errors="replace") as container:
+        with av.open(f"file:{file}", **options) as container:
             streams = [each for each in container.streams.video if each.codec_context]
             if not streams:
                 raise ValueError("It holds no video.")
             cover = av.stream.Disposition.attached_pic
             stream = next((each for each in streams if not each.disposition & cover and each.frames != 1), streams[0])
-            if stream.format and max(component.bits for component in stream.format.components) >= 16:
+            pixel_format = stream.codec_context.format
+            if pixel_format and max(component.bits for component in pixel_format.components) >= 16:
                 raise ValueError("It has 16 bits, and does not say which value is white. Convert it to 8 bits.")
             rate = float(stream.average_rate or 0)
             for frame in container.decode(stream):
