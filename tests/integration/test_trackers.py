@@ -336,7 +336,7 @@ def test_wandb_is_offline_and_goes_on_under_the_same_id(wandb, medvid, monkeypat
     folders = sorted((out / "wandb").glob("*run-*-*"))
     assert len(folders) == 2
     assert all(folder.name.startswith("offline-run-") for folder in folders)
-    assert len({folder.name.rpartition("-")[2] for folder in folders}) == 1
+    assert len({folder.name.split("-")[3] for folder in folders}) == 1  # a counter may follow the id
     for folder, tag in zip(folders, (b"val/dice", b"test/dice"), strict=True):
         assert tag in everything_in(folder)
     assert not (tmp_path / "home" / ".netrc").exists()
