@@ -18,6 +18,7 @@ import pytest
 import torch
 from PIL import Image
 from pydicom import uid
+from pydicom.pixels.encoders.base import RLELosslessEncoder
 
 from medvid.cli.main import main
 from medvid.prediction.writing import predict
@@ -211,6 +212,17 @@ def test_objects_of_a_cine(data, out, format):
         assert bool(re.search(rb"SECRET|1\.2\.826|20010203", path.read_bytes())) == (path.suffix == ".dcm")
     assert_valid(out)
     assert errors("dcentvfy", data / "a.dcm", *written(out)) == []
+
+
+def test_a_label_map_is_not_compressed_by_gdcm(data, out, monkeypatch):
+    """The extra ``dicom`` installs GDCM, which pydicom prefers, and which aborts the process on some masks."""
+    gdcm = Mock(side_effect=RuntimeError)
+    others = {name: encode for name, encode in RLELosslessEncoder._available.items() if name != "gdcm"}
+    monkeypatch.setattr(RLELosslessEncoder, "_available", {"gdcm": gdcm, **others})
+    cine(data / "SECRET.dcm")
+    predict(Known(MASKS), data, out, format="dicom-labelmap", video=False)
+    assert written(out)
+    gdcm.assert_not_called()
 
 
 @pytest.mark.parametrize("format", ["dicom", "dicom-labelmap"])
