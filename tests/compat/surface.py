@@ -42,7 +42,7 @@ def signature(thing):
     if inspect.isclass(thing):
         if not dataclasses.is_dataclass(thing) and not _ours(thing.__init__):
             return None
-    elif not inspect.isroutine(inspect.unwrap(thing) if callable(thing) else thing):
+    elif not callable(thing) or not inspect.isroutine(inspect.unwrap(thing)):
         return None
     return [
         [each.name, each.kind.name, REQUIRED if each.default is each.empty else plain(each.default)]
