@@ -26,7 +26,7 @@ from medvid_core.specs import ModelSpec, Spec, resolve
 
 ROOT = Path(__file__).parents[1]
 PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
-COMMON_OPTIONS = ("--help", "--verbose", "--strict-plugins", "--device")
+COMMON_OPTIONS = ("--help", "--verbose", "--strict-plugins", "--device", "--precision")
 """Options that the page of commands explains once, at its top."""
 OUR_LICENCE = "Apache-2.0"
 """The licence that the page of models names once, at its top."""

@@ -115,6 +115,7 @@ def evaluate(
     verbose: bool = False,
     model: Network | None = None,
     metrics: Sequence[Function] = (),
+    precision: str = "float32",
 ) -> StoredRun:
     """Score a trained model case by case, as ``medvid-run evaluate`` does.
 
@@ -129,6 +130,7 @@ def evaluate(
         verbose: as for `train`.
         model: for a network of your own, what `train` took.
         metrics: as for `train`; by default those of the run, whose functions you must pass again.
+        precision: see `Predictor.load`.
 
     Returns:
         The stored evaluation, with its ``summary``, ``cases`` and ``notes``.
@@ -152,7 +154,7 @@ def evaluate(
     options = {"run_or_file": stored, "data": name, "split": split, "by": columns, "out": folder}
 
     def work() -> Path:
-        return score_model(stored, name, split, folder, words, columns, numbered=True).folder
+        return score_model(stored, name, split, folder, words, columns, numbered=True, precision=precision).folder
 
     with bring_for(stored, model), bring_components(None, metrics) as chosen:
         words += chosen

@@ -71,8 +71,9 @@ class PlanRequest:
         rehearse: ``(plan, a few cases, seconds) -> costs`` takes real steps for so many seconds, and leaves no trace.
             The costs are those of one process: ``training_s``, ``loading_s`` and ``clip_gb`` for a clip (infinite if
             the memory runs out), ``reading_s`` and ``forward_s`` for a window, ``encoding_s`` and ``preparing_s`` for
-            a frame, ``weights_gb``, and ``compiling_s`` for what only the first steps have taken. All processes call it
-            together. None if the settings are only printed.
+            a frame, ``weights_gb``, and ``compiling_s`` for what only the first steps have taken. On a CPU with
+            bfloat16, ``training_bf16_s`` and ``encoding_bf16_s`` repeat two of them in that precision. All processes
+            call it together. None if the settings are only printed.
         fetch: gets the `Weights` of a preprocessor, or raises a `CheckpointError`. None if nothing may be downloaded.
     """
 

@@ -27,7 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "may be given several times",
     )
     parser.add_argument("--out", metavar="DIR", type=Path, help="where to write (default: beside the model)")
-    add_options(parser, "device")
+    add_options(parser, "device", "precision")
     parser.add_argument(
         "settings",
         metavar="key=value",
@@ -40,4 +40,12 @@ def run(arguments: argparse.Namespace) -> None:
     """Carry out ``evaluate``."""
     from medvid.evaluation.evaluator import score_model
 
-    score_model(arguments.run_or_file, arguments.data, arguments.split, arguments.out, arguments.settings, arguments.by)
+    score_model(
+        arguments.run_or_file,
+        arguments.data,
+        arguments.split,
+        arguments.out,
+        arguments.settings,
+        arguments.by,
+        precision=getattr(arguments, "precision", "float32"),  # a program may fill in only the released options
+    )

@@ -9,7 +9,7 @@ from typing import Literal
 
 
 def add_options(
-    parser: argparse.ArgumentParser, *names: Literal["run", "path", "device", "weights", "training"]
+    parser: argparse.ArgumentParser, *names: Literal["run", "path", "device", "weights", "training", "precision"]
 ) -> None:
     """Add options that medvid's own commands have, in the order of their names.
 
@@ -18,7 +18,7 @@ def add_options(
         names: ``run``: a trained model, as ``arguments.run_or_file``. ``path``: videos to read, as ``arguments.path``
             and ``arguments.settings``. ``device``: ``--device``, which takes effect by itself. ``weights``:
             ``--weights``, ``--source`` and ``--yes``. ``training``: all options of ``train``. `TrainingRequest.of`
-            reads the last two.
+            reads these two. ``precision``: ``--precision``, for `Predictor.load`.
     """
     for name in names:
         _OPTIONS[name](parser)
@@ -56,6 +56,17 @@ def add_device(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_precision(parser: argparse.ArgumentParser) -> None:
+    """Add ``--precision``."""
+    parser.add_argument(
+        "--precision",
+        choices=["float32", "bf16"],
+        default="float32",
+        help="bf16 computes the large layers in bfloat16, which is faster on many processors and changes the answers "
+        "slightly (default: float32)",
+    )
+
+
 def add_weights(parser: argparse.ArgumentParser, option: str = "--weights") -> None:
     """Add ``--weights``, ``--source`` and ``--yes``."""
     parser.add_argument(
@@ -87,6 +98,7 @@ _OPTIONS: dict[str, Callable[[argparse.ArgumentParser], None]] = {
     "run": add_run,
     "path": add_path,
     "device": add_device,
+    "precision": add_precision,
     "weights": add_weights,
     "training": add_training,
 }

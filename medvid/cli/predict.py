@@ -19,7 +19,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_options(parser, "run", "path")
     parser.set_defaults(takes_several_paths=True)
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
-    add_options(parser, "device")
+    add_options(parser, "device", "precision")
     parser.add_argument("--format", metavar="NAME", default="", help="also write this format: see medvid-run plugins")
     parser.add_argument("--no-video", action="store_true", help="write no overlay videos")
     parser.add_argument(
@@ -48,4 +48,5 @@ def run(arguments: argparse.Namespace) -> None:
         prompts=arguments.prompts,
         cache=arguments.cache or "",
         settings=[word for word in arguments.settings if word not in others],
+        precision=getattr(arguments, "precision", "float32"),  # a program may fill in only the released options
     )

@@ -1,6 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
 from ._new_data import NewData as NewData
+from ._omitted import interleave_patients as interleave_patients
 from ._steps import plan_steps as plan_steps
 from ._unlabelled import index_unlabelled as index_unlabelled
 from .changes import CaseFiles as CaseFiles

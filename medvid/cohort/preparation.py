@@ -95,9 +95,14 @@ def streams_at_hand(preparation: Preparation | None, cases: Iterable[Case]) -> s
 
 
 def prepare_index(
-    index: Index, composed: ResolvedConfig, preparation: Preparation, front: Accelerator, progress: Progress
+    index: Index,
+    composed: ResolvedConfig,
+    preparation: Preparation,
+    front: Accelerator,
+    progress: Progress,
+    omitted: frozenset[str] = frozenset(),
 ) -> tuple[Index, PreparedCases]:
-    """Prepare all cases of a data set, each with what the model's outputs need.
+    """Prepare all cases of a data set but the ``omitted`` ones, each with what the model's outputs need.
 
     Returns:
         The index, with the cases that could not be prepared added to ``skipped``; and the outcome for its cases.
@@ -106,8 +111,7 @@ def prepare_index(
         MedvidError: as `Preparation.prepare` does.
     """
     outputs = composed.outputs(index.outputs)
-    cases = [
-        case.restrict_to(outputs) for case in (*index.cases, *index.unlabelled) if case.case_id not in index.skipped
-    ]
+    skipped = omitted.union(index.skipped)
+    cases = [case.restrict_to(outputs) for case in (*index.cases, *index.unlabelled) if case.case_id not in skipped]
     found = preparation.prepare(cases, composed.config.cache, front, progress)
     return replace(index, skipped={**index.skipped, **found.skipped}), found

@@ -41,6 +41,7 @@ from medvid.prediction.clips import plan_clips
 from medvid.prediction.loading import Loaded, described
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.studies import count_studies
+from medvid.system._bfloat16 import uses_bfloat16
 from medvid.system._console import open_console
 from medvid.system.environment import describe_environment, now
 from medvid.system.folder import LOCK, from_main, reserved
@@ -81,6 +82,7 @@ def score_model(
     settings: Sequence[str],
     by: Sequence[str] = (),
     numbered: bool = False,
+    precision: str = "float32",
 ) -> Scored:
     """Score a model and write ``cases.csv`` and ``summary.json``; plugins add a page that shows the result.
 
@@ -94,6 +96,7 @@ def score_model(
         settings: ``key=value`` words that override those of the run, of the kinds in `plan.SETTABLE`.
         by: columns by which the result is also broken down, written as ``by_<column>.csv``.
         numbered: whether to take ``NAME-1``, ``NAME-2``, … if the folder beside the model holds an evaluation.
+        precision: see `Predictor.load`.
 
     Raises:
         ConfigError: a model file without its run needs ``data``; or model and data have no common class; or a
@@ -101,12 +104,13 @@ def score_model(
             folder to write to is not empty, or in use; or there is no case to score.
     """
     check_settings(settings)
-    predictor = Predictor.load(run_or_file)
+    predictor = Predictor.load(run_or_file, precision=precision)
     accelerator, loaded = predictor.accelerator, predictor.stored
     plan = plan_evaluation(loaded, data, split, settings, by)
     check_processes_have_same_data(accelerator, plan.index.cases)
     copy = plan.info.calibration and loaded.file.name != MODEL_FILE
     name = _default_name(plan.composed, plan.part) + (f"-{loaded.file.stem}" if copy else "")
+    name += "-bf16" if precision == "bf16" else ""
     if numbered and out is None:
         out = from_main(accelerator, lambda: _first_free(loaded.home / name))
     with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
@@ -321,6 +325,7 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
     return {
         "model": described(plan.info, loaded),
         "weights_hash": weights_hash(loaded.model),
+        **({"precision": "bf16"} if uses_bfloat16(loaded.model) else {}),
         **({"lesions": plan.info.lesions} if plan.info.lesions else {}),
         "dataset": {
             "name": config.dataset.name,

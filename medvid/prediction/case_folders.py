@@ -17,6 +17,7 @@ from medvid.cohort.identity import video_fingerprint
 from medvid.cohort.index import check_processes_have_same_data
 from medvid.media.fan import fan_mask
 from medvid.prediction.videos import Opened
+from medvid.system._bfloat16 import uses_bfloat16
 from medvid.system._hashes import hash_of
 from medvid.system.folder import alone, from_main, make_folder
 from medvid_core.data.cases import Case
@@ -168,6 +169,8 @@ def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:
     about = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
     if info.form:
         about["form"] = hash_of(info.form)
+    if uses_bfloat16(model):
+        about["precision"] = "bf16"
     if info.lesions:
         about["lesions"] = hash_of(info.lesions)
     if info.alarms:

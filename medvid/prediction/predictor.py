@@ -42,11 +42,13 @@ from medvid.prediction.videos import Opened, open_videos, prepared
 from medvid.settings._adapt import STAGE, expand_stage_setting, parse_clip_settings
 from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, to_words
+from medvid.system._bfloat16 import enable_bfloat16, has_bfloat16
 from medvid.system._file_names import safe_names
 from medvid.system._private import open_private_folder
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.header import scan_lines
 from medvid.system.open_files import release_files
+from medvid_core.config.settings import require_choice
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Array, Batch, Case
@@ -110,6 +112,7 @@ class Predictor:
         device: torch.device | str | None = None,
         trained: bool = False,
         model: Network | None = None,
+        precision: str = "float32",
     ) -> Predictor:
         """Load a model, move it to its device, and choose how it is computed there.
 
@@ -120,12 +123,15 @@ class Predictor:
             device: where this process computes, on its own; None: as for the commands, see ``MEDVID_DEVICE``.
             trained: whether a module may change its scan backend if that is missing here, as a stored model does.
             model: for a stored network of your own, what `train` took.
+            precision: ``float32``, or ``bf16`` to compute the large layers in bfloat16, in a copy of a module.
 
         Raises:
-            CheckpointError: the model cannot be loaded. ConfigError: the device or the backend cannot be used.
+            CheckpointError: the model cannot be loaded. ConfigError: the device, the precision or the backend
+                cannot be used.
         """
         if isinstance(progress, str | torch.device):
             raise ConfigError(f"Name the argument: Predictor.load(run, device={str(progress)!r}).")
+        require_choice("precision", precision, ("float32", "bf16"))
         processes = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
         path = Path(source) if isinstance(source, os.PathLike | str) else None
         given: object = source
@@ -135,6 +141,12 @@ class Predictor:
         loaded = given if isinstance(given, Loaded) else None
         model = loaded.model if loaded else adapt(cast(nn.Module, given))
         describe(model)  # refuses anything else before it is moved
+        if precision == "bf16":
+            if not has_bfloat16(processes.device):
+                raise ConfigError("Leave --precision bf16 out: this device has no bfloat16, and would only be slower.")
+            model = copy.deepcopy(model)
+            loaded = loaded and replace(loaded, model=model)
+            enable_bfloat16(model, processes.device)
         model.to(processes.device).eval()
         return cls(
             model=model,

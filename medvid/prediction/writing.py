@@ -72,6 +72,7 @@ def predict(
     settings: GivenSettings = (),
     progress: Progress | bool = True,
     model: Network | None = None,
+    precision: str = "float32",
 ) -> list[Path]:
     """Predict on a video, a folder of frames, or a folder of either; or on data in a layout that a data set reads.
 
@@ -104,6 +105,7 @@ def predict(
             crop ultrasound to its sector; ``clip.adapt=false`` to show the videos to the network as they are.
         progress: shows lines and bars; false: nothing is printed.
         model: for a stored network of your own, what `train` took.
+        precision: see `Predictor.load`.
 
     Returns:
         The folder of each case, also of those that an earlier call has written.
@@ -121,7 +123,7 @@ def predict(
     of_data = [word for word in settings if not word.startswith("study.")]
     check_words([word for word in of_data if not word.startswith(CLIP_WORDS)])
     spec = registry().get(WriterSpec, format) if format else None
-    predictor = Predictor.load(model_or_run, progress, model=model)
+    predictor = Predictor.load(model_or_run, progress, model=model, precision=precision)
     videos = predictor.open(path, settings=of_data, overlap=overlap, cache=cache).by_study(settings)
     predictor = videos.predictor  # with the pooling that applies now
     predictor.say("note", videos.notes)

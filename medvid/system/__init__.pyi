@@ -1,5 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._bfloat16 import has_bfloat16 as has_bfloat16
+from ._bfloat16 import uses_bfloat16 as uses_bfloat16
 from ._file_names import safe_names as safe_names
 from ._hashes import hash_of as hash_of
 from ._hashes import plain as plain

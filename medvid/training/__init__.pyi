@@ -1,5 +1,6 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._precision import PRECISIONS as PRECISIONS
 from ._rehearsal import TrialStep as TrialStep
 from .muon import Muon as Muon
 from .optimizer import build_optimizer as build_optimizer

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Mapping, Sequence
 from types import MappingProxyType
 
@@ -74,6 +75,20 @@ def training_items(
             "to be predicted."
         )
     return items
+
+
+def limit_clips_per_case(items: Sequence[ClipItem], most: int) -> list[ClipItem]:
+    """Keep at most so many clips of each case, evenly spread.
+
+    Each case has an offset of its own, so that all moments occur even if the videos begin at the same one.
+    """
+    kept = []
+    for case, group in itertools.groupby(items, lambda item: item.case):
+        clips = list(group)
+        count = min(most, len(clips))
+        offset = np.random.default_rng(case).random()
+        kept += [clips[int((place + offset) * len(clips) / count)] for place in range(count)]
+    return kept
 
 
 def _list_balanced_items(number: int, case: Case, clip: ClipConfig, rank: int, total: int) -> list[ClipItem]:

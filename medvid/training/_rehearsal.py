@@ -9,16 +9,18 @@ from __future__ import annotations
 import gc
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+import statistics
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import torch
 from torch import Tensor
 
 from medvid.own._probing import copy_for_trial, leave_no_trace
 from medvid.own.functions import FunctionLoss
+from medvid.system._bfloat16 import has_bfloat16
 from medvid.system._compiling import announce_compiling
 from medvid.system._memory import peak_bytes
 from medvid.system._private import open_private_folder
@@ -45,6 +47,8 @@ _ENCODED_PIXELS = {"cpu": 100_000, "gpu": 1_000_000}
 
 _SECONDS_FOR_WORKERS = 5.0
 """A shorter rehearsal loads its clips itself, because starting workers would take longer than all the rest."""
+
+_BFLOAT16 = partial(torch.autocast, "cpu", torch.bfloat16)
 
 _UNLABELLED_ID = "unlabelled/rehearsal"
 """With ``train.unlabelled``, every other clip of a rehearsal gets this case id, and so passes for unlabelled."""
@@ -100,6 +104,14 @@ class TrialStep:
         """Take a whole step, with the same clips in each of its micro-batches."""
         train_step(self._alone, [batch] * self.session.config.train.accumulate, lr=0.0, stop=False)
 
+    def take_in_bfloat16(self, batch: Batch) -> None:
+        """Take a step as ``train.precision=bf16`` does on a CPU."""
+        self._alone.accelerator.autocast = _BFLOAT16  # Accelerate has only one precision for the whole process
+        try:
+            self.take(batch)
+        finally:
+            del self._alone.accelerator.autocast
+
     @cached_property
     def _alone(self) -> Session:
         return isolate_session(self.session)
@@ -117,6 +129,10 @@ class _Lockstep:
         if self._is_over:
             raise InterruptedError
         return any_done
+
+    def agree(self, is_willing: bool) -> bool:
+        """Wait for the others, and return whether all are willing."""
+        return not self.meet(not is_willing)
 
     def leave(self) -> None:
         """Tell the others that this process has finished or failed, unless one of them has said so first."""
@@ -156,7 +172,7 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     yield "reading_s", _time(lambda: plain.read(case := next(turns), *plain.window(case), masks=False), seconds / 15)
     dataset, for_scoring = session.build_dataset(), plain.adapt_to(session.network.eval())
     if hasattr(for_scoring.features, "encode"):
-        yield "encoding_s", _time_encoder(window["video"][None].to(device), (for_scoring, dataset.clips), seconds / 2)
+        yield from _time_encoder(window["video"][None].to(device), (for_scoring, dataset.clips), seconds / 2)
     caching = session.registry.manager.hook.medvid_frame_caches(
         config=session.config, training=cases, validation=(), epochs=1000, accelerator=None, say=lambda _: None
     )
@@ -196,14 +212,28 @@ def _time_steps(
         step.take(load())  # the optimiser makes its state, and cuDNN chooses its kernels
         lockstep.meet()
     first_steps_s = clock.seconds()
-    step_s = _time(lambda: step.take(load()), seconds, session.accelerator.device, lockstep.meet)
-    yield "training_s", step_s / (clips * session.config.train.accumulate)
-    yield "compiling_s", max(0.0, first_steps_s - 2 * step_s)
+    device = session.accelerator.device
+    works = {"training_s": lambda: step.take(load())}
+    may_gain = device.type == "cpu" and session.config.train.precision == "no" and has_bfloat16(device)
+    if lockstep.agree(may_gain) and lockstep.agree(_succeeds(lambda: step.take_in_bfloat16(load()))):
+        works["training_bf16_s"] = lambda: step.take_in_bfloat16(load())
+    times = _time_in_turns(works, seconds, device, lockstep.meet)
+    for name, step_s in times.items():
+        yield name, step_s / (clips * session.config.train.accumulate)
+    yield "compiling_s", max(0.0, first_steps_s - 2 * times["training_s"])
+
+
+def _succeeds(work: Callable[[], object]) -> bool:
+    """Try some work in bfloat16, which also prepares its kernels. A network that fails in it stays in float32."""
+    with suppress(Exception):
+        work()
+        return True
+    return False
 
 
 @torch.no_grad()
-def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> float:
-    """Return the seconds that a frozen encoder takes for a frame. Afterwards, the plans only repeat its answer."""
+def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> Iterator[tuple[str, float]]:
+    """Yield the seconds that a frozen encoder takes for a frame. Afterwards, the plans only repeat its answer."""
     features = vars(plans[0].features)
     frames = math.ceil(_ENCODED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
     encode, video = features["encode"], video[:, : features["window"] if features["window"] > 1 else frames]
@@ -215,7 +245,11 @@ def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> f
     for plan in plans:
         if plan.features is not None:
             vars(plan.features)["encode"] = repeat_answer
-    return _time(lambda: encode(video), seconds, video.device) / video.shape[1]
+    works = {"encoding_s": lambda: encode(video)}
+    if video.is_cpu and has_bfloat16(video.device) and _succeeds(in_bfloat16 := _BFLOAT16()(works["encoding_s"])):
+        works["encoding_bf16_s"] = in_bfloat16
+    for name, clip_s in _time_in_turns(works, seconds, video.device).items():
+        yield name, clip_s / video.shape[1]
 
 
 def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> tuple[Batch, float]:
@@ -230,6 +264,23 @@ def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> t
     for _ in range(1 + 4 * workers):  # until all workers have started, and what they made ahead is used up
         batch = next(loaded)
     return batch, _time(lambda: list(itertools.islice(loaded, max(1, workers))), seconds / 4) / clips
+
+
+def _time_in_turns(
+    works: Mapping[str, Callable[[], object]],
+    seconds: float,
+    device: torch.device,
+    agree: Callable[[bool], bool] = bool,
+) -> dict[str, float]:
+    """Return the mean duration of each work, as `_time` does. They take turns, so that a changing load slows all."""
+    durations: dict[str, list[float]] = {name: [] for name in works}
+
+    def take_turns() -> None:
+        for name, work in works.items():
+            durations[name].append(_time(work, 0.0, device))
+
+    _time(take_turns, seconds, device, agree)
+    return {name: statistics.fmean(own) for name, own in durations.items()}
 
 
 def _time(

@@ -58,10 +58,10 @@ def on_training(session: Session, start: Start) -> list[str]:
     if restrict_mirroring(session.config.augment, session.info.outputs) != session.config.augment:
         notes.append("clips are not mirrored, because the names of the points tell left from right")
     if isinstance(session.loss, ChecksTraining):
-        notes += session.loss.check_training(session.network, data.splits["train"])
+        notes += session.loss.check_training(session.network, data.list_used("train"))
     learns_from_labels = session.config.loss.name.rpartition("/")[2] in ("by-task", "auto")
     if learns_from_labels and start.past is None and session.config.train.max_steps != 0:
-        require_abnormal_cases(data.splits["train"], session.info.outputs)
+        require_abnormal_cases(data.list_used("train"), session.info.outputs)
     if anew:
         notes += _too_short(session.batches, session.config.train.max_steps)
     pairs = zip(session.training_cases, data.splits["train"], strict=True)

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from medvid.cohort._inheritance import Inheritance
+from medvid.cohort._omitted import choose_omitted
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, open_data
 from medvid.cohort.notes import case_notes
@@ -171,7 +172,9 @@ def _open_clips(data: str | None, model: _Model, split: str, words: list[str], a
         info = _for_model(plan_model(composed, opened, registry), own)
     if not opened.splits[split]:
         raise ConfigError(f"The data have no {split} cases. Set split.{split}, or ask for another split.")
-    clips = Clips(info, split, _samples(composed, info, plan, opened.splits[split], split, augment))
+    omitted = choose_omitted({split: opened.splits[split]}, composed.config, info.outputs) if split == "train" else ()
+    cases = [case for case in opened.splits[split] if case.case_id not in omitted]
+    clips = Clips(info, split, _samples(composed, info, plan, cases, split, augment))
     clips._notes = notes
     return clips
 
@@ -182,7 +185,8 @@ def _samples(
     """Return what loads the clips of a part; held-out videos are covered from end to end."""
     config = composed.config
     if split != "train":
-        composed = replace(composed, config=replace(config, clip=replace(config.clip, sampling="all")))
+        whole = replace(config, clip=replace(config.clip, sampling="all"))
+        composed = replace(composed, config=replace(whole, train=replace(config.train, max_clips_per_case=0)))
         plan = replace(plan, config=replace(plan.config, patch=()))
     items = epoch_items(composed, cases, info, {})
     cases = plugins.registry().manager.hook.medvid_harmonise(model=info, videos=cases) or cases

@@ -48,12 +48,18 @@ def finish(session: Session) -> None:
     cases = session.list_cases_to_score(part)
     if is_sampled := part == "train" and session.config.preset == AUTO_PRESET:
         cases = _sample_training_cases(session, cases)
+    if omitted := run.record["dataset"].get("omitted", {}).get(part):
+        total = len(session.data.splits[part])
+        command = f"medvid-run evaluate {quoted(run.directory)} --split {part}"
+        session.note(
+            f"only {total - omitted} of {total} {part} cases are scored, rare classes first. For all: {command}"
+        )
     session.completion.complete()
     _check_positions(session, cases)
     _save_model(session)
     _describe_best(session)
     pooling, alarms = describe(network).pooling, describe(network).alarms
-    for line in (*describe_pooling(session.data.splits[part], pooling), *describe_alarms(describe(network))):
+    for line in (*describe_pooling(session.data.list_used(part), pooling), *describe_alarms(describe(network))):
         session.note(line)
     rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
@@ -70,8 +76,8 @@ def finish(session: Session) -> None:
     fits = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in describe(network).calibration}
     run.update(  # not yet done: the tables that comparisons need are still missing
         split=part,
-        studies=count_studies(session.data.splits[part], pooling),
-        **({"sampled": len(cases)} if is_sampled else {}),
+        studies=count_studies(session.data.list_used(part), pooling),
+        **({"sampled": len(cases)} if is_sampled or omitted else {}),
         results=summary,
         **score_live(rows, session.scorer),
         alarm_thresholds=alarms,
@@ -193,7 +199,7 @@ def _write_results(
         scorer=session.scorer,
         metrics=run.record["metrics"],
         progress=session.progress,
-        among=[case for part in session.data.splits for case in session.list_cases_to_score(part)],
+        among=[case for part in session.data.splits for case in session.list_cases_to_score(part, with_omitted=True)],
         run=run,
         rows_alone=rows_alone,
         prepare_again=partial(_prepare_again, session) if can_prepare else None,

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     from medvid_core.weights import ImportReport
 
 _FREE_TERMS = {f"terms    {licence}" for licence in ("Apache-2.0", "MIT", "BSD-3-Clause")}
-_MAIN_CHOICES = tuple(f"plan     {topic}" for topic in ("network", "walker", "rate", "schedule"))
+_MAIN_CHOICES = tuple(
+    f"plan     {topic}" for topic in ("network", "walker", "rate", "reading", "precision", "schedule")
+)
 
 
 def say_header(progress: Progress, record: Mapping[str, Any]) -> None:
@@ -47,6 +49,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
     """Return the lines shown as a run starts."""
     model, data, hardware = record["model"], record["dataset"], record["hardware"]
     parts = ", ".join(f"{count} {part}" for part, count in data["cases"].items())
+    omitted = f", of which {sum(data['omitted'].values())} are omitted" if "omitted" in data else ""
     precision = "float32" if record["precision"] == "no" else record["precision"]
     trained = "" if model.get("trainable", "all") == "all" else f": {model['trainable']}"
     launched = [key for key, origin in (record.get("origins") or {}).items() if origin == LAUNCHER]
@@ -55,7 +58,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
         f"{_large(model['parameters'])} parameters ({_large(model['trained_parameters'])} trained{trained})",
         *([f"variant  {model['variant']}"] if model.get("variant") else []),
         *weights_lines(record.get("weights")),
-        f"data     {data['name']}{' at ' + data['root'] if data['root'] else ''}: {parts} cases",
+        f"data     {data['name']}{' at ' + data['root'] if data['root'] else ''}: {parts} cases{omitted}",
         *([f"labels   {_describe_labels(data['unlabelled'])}"] if "unlabelled" in data else []),
         f"predicts {'; '.join(map(_predicted, data['outputs']))}",
         f"device   {hardware['device']} ({hardware['device_type']}), {counted(hardware['processes'], 'process')}, "

@@ -10,7 +10,7 @@ from medvid.media.fan import check_fans
 from medvid.prediction.clips import plan_clips
 from medvid.prediction.studies import choose_pooling
 from medvid.training._description import model_info
-from medvid.training._epoch import training_items
+from medvid.training._epoch import limit_clips_per_case, training_items
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import TrainConfig
 from medvid_core.data.cases import Case
@@ -100,11 +100,18 @@ def plan_reading(
 
 @collector_paused()
 def epoch_items(
-    composed: ResolvedConfig, cases: Sequence[Case], info: ModelInfo, absent: Mapping[str, int]
+    composed: ResolvedConfig,
+    cases: Sequence[Case],
+    info: ModelInfo,
+    absent: Mapping[str, int],
+    omitted: frozenset[str] = frozenset(),
 ) -> list[ClipItem]:
-    """Return the clips of an epoch, from the views that are used; ``absent``: as for `training_items`."""
+    """Return the clips of an epoch, from the views that are used; ``absent`` and ``omitted`` are those of `Data`."""
     config = composed.config
     items = training_items(info.thin_videos(cases), config.clip, info.outputs, absent, composed.loss.unlabelled)
+    items = [item for item in items if cases[item.case].case_id not in omitted]
+    if config.train.max_clips_per_case:
+        items = limit_clips_per_case(items, config.train.max_clips_per_case)
     if not config.study.views:
         return items
     return [item for item in items if config.study.takes(cases[item.case].view) or cases[item.case].case_id in absent]

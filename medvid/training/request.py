@@ -273,13 +273,15 @@ class TrainingRequest:
 
     def _resumed(self, run: Path) -> ResolvedConfig:
         """Return the settings of a stopped run, with the few that may change."""
-        free = ("cache=", "train.cache_gb=", "train.workers=", "train.unlabelled_data=")
+        in_float32 = ("train.precision=no", "train.feature_precision=no")
+        free = ("cache=", "train.cache_gb=", "train.workers=", "train.unlabelled_data=", *in_float32)
         others = [word for word in self.settings if not word.startswith(free)]
         if self.model or self.config or others or self.out or self.weights or self.source:
             raise ConfigError(
-                "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N, train.workers=N or "
-                "train.unlabelled_data=DIR: it uses the run's own settings. To train its model longer, start a new "
-                f"run: medvid-run --weights {quoted(run)} train.epochs=N"
+                "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N, train.workers=N, "
+                "train.unlabelled_data=DIR, train.precision=no or train.feature_precision=no: it uses the run's own "
+                "settings. To train its model longer, start a new run: "
+                f"medvid-run --weights {quoted(run)} train.epochs=N"
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"{for_run(run)} There is no {config_file}.")

@@ -43,6 +43,7 @@ class ResumeState:
         damaged: ids of cases that could not be read since.
         memory: what it remembers of its cases; None for runs older than such records.
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
+        omitted: see `Data`.
     """
 
     directory: Path
@@ -51,6 +52,7 @@ class ResumeState:
     damaged: frozenset[str]
     memory: Memory | None
     fingerprint: str
+    omitted: frozenset[str] = frozenset()
 
     @classmethod
     @collector_paused()
@@ -70,6 +72,7 @@ class ResumeState:
             frozenset(record.get("damaged", ())),
             Memory.from_dict(remembered) if remembered else None,
             dataset.get("fingerprint", ""),
+            run.omitted,
         )
 
     def restore_model_info(self, info: ModelInfo) -> ModelInfo:

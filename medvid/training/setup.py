@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from medvid.cohort._omitted import choose_omitted
 from medvid.cohort._partial import mark_unknown_classes
 from medvid.cohort._unlabelled import add_unlabelled, count_patients
 from medvid.cohort.drawn import count_masks
@@ -36,6 +37,7 @@ from medvid.training._frozen import record_frozen_parts
 from medvid.training._loss_module import describe_loss_parameters, place_loss
 from medvid.training._pace import PaceWatcher
 from medvid.training._partial_loss import MarginalLoss
+from medvid.training._precision import check_precision
 from medvid.training._stages import Stages
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_data, on_training
@@ -167,6 +169,7 @@ def build_session(start: Start) -> Session:
     if config.evaluate.map:
         raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
     accelerator = devices.create_accelerator(config.train.precision)
+    on_precision = check_precision(start, accelerator.device)
     trackers = chosen_trackers(config, registry)
     if start.past is None and start.composed.plan and (expected := start.composed.plan.timings.get("expected")):
         trackers["medvid:pace"] = PaceWatcher(expected, lambda line: session.note(line))
@@ -189,7 +192,7 @@ def build_session(start: Start) -> Session:
         observers=Observers(registry, enabled=False),
         progress=progress,
         prepared=prepared,
-        notes=changes,
+        notes=[*on_precision, *changes],
     )
     session.stop = StopRequest()
     if accelerator.is_main_process:
@@ -206,13 +209,15 @@ def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[D
     check_processes_have_same_data(accelerator, index.cases)
     data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
     info = _info(start, data)
+    omitted = start.past.omitted if start.past and parts else choose_omitted(data.splits, composed.config, info.outputs)
     clips, preparation = plan_reading(composed, info, data, start.registry)
     built = _build(start, accelerator, info, clips, data.index.cases)
     if preparation is None:
-        return data, built, {}
+        return dataclasses.replace(data, omitted=omitted), built, {}
     # this may take hours: everything that can be refused without it has been refused
-    index, found = prepare_index(data.index, composed, preparation, accelerator, progress)
-    data = open_data(composed, index, found.cases, parts)
+    index, found = prepare_index(data.index, composed, preparation, accelerator, progress, omitted)
+    raw = {case.case_id: case for case in data.index.cases if case.case_id in omitted}
+    data = dataclasses.replace(open_data(composed, index, {**raw, **found.cases}, parts), omitted=omitted)
     left = _info(start, data)
     if left.outputs != info.outputs:  # numbers are standardised over the training cases; some were left out
         built = _build(start, accelerator, left, clips, data.index.cases)
@@ -221,7 +226,7 @@ def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[D
 
 def _items(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
     """Return the clips of an epoch."""
-    items = epoch_items(start.composed, data.splits["train"], info, data.absent)
+    items = epoch_items(start.composed, data.splits["train"], info, data.absent, data.omitted)
     if start.past is not None:
         start.past.check_items(items, data.splits["train"])
     return items
@@ -273,7 +278,8 @@ def _build(
         raise ConfigError("This network follows whole recordings, and has no windows to centre. Set clip.blend=mean.")
     freeze(model, composed.model, config.train.trainable)
     check_tasks(composed.loss, info.outputs)
-    learnt = dataclasses.replace(clips, spec=dataclasses.replace(info.clip, streams=clips.spec.streams))
+    spec = dataclasses.replace(info.clip, streams=clips.spec.streams)
+    learnt = dataclasses.replace(clips, spec=spec, feature_precision=config.train.feature_precision)
     loss = build_loss(composed.loss, config.loss.config, info.outputs)
     if is_trial and isinstance(loss, FunctionLoss):
         loss = loss.copy()
@@ -332,7 +338,9 @@ def _write_start(session: Session, new: bool) -> None:
     run, config, data = session.run, session.config, session.data
     parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
     unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
-    run.begin(config.to_yaml(), parts | unlabelled, _identities(session), new)
+    omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
+    others = unlabelled | ({"omitted": sorted(data.omitted)} if omitted else {})
+    run.begin(config.to_yaml(), parts | others, _identities(session), new)
     parameters = list(session.network.parameters())
     by_model, masks = count_masks(data.splits["train"])
     run.update(
@@ -359,6 +367,7 @@ def _write_start(session: Session, new: bool) -> None:
             "root": config.data_root,
             "synthetic": data.index.synthetic,
             "cases": {part: len(cases) for part, cases in data.splits.items()},
+            **({"omitted": omitted} if omitted else {}),
             "classes": list(session.info.outputs[0].classes),
             "outputs": [output.to_dict() for output in session.info.outputs],
             # a resumed run does not look at masks again

@@ -415,7 +415,12 @@ class TrainConfig:
         max_steps: stop after this many optimiser steps; null for all epochs; 0 scores the weights as they are.
         batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
         accumulate: gradient accumulation: number of parts into which each process splits its batch, to save memory.
-        precision: ``no`` (float32), ``bf16`` or ``fp16``.
+        precision: of the network in training steps: ``no`` (float32), ``bf16`` or ``fp16``.
+        feature_precision: of a frozen encoder while it caches the features of training videos: ``no`` or ``bf16``.
+        max_train_cases: the most training cases that the run reads, spread over the patients; 0 for all.
+        max_val_cases: likewise, the most validation cases. The videos of a study stay together.
+        max_test_cases: likewise, the most test cases. ``evaluate`` scores all of them afterwards.
+        max_clips_per_case: the most of a case's clips that are trained on, evenly spread; 0 for all.
         tf32: whether training on a CUDA GPU uses the less precise TF32 format for float32 products; null: PyTorch's
             default, which is TF32 in convolutions but not in matrix products.
         cudnn_benchmark: whether training lets cuDNN time its kernels and take the fastest; null: PyTorch's default,
@@ -492,6 +497,11 @@ class TrainConfig:
     false_alarms_per_hour: float = 1.0
     lesions: tuple[str, ...] | None = None
     lesion_threshold: float | None = 0.0
+    feature_precision: str = "no"
+    max_train_cases: int = 0
+    max_val_cases: int = 0
+    max_test_cases: int = 0
+    max_clips_per_case: int = 0
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")
@@ -499,10 +509,12 @@ class TrainConfig:
         check_setting(counted or self.batch_size == "auto", "train.batch_size", self.batch_size, "at least 1, or auto")
         for name in ("epochs", "accumulate", "evaluate_every", "temporal_clips"):
             check_setting(getattr(self, name) >= 1, f"train.{name}", getattr(self, name), "at least 1")
-        for name in ("max_steps", "temporal_steps", "workers"):
+        limits = ("max_steps", "max_train_cases", "max_val_cases", "max_test_cases", "max_clips_per_case")
+        for name in (*limits, "temporal_steps", "workers"):
             check_setting((getattr(self, name) or 0) >= 0, f"train.{name}", getattr(self, name), "0 or more")
         require_choice("train.save", self.save, ("all", "trained"))
         require_choice("train.precision", self.precision, ("no", "bf16", "fp16"))
+        require_choice("train.feature_precision", self.feature_precision, ("no", "bf16"))
         check_setting(0 <= self.ema < 1, "train.ema", self.ema, "from 0 to below 1")
         check_setting(0 <= (self.motion_share or 0) <= 1, "train.motion_share", self.motion_share, "from 0 to 1")
         check_setting(self.patience >= 0, "train.patience", self.patience, "0 or more")

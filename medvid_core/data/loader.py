@@ -120,6 +120,7 @@ class ClipPlan:
         frame_cache: keeps decoded frames; None if they are decoded whenever they are read.
         augmented_features: with ``augment.variants``, returns the cached features of a sample's augmented ``video``.
         adaptation: what is done to the one video for which this plan is made; None if that is not chosen yet.
+        feature_precision: ``bf16`` if the cached features are computed in bfloat16; otherwise ``no``.
     """
 
     config: ClipConfig
@@ -132,6 +133,7 @@ class ClipPlan:
     frame_cache: FrameCache | None = None
     augmented_features: Callable[[Sample], Sample] | None = None
     adaptation: Adaptation | None = None
+    feature_precision: str = "no"
 
     @property
     def has_preprocessors(self) -> bool:

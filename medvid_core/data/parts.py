@@ -27,6 +27,8 @@ class Data:
         drawn_only: whether only masks that people drew are scored. Validation and test cases then have no others.
         unlabelled: the videos without masks that ``train.unlabelled`` learns from. Some may also be training cases
             whose labels the model does not predict. None is of a validation or test patient.
+        omitted: the ids of the cases that keep their place in a part, but are neither learnt from nor scored; see
+            ``train.max_train_cases``.
     """
 
     index: Index
@@ -37,6 +39,11 @@ class Data:
     fingerprint: str = ""
     drawn_only: bool = False
     unlabelled: Sequence[Case] = ()
+    omitted: frozenset[str] = frozenset()
+
+    def list_used(self, part: str) -> list[Case]:
+        """Return the cases of a part without the omitted ones."""
+        return [case for case in self.splits[part] if case.case_id not in self.omitted]
 
 
 def find_classes(case: Case, outputs: Sequence[OutputSpec]) -> frozenset[str]:

@@ -211,6 +211,11 @@ class StoredRun:
         return list(read_json(self / self.SPLITS).get("unlabelled", ())) if self.splits else []
 
     @property
+    def omitted(self) -> frozenset[str]:
+        """The ids of the cases in its parts that the run has neither learnt from nor scored."""
+        return frozenset(read_json(self / self.SPLITS).get("omitted", ()))
+
+    @property
     def identities(self) -> dict[str, Any]:
         """What the run remembers of its recordings, for `Memory.from_dict`; empty for runs older than such records."""
         return read_json(self / self.IDENTITIES)

@@ -87,10 +87,10 @@ def _stop_together(session: Session) -> NoReturn:
 def _cache_frames(session: Session) -> Iterator[None]:
     """Keep decoded frames from one epoch to the next, if a plugin offers a cache for them."""
     clip_plan, scorer, batches = session.clips, session.scorer, session.batches
-    validation = session.data.splits["val"] if clip_plan.adapt_to(session.network).pixels else ()
+    validation = session.data.list_used("val") if clip_plan.adapt_to(session.network).pixels else ()
     context = session.registry.manager.hook.medvid_frame_caches(
         config=session.config,
-        training=session.data.splits["train"] if session.training_clip_plan.pixels else (),
+        training=session.data.list_used("train") if session.training_clip_plan.pixels else (),
         validation=session.info.thin_videos(validation),
         epochs=(batches.last_step - session.state.step) / steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,

@@ -213,9 +213,10 @@ class Session:
             config.seed, clips_per_epoch, batch_size, config.train.accumulate, rank, processes, 0, steps, limit
         )
 
-    def list_cases_to_score(self, part: str) -> list[Case]:
+    def list_cases_to_score(self, part: str, with_omitted: bool = False) -> list[Case]:
         """Return the cases of the split named ``part``, with one case for each study if its videos share an answer."""
-        cases = [case for case in self.data.splits[part] if case.case_id not in self.data.absent]
+        listed = self.data.splits[part] if with_omitted else self.data.list_used(part)
+        cases = [case for case in listed if case.case_id not in self.data.absent]
         if self.data.drawn_only:
             cases = [case.drop_model_labels() for case in cases]
         return merge_into_studies(cases, self.info.pooling, self.data.index.cases)

@@ -62,7 +62,7 @@ def fill_cache(session: Session) -> None:
     if session.training_clip_plan.features is None:
         progress.say("note     training clips are left out: they are augmented, unless augment.preset=none")
     clips = session.build_dataset()
-    scored = [case for part in dict.fromkeys(("val", session.reported_split)) for case in session.data.splits[part]]
+    scored = [case for part in dict.fromkeys(("val", session.reported_split)) for case in session.data.list_used(part)]
     rank, processes = front.process_index, front.num_processes
     whole = {config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs}
     passes = [replace(windows, whole_clip=each) for each in whole]

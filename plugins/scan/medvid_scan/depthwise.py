@@ -38,9 +38,9 @@ def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
         )
     if tuple(bias.shape) != (channels,):
         raise ValueError(f"bias must have shape {(channels,)}; got {tuple(bias.shape)}.")
-    if x.device.type == "cpu" and x.dtype == torch.float32 and has_cpu_kernels() and not exporting_onnx():
+    if x.is_cpu and x.dtype in (torch.float32, torch.bfloat16) and has_cpu_kernels() and not exporting_onnx():
         refuse_tangents(x, weight, bias)
-        return cast(Tensor, _conv(x, weight.float(), bias.float()))
+        return cast(Tensor, _conv(x.float(), weight.float(), bias.float())).to(x.dtype)
     if weight.shape[1] == 1:  # GPUs have far better kernels in 2D
         return _by_frame(x, weight[:, 0], bias)
     if exporting_onnx():  # and so has onnxruntime: one convolution for each tap in time

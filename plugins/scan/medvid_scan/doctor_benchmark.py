@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 
-from medvid.system import create_accelerator
+from medvid import system
 from medvid_core import ConfigError, ModelSpec, list_models
 from medvid_core.plugins import registry
 from medvid_core.runtime import end_with_parent
@@ -52,7 +52,7 @@ class Benchmark:
             registry().get(ModelSpec, name)
         self.models = list(models or SYSTEMS)
         self.absent = [] if models else [name for name in SYSTEMS if name not in list_models()]
-        device = create_accelerator().device
+        device = system.create_accelerator().device
         self.device = f"cuda:{torch.cuda.current_device()}" if device.type == "cuda" else device.type
         self.preset = preset or ("small" if self.device == "cpu" else "full")
         self.dtypes = ["float32", "bfloat16"] if has_bfloat16(self.device) else ["float32"]
@@ -142,11 +142,9 @@ def guarded(blank: Row, measure: Callable[..., list[Row]], *arguments: Any) -> l
 
 def has_bfloat16(device: str) -> bool:
     """Whether a device has kernels for bfloat16."""
-    if device.startswith("cuda"):
-        return bool(torch.cuda.is_bf16_supported(including_emulation=False))
     if device == "mps":
         return bool(torch.backends.mps.is_macos_or_newer(14, 0))
-    return bool(torch.backends.mkldnn.is_available() and torch.ops.mkldnn._is_mkldnn_bf16_supported())  # type: ignore[no-untyped-call]
+    return system.has_bfloat16(torch.device(device))
 
 
 def hardware(device: str) -> str:

@@ -59,7 +59,12 @@ def test_any_strides(layout: str) -> None:
     assert_same(x, torch.randn(20, 3, 3, 3), torch.randn(20))
 
 
-@pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
+def test_bfloat16_is_computed_in_float32() -> None:
+    x, weight, bias = torch.randn(1, 2, 4, 4, 3).bfloat16(), torch.randn(3, 3, 3, 3), torch.randn(3)
+    assert torch.equal(depthwise_conv(x, weight, bias), depthwise_conv(x.float(), weight, bias).bfloat16())
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float16])
 def test_other_types_are_left_to_pytorch(dtype: torch.dtype) -> None:
     x, weight, bias = (torch.randn(*shape, dtype=dtype) for shape in ((1, 2, 4, 4, 3), (3, 3, 3, 3), (3,)))
     assert torch.equal(depthwise_conv(x, weight, bias), plain(x, weight, bias))

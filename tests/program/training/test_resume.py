@@ -230,8 +230,8 @@ def test_a_damaged_checkpoint_is_named(refused, whole, tmp_path):
 
 def test_resume_is_given_alone(refused, tiny_run, tmp_path):
     text = (
-        "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N, train.workers=N or "
-        "train.unlabelled_data=DIR: it uses the "
+        "Give --resume alone, or with --data, --device, cache=DIR, train.cache_gb=N, train.workers=N, "
+        "train.unlabelled_data=DIR, train.precision=no or train.feature_precision=no: it uses the "
         f"run's own settings. To train its model longer, start a new run: medvid-run --weights {quoted(tiny_run)} "
         "train.epochs=N"
     )

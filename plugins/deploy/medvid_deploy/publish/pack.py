@@ -68,7 +68,9 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         info=info,
         statement=statement,
         dataset=data.get("name", ""),
-        cases={part: int(count) for part, count in data.get("cases", {}).items()},
+        cases={
+            part: int(count) - data.get("omitted", {}).get(part, 0) for part, count in data.get("cases", {}).items()
+        },
         synthetic=info.synthetic,
         results=[*results.of_run(loaded.home, record, own), *scored],
         requires=_requires(info),

@@ -25,7 +25,7 @@ PASSWORD = "MEDVID_SERVE_PASSWORD"
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``serve``."""
     add, usual = parser.add_argument, Limits()
-    add_options(parser, "run", "device")
+    add_options(parser, "run", "device", "precision")
     add(
         "settings",
         metavar="key=value",
@@ -96,7 +96,16 @@ def run(arguments: argparse.Namespace) -> None:
             lines.append(f"password {f'as in {PASSWORD}' if os.environ.get(PASSWORD) else password}; any user name")
         lines.append(f"page     http://{shown}:{port}/ (Ctrl-C stops it)")
         lines.append(f"api      http://{shown}:{port}{OPENAPI}")
-        serve(arguments.run_or_file, listener, limits, password, "\n".join(lines), adapt=adapt, frames_at_rate=at_rate)
+        serve(
+            arguments.run_or_file,
+            listener,
+            limits,
+            password,
+            "\n".join(lines),
+            adapt=adapt,
+            frames_at_rate=at_rate,
+            precision=getattr(arguments, "precision", "float32"),
+        )
 
 
 def warning(password: bool) -> str:

@@ -33,6 +33,7 @@ def serve(
     *,
     adapt: bool | None = None,
     frames_at_rate: int | None = None,
+    precision: str = "float32",
 ) -> None:
     """Serve a model until Ctrl-C, SIGTERM or the end of the terminal. It changes the process's environment.
 
@@ -44,11 +45,12 @@ def serve(
         announcement: printed once the page is built.
         adapt: ``clip.adapt``, for all clips.
         frames_at_rate: replaces the limit of frames if the model has a rate.
+        precision: see `Predictor.load`.
 
     Raises:
         CheckpointError: the model cannot be loaded.
     """
-    predictor = Predictor.load(run)
+    predictor = Predictor.load(run, precision=precision)
     if predictor.info.rate and frames_at_rate:
         limits = replace(limits, frames=frames_at_rate)
     loaded = predictor.stored

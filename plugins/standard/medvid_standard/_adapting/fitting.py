@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -13,6 +12,7 @@ import numpy as np
 from scipy.optimize import lsq_linear
 from torch import nn
 
+from medvid.cohort import interleave_patients
 from medvid_core.arrays import Floats
 from medvid_core.data import UNLABELLED, Adaptation, Case, read_case_masks
 from medvid_core.errors import DataError
@@ -185,12 +185,3 @@ def _find_turns(form: TrainingForm, trials: Trials, videos: Sequence[Case], upri
         turns += [name] if min(noticed, lost) > CLEAR_GAIN else []
         is_sided |= bool(name == "mirror" and lost > 0.3 and noticed < lost / 10)
     return replace(form, turns=turns, is_sided=is_sided)
-
-
-def interleave_patients(videos: Sequence[Case]) -> list[Case]:
-    """Shuffle videos so that every patient comes once before any comes again."""
-    seen, ranked = Counter[str](), []
-    for place in np.random.default_rng(0).permutation(len(videos))[: 100 * MOST_VIDEOS]:
-        seen[videos[place].group_id] += 1
-        ranked.append((seen[videos[place].group_id], videos[place]))
-    return [video for _, video in sorted(ranked, key=lambda pair: pair[0])]

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -14,7 +15,7 @@ from medvid_core.data import Case
 from medvid_core.inference import predict_case
 from medvid_core.specs import OutputSpec
 from medvid_core.training import Session
-from medvid_standard._fitting.patients import collect_from_cases
+from medvid_standard._fitting.patients import choose_windows, collect_from_cases
 from medvid_standard.layers._decoding.decoder import Decoder
 
 
@@ -42,7 +43,7 @@ def collect_recordings(
 ) -> dict[str, list[Recording]]:
     """Run the network over the training and validation videos, and return what each output's decoder is given."""
 
-    def read(case: Case) -> dict[str, list[Tensor]]:
+    def read(part: str, case: Case) -> dict[str, list[Tensor]]:
         inputs = defaultdict(list)
 
         def keep(decoder: Decoder, given: tuple[Tensor, ...]) -> None:
@@ -51,7 +52,7 @@ def collect_recordings(
         with ExitStack() as hooks:
             for decoder in decoders.values():
                 hooks.enter_context(decoder.register_forward_pre_hook(keep))
-            predict_case(session.network, outputs, case, session.scorer.windows)
+            predict_case(session.network, outputs, case, choose_windows(session, part))
         return {name: [*map(torch.cat, zip(*inputs[each], strict=True))] for name, each in decoders.items()}
 
     def read_nothing(case: Case) -> dict[str, list[Tensor]]:
@@ -59,7 +60,8 @@ def collect_recordings(
 
     recordings, device, stride = defaultdict(list), session.accelerator.device, session.info.stride
     has_probe = any(decoder.width for decoder in decoders.values())  # nothing else needs the training pictures
-    for part, reader in (("train", read if has_probe else read_nothing), ("val", read)):
+    for part in ("train", "val"):
+        reader = partial(read, part) if has_probe or part == "val" else read_nothing
         for case, found in collect_from_cases(session, session.data.splits[part], outputs, reader, "whole recordings"):
             (thinned,) = session.info.thin_videos([case])
             for name in found.keys() & thinned.frame_targets.keys():

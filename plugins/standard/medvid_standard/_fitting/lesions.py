@@ -31,7 +31,7 @@ def fit_lesion_threshold(session: Session, left_out: LeftOut) -> dict[str, Any]:
     output, threshold = session.scorer.masks, session.config.train.lesion_threshold
     if output is None or not output.lesions:
         return {}
-    contents = Content.of_each(session.data.splits["train"], [output])
+    contents = Content.of_each(session.data.list_used("train"), [output])
     found = dict(session.info.lesions) or {"had_empty_frames": float(has_empty_frames(output, contents))}
     if not found["had_empty_frames"]:
         session.note(NO_HEALTHY_FRAMES)

@@ -50,7 +50,7 @@ def fit_memory(network: NormalMemory, session: Session) -> LeftOut:
     network.set_tick(torch.tensor(info.stride / min(info.rate or math.inf, max(info.fps, default=info.assumed_fps))))
     banks = [bank for bank in (network.frames.bank, network.motions) if bank]
     task = task_of(outputs[0])
-    training = session.data.splits["train"]
+    training = session.data.list_used("train")
     normal = [case for case in training if task.stratum(case, outputs[0]) == "normal"]
     abnormal = [case for case in training if task.stratum(case, outputs[0]) == "abnormal"]
 

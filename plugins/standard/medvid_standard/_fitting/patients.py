@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple, TypeVar
 
 import numpy as np
@@ -11,6 +12,7 @@ from torch import nn
 from medvid_core.arrays import Array
 from medvid_core.data import Case
 from medvid_core.errors import DataError
+from medvid_core.inference import Windows
 from medvid_core.metrics import ScoredCase
 from medvid_core.runtime import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
@@ -65,6 +67,14 @@ def predict_validation(session: Session, model: nn.Module, title: str) -> list[S
     return [row.scored for row in rows if row.scored]
 
 
+def choose_windows(session: Session, part: str) -> Windows:
+    """Return how a layer reads a part. It learns from the features of training, and is judged in float32."""
+    windows = session.scorer.windows
+    if part != "train":
+        return windows
+    return replace(windows, clips=replace(windows.clips, feature_precision=session.clips.feature_precision))
+
+
 def collect_from_cases(
     session: Session, videos: Sequence[Case], outputs: Sequence[OutputSpec], read: Callable[[Case], _Result], title: str
 ) -> Iterator[tuple[Case, _Result]]:
@@ -73,7 +83,7 @@ def collect_from_cases(
     A video that cannot be read is left out, with a note.
     """
     accelerator, study = session.accelerator, session.config.study
-    lost = session.data.absent.keys() | session.state.damaged.keys()
+    lost = session.data.omitted.union(session.data.absent, session.state.damaged)
     cases = [
         case
         for case in videos

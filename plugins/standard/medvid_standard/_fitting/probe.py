@@ -18,7 +18,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_core.training import Session
-from medvid_standard._fitting.patients import LeftOut, collect_from_cases, name_patients
+from medvid_standard._fitting.patients import LeftOut, choose_windows, collect_from_cases, name_patients
 from medvid_standard._fitting.ridge import Fit, fit_simplest
 from medvid_standard._fitting.scales import LEAST, Truth, fit_scales
 from medvid_standard.layers.linear_probe import Line, LinearProbe
@@ -110,7 +110,7 @@ def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
     def read(case: Case) -> list[Floats]:
         windows.clear()
         with probe.register_forward_pre_hook(keep):
-            predict_case(session.network, probe.outputs, case, session.scorer.windows)
+            predict_case(session.network, probe.outputs, case, choose_windows(session, part))
         return [torch.cat(values).cpu().double().mean(0).numpy() for values in zip(*windows, strict=True)]
 
     names = [output.name for output in probe.outputs]

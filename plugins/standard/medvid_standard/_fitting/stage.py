@@ -23,7 +23,7 @@ from medvid_core.data import Case, collate, list_labelled_frames, to_device
 from medvid_core.errors import DataError
 from medvid_core.runtime import Progress
 from medvid_core.training import Session
-from medvid_standard._fitting.patients import divide_patients
+from medvid_standard._fitting.patients import choose_windows, divide_patients
 from medvid_standard._fitting.stage_examples import Random, SegmentedClip, draw_example
 from medvid_standard._fitting.stage_proof import DrawnClip, judge_stage
 from medvid_standard.layers._temporal_stage import CLIP_FRAMES, JUDGING_SHARE, LEAST_FRAMES, cues
@@ -67,7 +67,7 @@ def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
     stage.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
     clips = [
         SegmentedClip(stage.extract_pictures(clip.video), cues.resize(cues.add_background(clip.logits), cues.MASK_SIDE))
-        for clip in _segment_clips(session, _choose_clips(learning, count, random), "clips for the temporal stage")
+        for clip in _segment_clips(session, _choose_clips(learning, count, random), "train")
     ]
     if not clips:
         outcome = "stays as the initial weights have it" if stage.strength else "stays off"
@@ -82,7 +82,7 @@ def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
     fit_stage(stage, clips, steps, random, session.progress)
     if (output := session.scorer.masks) and output.lesions and session.config.train.lesion_threshold != 0:
         stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes])
-    is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "judging the temporal stage"), kind)
+    is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "val"), kind)
     nn.init.constant_(stage.strength, is_kept)
     return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
 
@@ -95,7 +95,7 @@ def _divide_videos(session: Session, random: Random) -> tuple[list[Case], list[C
     """
     numbers = sorted({item.case for item in session.items})
     training = _select_usable(session.training_cases[number] for number in numbers)
-    if validation := _select_usable(video.drop_model_labels() for video in session.data.splits["val"]):
+    if validation := _select_usable(video.drop_model_labels() for video in session.data.list_used("val")):
         harmonised = session.registry.manager.hook.medvid_harmonise(model=session.info, videos=validation)
         return training, list(harmonised or validation), "validation patient"
     drawn = _select_usable(video.drop_model_labels() for video in training)
@@ -120,9 +120,10 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
 
 
 @torch.no_grad()
-def _segment_clips(session: Session, clips: Sequence[tuple[Case, range]], title: str) -> Iterator[DrawnClip]:
-    """Yield clips with the network's masks for each frame alone."""
-    network, windows, output = session.network, session.scorer.windows, session.scorer.masks
+def _segment_clips(session: Session, clips: Sequence[tuple[Case, range]], part: str) -> Iterator[DrawnClip]:
+    """Yield clips with the network's masks for each frame alone. Those of ``train`` teach, and others judge."""
+    network, windows, output = session.network, choose_windows(session, part), session.scorer.masks
+    title = "clips for the temporal stage" if part == "train" else "judging the temporal stage"
     assert output is not None
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
     for video, frames in session.progress.track(clips, title):

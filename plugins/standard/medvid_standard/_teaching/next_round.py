@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from medvid.cohort import interleave_patients
 from medvid.settings import read_config_file
 from medvid_core.config import format_value
 from medvid_core.data import Case
@@ -14,7 +15,6 @@ from medvid_core.errors import quoted
 from medvid_core.evaluation import Scored
 from medvid_core.runs import StoredRun
 from medvid_core.specs import Settings
-from medvid_standard._adapting.fitting import interleave_patients
 
 _VIDEO_COUNT = 5
 

@@ -114,7 +114,7 @@ class MeanTeacher(TrainingMethod):
         teacher = self.session.scored_network
         modes = {module: module.training for module in teacher.modules()}
         with self.session.accelerator.autocast():
-            logits: Tensor = teacher.eval()(batch)[self.output]
+            logits: Tensor = teacher.eval()(batch)[self.output].float()
         for module, was_training in modes.items():
             module.training = was_training
         if self.session.config.train.shard and hasattr(teacher, "reshard"):  # FSDP expects a backward pass to do it

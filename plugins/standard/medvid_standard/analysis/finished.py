@@ -42,6 +42,7 @@ class FinishedRun:
         splits: part → case ids.
         info: the model.
         rows: the text of ``cases.csv`` for the scored cases, by case id.
+        is_cut: whether `keep_common_cases` has chosen these rows.
     """
 
     directory: Path
@@ -50,6 +51,7 @@ class FinishedRun:
     splits: Mapping[str, Sequence[str]]
     info: ModelInfo
     rows: Mapping[str, Cells]
+    is_cut: bool = False
 
     @property
     def stored(self) -> StoredRun:
@@ -76,6 +78,8 @@ class FinishedRun:
     @property
     def tested(self) -> list[str]:
         """The ids of the cases on which the result is based."""
+        if self.is_cut:
+            return list(self.rows)
         if self.record.get("studies"):  # the splits name their videos
             return [row["case_id"] for row in self.stored.table()]
         return list(self.splits.get(str(self.record.get("split")), ()))
@@ -213,6 +217,20 @@ def _case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec]) ->
         spacing=(number(row.get("mm/row", "")), number(row.get("mm/column", ""))),
         last={output.name: values for output in outputs if (values := read_last(output, row)) is not None},
     )
+
+
+def keep_common_cases(runs: list[FinishedRun]) -> list[FinishedRun]:
+    """Cut runs that have scored different parts of one test set to the cases that all have, without their baselines."""
+    is_same_test = len({frozenset(run.splits.get("test", ())) for run in runs}) == 1
+    common = [name for name in runs[0].rows if all(name in run.rows for run in runs)]
+    if not (is_same_test and common and any(run.data.get("omitted", {}).get("test") for run in runs)):
+        return runs
+    return [
+        dataclasses.replace(
+            run, record={**run.record, "baselines": {}}, rows={name: run.rows[name] for name in common}, is_cut=True
+        )
+        for run in runs
+    ]
 
 
 def check_comparable(runs: Sequence[FinishedRun]) -> None:

@@ -19,8 +19,6 @@ from medvid_standard.planning.suitable import find_foreign_settings, find_given_
 
 _ONLY_IN_OPENCV = ("augment.wide", "augment.sector", "augment.deform", "augment.contraction", "augment.scanner")
 
-_BF16 = Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
-
 _LESIONS = Choice(
     "lesions",
     "Dice counts only frames with one, and validation patients set a threshold",
@@ -55,7 +53,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _LESIONS if data.has_lesions else None,
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
-        _BF16 if schedule.machine.bf16 and schedule.steps else None,
+        _describe_precision(schedule),
     ]
     made = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     weights = candidate.weights if request.obtain is not None else ""
@@ -165,7 +163,8 @@ def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
 def _describe_steps(schedule: Schedule, patient: bool) -> Choice:
     """Choose the length of training; ``patient``: early stopping counts evaluations, so there is one each epoch."""
     machine, epochs, steps = schedule.machine, schedule.epochs, schedule.steps
-    few = round(schedule.val * schedule.data.patients) < HANDFUL  # then the last weights are kept
+    validating = min(schedule.val * schedule.data.patients, schedule.read_shares["val"] * schedule.data.videos)
+    few = round(validating) < HANDFUL  # then the last weights are kept
     settings = {
         "train.batch_size": schedule.batch_size,
         "train.epochs": epochs,
@@ -222,6 +221,20 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
         f"{schedule.estimate_memory_gb(1):.1f} GB of the {schedule.machine.memory_gb:.1f} GB that the plan counts on"
     )
     return Choice("memory", reason, {"train.accumulate": schedule.accumulate})
+
+
+def _describe_precision(schedule: Schedule) -> Choice | None:
+    """Take bfloat16 on a GPU that has it, and on a CPU for the work that it has made faster."""
+    if schedule.machine.device != "cpu":
+        choice = Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
+        return choice if schedule.machine.bf16 and schedule.steps else None
+    gains = {}
+    if schedule.training_gain > 1 and schedule.steps:
+        gains["train.precision"] = f"training steps {schedule.training_gain:.1f} times as fast"
+    if schedule.encoding_gain > 1:
+        gains["train.feature_precision"] = f"the features of training videos {schedule.encoding_gain:.1f} times as fast"
+    reason = f"bf16 makes {' and '.join(gains.values())} here; scores are computed in float32"
+    return Choice("precision", reason, dict.fromkeys(gains, "bf16")) if gains else None
 
 
 def _describe_checks(schedule: Schedule) -> Iterator[Choice]:

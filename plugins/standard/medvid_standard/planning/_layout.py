@@ -10,6 +10,7 @@ from functools import cached_property
 from medvid_core.specs import Candidate, Settings
 from medvid_standard.planning.rules import clip_shape
 from medvid_standard.planning.survey import Machine, Survey
+from medvid_standard.prepare.features import BLOCK
 
 ALL_WINDOWS = 1000
 """So many windows cover any usual video, also one that is longer than those of training."""
@@ -31,6 +32,7 @@ class Layout:
         size: height and width of the network's frames.
         most_windows: on how many windows a video is scored at most.
         patch: height and width of the patches that training sees; empty for whole frames.
+        tests_all: whether every test case must be scored, as in a cross-validation or a comparison.
     """
 
     data: Survey
@@ -41,6 +43,7 @@ class Layout:
     size: tuple[int, int]
     most_windows: int = MOST_WINDOWS
     patch: tuple[int, ...] = ()
+    tests_all: bool = False
 
     def _given(self, key: str, otherwise: int) -> int:
         """Return a fixed count, or the plan's own; one that is no count is refused later, with its origin."""
@@ -83,9 +86,30 @@ class Layout:
         return self.frames > 1 or self.has_temporal_stage
 
     @property
+    def reads_only_its_clips(self) -> bool:
+        """Whether a training video is encoded only where its clips lie, and these can be fewer."""
+        reads_whole = self.data.level == "clip" or self.has_decoder or self.candidate.segments == "normal"
+        return self.frozen and not reads_whole
+
+    def count_cases(self, part: str) -> int:
+        """Return the number of videos in ``train``, ``val`` or ``test``."""
+        return round(self.data.videos * self._shares[part])
+
+    @property
+    def _shares(self) -> dict[str, float]:
+        return {"train": 1 - self.data.test - self.val, "val": self.val, "test": self.data.test}
+
+    @cached_property
+    def read_shares(self) -> dict[str, float]:
+        """For each part, the share of all videos that the run reads of it."""
+        videos = self.data.videos
+        limits = {part: self._given(f"train.max_{part}_cases", videos) / videos for part in self._shares}
+        return {part: min(share, limits[part]) for part, share in self._shares.items()}
+
+    @property
     def test_videos(self) -> int:
         """The videos that are tested."""
-        return math.ceil(round(self.data.test * self.data.videos, 6))
+        return math.ceil(round(self.read_shares["test"] * self.data.videos, 6))
 
     @property
     def training_pixels(self) -> int:
@@ -95,7 +119,7 @@ class Layout:
     @property
     def training_videos(self) -> int:
         """The videos that are trained on."""
-        return max(1, round(self.data.videos * (1 - self.data.test - self.val))) + self.data.unlabelled
+        return max(1, round(self.data.videos * self.read_shares["train"])) + self.data.unlabelled
 
     @cached_property
     def frames(self) -> int:
@@ -145,6 +169,13 @@ class Layout:
         pieces = labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
         usual = self.windows if self.data.level == "clip" else math.ceil(pieces)
         return self._given("clip.per_case", min(MOST_PER_CASE, usual))
+
+    def count_encoded_clips(self, most: int = 0) -> float:
+        """Return the mean number of a training video's clips that are encoded, if at most so many are trained on."""
+        clips = self._count_fixed_clips() if self.frozen else self._mean_windows
+        if not (most and self.reads_only_its_clips):
+            return clips
+        return min(clips, most * (math.ceil(BLOCK / self.frames) if self.frames > 1 else 1))  # whole blocks are cached
 
     def _count_random_clips(self) -> float:
         """Return the mean number of clips of a case. Beside videos, a still gives a single one."""

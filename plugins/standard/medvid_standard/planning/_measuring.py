@@ -67,7 +67,8 @@ def measure_machine(request: PlanRequest, machine: Machine, choose: Choose, acce
 
 def _read_timing(stored: Mapping[str, Any]) -> Timing:
     timing = Timing(**stored)
-    if not all(0 < cost < math.inf and timing.declared[name] >= 0 for name, cost in timing.measured.items()):
+    declared = (timing.declared[name.replace("_bf16", "")] for name in timing.measured)
+    if min(declared) < 0 or not all(0 < cost < math.inf for cost in timing.measured.values()):
         raise ValueError("a cost is out of range")
     return timing
 
@@ -122,12 +123,13 @@ def _find_next_rung(machine: Machine, choose: Choose) -> tuple[Schedule, Plan] |
     """Return the next plan to rehearse. The first is the one for a single core and a few minutes.
 
     Small steps leave much of a device idle, above all of a GPU, and so make larger ones look too slow. The plan for a
-    longer time is therefore tried too.
+    longer time is therefore tried too. It also finds the networks that only bfloat16 makes affordable.
     """
     if not machine.timings:
         budgets = [min(machine.minutes, 3 / machine.speed)]
     else:
-        budgets = [machine.minutes, (1.5 if machine.device == "cpu" else 4) * machine.minutes]
+        ahead = 4 if machine.device != "cpu" else 2 if machine.bf16 else 1.5
+        budgets = [machine.minutes, ahead * machine.minutes]
     # Other declared costs show that the videos or the user's network have changed since a timing was stored.
     timed = [(each.network, each.batch, each.declared) for each in machine.timings]
     rungs = (choose(replace(machine, minutes=minutes)) for minutes in budgets)
@@ -162,6 +164,6 @@ def _find_file(request: PlanRequest, machine: Machine, device: torch.device) -> 
     """Return the file for the timings of this machine, model, data and settings."""
     draft, card = request.draft, torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
-    hardware = platform.node(), card, machine.processes, machine.cores, machine.loaders
+    hardware = platform.node(), card, machine.processes, machine.cores, machine.loaders, machine.bf16
     key = repr((hardware, torch.__version__, version("medvid-standard"), settings, draft.model.candidates))
     return find_root(draft.config.cache) / "timings" / f"{hash_of(key)[:32]}.json"

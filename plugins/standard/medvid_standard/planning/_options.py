@@ -12,7 +12,7 @@ from medvid_core.plan import Choice, PlanRequest
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
-from medvid_standard.planning import rules
+from medvid_standard.planning import _reading, rules
 from medvid_standard.planning._outline import Outline
 from medvid_standard.planning._rate import WIDEST_MOTION_S, describe_rate, list_rates
 from medvid_standard.planning._sizes import AMPLE_CEILING, LEAST_CEILING, fitted
@@ -20,6 +20,9 @@ from medvid_standard.planning._unlabelled import choose_unlabelled
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
 from medvid_standard.planning.survey import Machine, Survey
+
+LENGTHS = {"train.epochs", "train.max_steps"}
+"""If the user gives one of these settings, the budget does not decide when training ends."""
 
 MOST_OVERRUN = 3
 """A pretrained network gives way to a quicker, random one if it needs more than this many times the budget."""
@@ -62,9 +65,18 @@ def list_options(
 ) -> tuple[list[Option], Schedule]:
     """Return the options for detail if the usual ones lose that, else the usual ones; and the best of the latter."""
     options = [_fit_rate(request, data, machine, candidate) for candidate in candidates]
+    options = [each for each in options if not any(_sees_more_cases(other, each) for other in options)]
     on_frames = [each for each in options if not rules.is_for_detail(each.schedule.candidate)] or options
     coarse = rank_options(on_frames)[0].schedule
     return [each for each in options if _prefers_detail(request, each.schedule, coarse)] or on_frames, coarse
+
+
+def _sees_more_cases(one: Option, other: Option) -> bool:
+    """Whether the same network can be had for more training cases, by encoding fewer frames of each."""
+    sparse, dense = one.schedule.candidate, other.schedule.candidate
+    is_same = (sparse.weights, sparse.trained_side) == (dense.weights, dense.trained_side)
+    has_more = one.schedule.training_videos > other.schedule.training_videos
+    return is_same and 0 < dense.encoder_stride < sparse.encoder_stride and has_more and one.schedule.affordable
 
 
 def _fit_rate(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate) -> Option:
@@ -78,9 +90,34 @@ def _fit_rate(request: PlanRequest, data: Survey, machine: Machine, candidate: C
     for thinned in rates:
         if (option := _fit_teacher(request, thinned, machine, candidate, fixed)).schedule.affordable:
             break
+    if not request.given.keys() & LENGTHS:
+        fit = partial(_fit_teacher, request, thinned, machine, candidate)
+        option = _limit_reading(option, lambda limits: fit({**fixed, **limits}))
     if not thinned.rate or "clip.rate" in fixed:
         return option
     return replace(option, own=(describe_rate(thinned, rates[0]), *option.own))
+
+
+def _limit_reading(whole: Option, fit: Callable[[Settings], Option]) -> Option:
+    """Read as much as leaves the candidate its time to learn. If no limit does, take the first that saves much."""
+
+    def limit(factor: float, fewest: dict[str, int]) -> Option:
+        if not (limits := _reading.choose_limits(whole.schedule, factor, fewest)):
+            return whole
+        option = fit(limits)
+        return replace(option, own=(*option.own, _reading.describe_limits(whole.schedule, limits)))
+
+    def is_paid(option: Option) -> bool:
+        return option.schedule.affordable and option.schedule.can_keep_budget
+
+    if is_paid(whole) and not whole.schedule.reads_too_much:
+        return whole
+    options = [whole, *(limit(factor, _reading.FEWEST_CASES) for factor in _reading.FACTORS)]
+    if not is_paid(options[-1]):
+        options.append(limit(_reading.FACTORS[-1], _reading.LAST_RESORT))
+    options = list(filter(is_paid, options)) or options
+    tolerable_s = 1.2 * min(each.schedule.reading_s for each in options)
+    return next(each for each in options if not each.schedule.reads_too_much or each.schedule.reading_s <= tolerable_s)
 
 
 def _fit_teacher(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, fixed: Settings) -> Option:
@@ -103,7 +140,8 @@ def _fit_candidate(
         clip, val = request.draft.config.clip, validation.settings.get("split.val", data.val)
         size = clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
         draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
-        return Option(*fitted(replace(draft, patch=clip.patch), request.draft.model.clip.multiple), validation)
+        draft = replace(draft, patch=clip.patch, tests_all=request.searches or request.folds > 1)
+        return Option(*fitted(draft, request.draft.model.clip.multiple), validation)
 
     is_needed = data.val_fixed or _needs_validation(request, data)
     shrinks = bool(fixed.get("train.shrink", rules.has_numbers(data))) and fixed.get("train.max_steps") != 0

@@ -6,6 +6,9 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+_LEAST_GAIN = 1.2
+"""A smaller gain from bfloat16 may be the noise of a short timing."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Timing:
@@ -31,6 +34,16 @@ def correct_cost(timings: Sequence[Timing], network: str, name: str, declared: f
         return declared
     nearest = min(known, key=lambda each: (each.network != network, abs(math.log(each.declared[name] / declared))))
     return declared * nearest.measured[name] / nearest.declared[name]
+
+
+def find_bf16_gain(timings: Sequence[Timing], network: str, work: str, declared: float) -> float:
+    """Return how many times as fast bfloat16 is at ``training`` or ``encoding``; 1 unless this network has gained."""
+    known = [each for each in reversed(timings) if each.network == network and f"{work}_bf16_s" in each.measured]
+    if not known:
+        return 1.0
+    nearest = min(known, key=lambda each: abs(each.declared[f"{work}_s"] - declared))
+    gain = nearest.measured[f"{work}_s"] / nearest.measured[f"{work}_bf16_s"]
+    return gain if gain >= _LEAST_GAIN else 1.0
 
 
 def round_coarsely(value: float) -> float:

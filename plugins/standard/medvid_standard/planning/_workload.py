@@ -11,7 +11,7 @@ from functools import cached_property
 
 from medvid_standard._teaching.teacher import REPEATS, WARM_UP
 from medvid_standard.planning._layout import Layout
-from medvid_standard.planning._timing import correct_cost
+from medvid_standard.planning._timing import correct_cost, find_bf16_gain
 from medvid_standard.planning.survey import MOST_PREPARED
 
 FORWARD = 0.33
@@ -100,6 +100,26 @@ class Workload(Layout):
         timings, network = self.machine.timings, self.candidate.summary
         return {name: correct_cost(timings, network, name, cost) for name, cost in self.declared_costs.items()}
 
+    @cached_property
+    def training_gain(self) -> float:
+        """How many times as fast the plan makes the network's steps on a CPU, by taking bfloat16."""
+        return 1.0 if "train.precision" in self.fixed else self._find_gain("training")
+
+    @cached_property
+    def encoding_gain(self) -> float:
+        """The same for the features of training videos.
+
+        A memory holds its features against a threshold, and a cross-validation would need each in both precisions.
+        """
+        is_refused = "no" in (self.fixed.get("train.precision"), self.fixed.get("train.feature_precision"))
+        if is_refused or self.candidate.segments == "normal" or self.data.is_cross_validated:
+            return 1.0
+        return self._find_gain("encoding") if self.candidate.encoder_cost else 1.0
+
+    def _find_gain(self, work: str) -> float:
+        timings = self.machine.timings if self.machine.bf16 else ()
+        return find_bf16_gain(timings, self.candidate.summary, work, self.declared_costs[f"{work}_s"])
+
     @property
     def _needs_pixels(self) -> bool:
         """Whether a batch holds more than a few cached features of each frame."""
@@ -180,6 +200,7 @@ class Workload(Layout):
     def epoch_steps(self) -> int:
         """The number of steps in an epoch."""
         clips_per_video = self._count_fixed_clips() if self.has_fixed_clips else self._count_random_clips()
+        clips_per_video = min(clips_per_video, self._given("train.max_clips_per_case", math.ceil(clips_per_video)))
         return math.ceil(self.training_videos * clips_per_video / self.batch_size)
 
     @property
@@ -219,7 +240,7 @@ class Workload(Layout):
     def step_s(self) -> float:
         """The seconds of a training step. A GPU computes while workers load the next clips."""
         machine = self.machine
-        computing_s = self._costs["training_s"] / machine.processes
+        computing_s = self._costs["training_s"] / self.training_gain / machine.processes
         loading_s = self._clip_loading_s / self._loaders
         clip_s = computing_s + loading_s if machine.device == "cpu" or self.frozen else max(computing_s, loading_s)
         slowdown = _RUN_SLOWDOWN if machine.timings else 1
@@ -231,7 +252,8 @@ class Workload(Layout):
         length = min(self.data.length, MOST_PREPARED) if self.data.level == "clip" else self.data.length
         preparing = len(self.data.typical) * length * self._costs["preparing_s"]
         building = self.machine.slowness * (2 if self.candidate.encoder_cost else 1)
-        return building + preparing + 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
+        computing = 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
+        return building + preparing + computing * (1.5 if self.machine.bf16 and self.machine.device == "cpu" else 1)
 
     def _scoring_s(self, share: float) -> float:
         """Return the seconds to score a share of the videos once."""
@@ -244,10 +266,14 @@ class Workload(Layout):
     @property
     def encoding_s(self) -> float:
         """The seconds to fill the cache of features. Of the training videos, only windows with a label are encoded."""
+        return sum(map(self._estimate_encoding_s, self.read_shares))
+
+    def _estimate_encoding_s(self, part: str) -> float:
         if not self.candidate.encoder_cost:
             return 0.0
-        scored_share = self.data.test + self.val
-        training_windows = self._count_fixed_clips() if self.frozen else self._mean_windows
-        windows_per_video = scored_share * self._mean_windows + (1 - scored_share) * training_windows
+        windows, encoder_s = self._mean_windows, self._encoder_s
+        if part == "train":
+            windows = self.count_encoded_clips(self._given("train.max_clips_per_case", 0))
+            encoder_s /= self.encoding_gain
         reading_s = self._costs["reading_s"] / (1 if self.data.compressed else self.candidate.encoder_stride or 1)
-        return self.data.videos * windows_per_video * (self._encoder_s + reading_s) / self.machine.processes
+        return self.read_shares[part] * self.data.videos * windows * (encoder_s + reading_s) / self.machine.processes

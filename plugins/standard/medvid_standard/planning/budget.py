@@ -22,6 +22,12 @@ MOST_VALIDATIONS = 5
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
 """Training ends after so many passes over all labels, whatever time is left."""
 
+_MOST_READING = 0.5
+"""Preparing, encoding and scoring may take this share of the budget, or whatever training has no use for."""
+
+READING_SHARES = {"train": 0.5, "val": 0.12, "test": 0.28}
+"""If reading has to be limited, the share of the budget that each part gets at first."""
+
 _TAUGHT = 10
 """With unlabelled videos, training may go on for this many times the candidate's ``least_steps``."""
 
@@ -70,24 +76,53 @@ class Schedule(Workload):
     @property
     def validations(self) -> int:
         """How often the validation cases are scored."""
-        return self._allow("validations", self._scoring_s(self.val)) if self.val else 0
+        return self._allow("validations", self._scoring_s(self.read_shares["val"])) if self.val else 0
 
     @property
     def windows_s(self) -> float:
-        """Seconds to encode and score windows; the test cases are also scored for two baselines."""
-        scored = self.validations * self.val + 2.5 * self.data.test
-        if self.candidate.encoder_cost and not self.frozen and self.data.level == "clip":  # for a linear probe
-            scored += 1 - self.data.test
-        if self.has_decoder:  # only its probe needs the training videos, and its baselines read none
-            scored = self.validations * self.val + (1 if self.candidate.encoder_cost else self.val + self.data.test)
+        """Seconds to encode and score windows."""
+        return self.encoding_s + sum(map(self._estimate_scoring_s, self.read_shares))
+
+    @cached_property
+    def _scorings(self) -> dict[str, float]:
+        """How often each part is scored. The test cases are also scored for two baselines."""
         if self.candidate.segments == "normal":  # once to fill the memory, and once without each patient
-            scored = 2 - self.data.test
-        return self.encoding_s + self._scoring_s(scored)
+            return {"train": 2, "val": 2, "test": 1}
+        if self.has_decoder:  # only its probe needs the training videos, and its baselines read none
+            return {"train": 1 if self.candidate.encoder_cost else 0, "val": self.validations + 1, "test": 1}
+        has_probe = self.candidate.encoder_cost > 0 and not self.frozen and self.data.level == "clip"
+        return {"train": has_probe, "val": self.validations + has_probe, "test": 2.5}
+
+    def _estimate_scoring_s(self, part: str) -> float:
+        return self._scoring_s(self._scorings[part] * self.read_shares[part])
+
+    def estimate_reading_s(self, part: str) -> float:
+        """Return the seconds to prepare, encode and score a part: the work that grows with the data."""
+        machine, frames = self.machine, self.read_shares[part] * self.data.videos * self.data.mean_length
+        preparers = min(machine.cores, 8) ** SCALING if machine.device == "cpu" else machine.processes
+        preparing_s = self._costs["preparing_s"] * frames / preparers
+        return preparing_s + self._estimate_encoding_s(part) + self._estimate_scoring_s(part)
+
+    @property
+    def reading_s(self) -> float:
+        """The seconds of the budget that go into preparing, encoding and scoring all parts."""
+        return sum(map(self.estimate_reading_s, self.read_shares)) - self._overtime_s
+
+    @property
+    def _overtime_s(self) -> float:
+        """The seconds by which a test that cannot be shortened exceeds its share. They come on top of the budget."""
+        return max(0.0, self.estimate_reading_s("test") - READING_SHARES["test"] * self.budget_s) * self.tests_all
+
+    @property
+    def reads_too_much(self) -> bool:
+        """Whether reading takes so much of the budget that training falls short."""
+        wanted_s = self.fixed.get("train.max_steps", self.useful_steps) * self.step_s
+        return bool(self.reading_s > _MOST_READING * self.budget_s and self.other_s + wanted_s > self.budget_s)
 
     @property
     def _variant_s(self) -> float:
         """The seconds to encode one augmented variant of all training clips."""
-        return self.epoch_steps * self.batch_size * self._encoder_s / self.machine.processes
+        return self.epoch_steps * self.batch_size * self._encoder_s / self.encoding_gain / self.machine.processes
 
     @property
     def variants(self) -> int:
@@ -143,7 +178,8 @@ class Schedule(Workload):
         """The training of the network's temporal stage; all zero if it has none."""
         if not self.has_temporal_stage:
             return StageBudget(0, 0, 0.0)
-        encoding_s = self._encoder_s * max(0.0, 1 - self.data.labelled / self.data.mean_length)  # the rest is cached
+        cached_frames = min(self.data.labelled, self._given("train.max_clips_per_case", math.ceil(self.data.labelled)))
+        encoding_s = self._encoder_s / self.encoding_gain * max(0.0, 1 - cached_frames / self.data.mean_length)
         frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
         clip_s = (1 + JUDGING_SHARE) * CLIP_FRAMES * frame_s
         step_s = _STAGE_STEP_S * self.machine.slowness
@@ -160,7 +196,8 @@ class Schedule(Workload):
         frame_s = _DECODER_FRAME_S * self.machine.slowness
         step_s = 3 * frame_s * max(FRAMES_PER_STEP, self.data.mean_length)
         steps = self.fixed.get("train.temporal_steps", self._allow("decoder", step_s))
-        judged = 1 if self.frozen else self.val  # a trained network is judged on the validation videos alone
+        shares = self.read_shares
+        judged = sum(shares.values()) if self.frozen else shares["val"]  # a trained network is judged on these alone
         comparing_s = 10 * frame_s * judged * self.data.videos * self.data.mean_length
         return StageBudget(steps or 0, 0, (steps or 0) * step_s + comparing_s)
 
@@ -168,13 +205,11 @@ class Schedule(Workload):
     def other_s(self) -> float:
         """Seconds of all but the training steps."""
         machine = self.machine
-        preparers = min(machine.cores, 8) ** SCALING if machine.device == "cpu" else machine.processes
-        preparing = self._costs["preparing_s"] * self.data.videos * self.data.mean_length / preparers
         alone = min(self.cases_alone, self.test_videos) * self._alone_s
         start = machine.planning_s + START_S * machine.slowness
         robustness = self.variants * self._variant_s + self._fitting_s + self.changed_cases * self._changed_s
         afterwards = alone + robustness + self.stage.seconds + self.decoder.seconds
-        return start + preparing + self._decoding_s + self.windows_s + afterwards
+        return start + self._decoding_s + self.reading_s + afterwards
 
     @property
     def can_keep_budget(self) -> bool:
@@ -192,7 +227,7 @@ class Schedule(Workload):
         """The budget that pays for the steps which the candidate needs."""
         steps_s = self.candidate.least_steps * self.step_s
         training = self.least_minutes or min(self.other_s + steps_s, 3 * steps_s) / 60
-        return max(self.encoding_s / self.candidate.encoder_share / 60, training)
+        return max((self.encoding_s - self._overtime_s) / self.candidate.encoder_share / 60, training)
 
     @property
     def least_minutes(self) -> float:
@@ -231,7 +266,7 @@ class Schedule(Workload):
     @property
     def minutes(self) -> float:
         """Estimated length of the whole run."""
-        return (self.other_s + self.steps * self.step_s) / 60
+        return (self.other_s + self._overtime_s + self.steps * self.step_s) / 60
 
     @property
     def expected(self) -> dict[str, float]:
@@ -247,7 +282,7 @@ class Schedule(Workload):
             "steps": self.steps,
             "step_s": self.step_s,
             "ending_s": round(
-                self.stage.seconds + self.decoder.seconds + report_s + self._scoring_s(2.5 * self.data.test)
+                self.stage.seconds + self.decoder.seconds + report_s + self._scoring_s(2.5 * self.read_shares["test"])
             ),
             "around_s": round(self.machine.planning_s + report_s),
             "warm_up_s": 0 if self.machine.device == "cpu" else round(2 * (START_S + self._decoding_s)),

@@ -17,14 +17,11 @@ from medvid_core.runtime import Progress
 from medvid_core.specs import Candidate
 from medvid_standard.planning._choices import write_down
 from medvid_standard.planning._measuring import measure_machine
-from medvid_standard.planning._options import Option, list_options, rank_options
+from medvid_standard.planning._options import LENGTHS, Option, list_options, rank_options
 from medvid_standard.planning._sizes import LEAST_CEILING
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import list_suitable
 from medvid_standard.planning.survey import Machine, Survey, survey
-
-_LENGTHS = {"train.epochs", "train.max_steps"}
-"""If the user gives one of these settings, the budget does not decide when training ends."""
 
 
 def make_plan(request: PlanRequest) -> Plan:
@@ -63,7 +60,10 @@ def draft_plan(
     request = replace(request, given=given)
     options, coarse = list_options(request, candidates, replace(data, training=data.typical[:1]), machine)
     chosen = rank_options(options)[0]
-    return chosen.schedule, write_down(request, chosen, coarse, "")
+    plan = write_down(request, chosen, coarse, "")
+    if machine.device == "cpu":  # a rehearsal in float32 times both precisions
+        plan = replace(plan, choices=tuple(choice for choice in plan.choices if choice.topic != "precision"))
+    return chosen.schedule, plan
 
 
 def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Plan:
@@ -75,7 +75,7 @@ def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Sur
     timings: dict[str, object] = {}
     if machine.timings:
         timings = {"slowness": machine.slowness, "rehearsals": [*map(dataclasses.asdict, machine.timings)]}
-        timings |= {} if request.given.keys() & _LENGTHS else {"expected": schedule.expected}
+        timings |= {} if request.given.keys() & LENGTHS else {"expected": schedule.expected}
     return replace(
         plan,
         choices=(*plan.choices, _describe_timing(request, machine)),
@@ -105,7 +105,7 @@ def _explain_estimates(request: PlanRequest, machine: Machine) -> str:
     train = request.draft.config.train
     if train.measure is False:
         return "train.measure=false"
-    if train.measure is None and train.minutes is None and machine.device == "cpu" and request.given.keys() & _LENGTHS:
+    if train.measure is None and train.minutes is None and machine.device == "cpu" and request.given.keys() & LENGTHS:
         return "you have set the length of training"
     if train.shard and machine.processes > 1:
         return "a sharded network cannot be timed on one device"
@@ -164,7 +164,7 @@ def _warn_of_limits(request: PlanRequest, chosen: Option, options: Sequence[Opti
             f"a step needs about {schedule.estimate_memory_gb(schedule.accumulate):.1f} GB, and may not fit into the "
             "memory. If it fails, set a smaller clip.size or fewer clip.frames"
         )
-    if request.given.keys() & _LENGTHS:
+    if request.given.keys() & LENGTHS:
         return
     if (
         schedule.steps < schedule.candidate.least_steps

@@ -16,7 +16,7 @@ from accelerate import Accelerator
 
 from medvid.cohort import fixes_parts, groups_of, index_data, index_unlabelled, open_data, scan_contents
 from medvid.prediction import has_segments
-from medvid.system import Share
+from medvid.system import Share, has_bfloat16
 from medvid_core.config import ClipConfig, ResolvedConfig
 from medvid_core.data import Case, Index, frame_size
 from medvid_core.errors import DataError
@@ -101,6 +101,7 @@ class Survey:
         lacks_normal_videos: whether fewer than two training videos are normal, which is too few for a memory.
         visit_length: for forecasts, the usual number of frames of one visit; otherwise 0.
         turning_deg: the range of directions in which the figure of the landmarks lies in nine of ten frames.
+        is_cross_validated: whether each video is trained on in some runs, and tested in another.
         point_gap: the usual distance between the two closest landmarks, in pixels of the recording.
     """
 
@@ -149,6 +150,7 @@ class Survey:
     anomaly_labels: str = ""
     has_lesions: bool = False
     lacks_normal_videos: bool = False
+    is_cross_validated: bool = False
 
     @property
     def drawn(self) -> float:
@@ -165,7 +167,7 @@ class Machine:
         processes: that share each batch.
         cores: CPU threads of all processes together.
         minutes: the time budget.
-        bf16: whether the GPUs of all processes compute in bfloat16 without emulating it.
+        bf16: whether the devices of all processes compute in bfloat16 without emulating it.
         memory_gb: the memory of one process's device; the smallest, if they differ.
         share: the least that any process may use of its host; None if only ``cores`` is known.
         slowness: how many times as long a core takes as the one for which costs are declared.
@@ -211,9 +213,9 @@ class Machine:
         device = front.device.type if front.device.type in MINUTES else "cuda"
         share = Share.here()
         host_memory = share.memory + share.used_memory
-        bf16, memory_gb = False, min(SHARED_GB, host_memory / 1e9)
+        bf16 = has_bfloat16(front.device)
+        memory_gb = min(SHARED_GB, host_memory / 1e9)
         if front.device.type == "cuda":
-            bf16 = torch.cuda.is_bf16_supported(including_emulation=False)
             memory_gb = torch.cuda.get_device_properties(front.device).total_memory / 1e9
         own = (torch.get_num_threads(), bf16, memory_gb, share.cores, host_memory, share.shared_memory)
         everyone = [own] if front.num_processes == 1 else front.gather_objects(own)
@@ -314,6 +316,7 @@ def survey(draft: ResolvedConfig, folds: int = 0) -> Survey:
         anomaly_labels=anomaly_labels,
         has_lesions=bool(lesions),
         lacks_normal_videos=bool(anomaly_labels) and len(select_normal_cases(learnt, outputs[0])) < 2,
+        is_cross_validated=folds > 1,
         turning_deg=max(measure_turning(some, output) for output in outputs),
         point_gap=min(measure_point_gap(some, output) for output in outputs),
         has_bouts=any(_has_bouts(case, each) for each in filter(has_segments, outputs) for case in some),

@@ -12,7 +12,7 @@ import torch
 from safetensors.torch import load, save
 from torch import Tensor, nn
 
-from medvid.system import hash_of
+from medvid.system import hash_of, uses_bfloat16
 from medvid_core.arrays import Array
 from medvid_core.data import Case, ClipPlan, Sample, find_crop, spread_starts
 from medvid_core.errors import ConfigError
@@ -34,9 +34,9 @@ class CachedFeatures:
     ``features``, unless clips are augmented or come from a stream: without them, it runs its encoder itself.
 
     An entry holds one window of a video encoder. For an image encoder it holds a clip of a single frame, one of the
-    windows of ``clip.windows``, or else a block of frames at a fixed place in the video. Each is computed by itself in
-    float32, so it does not depend on the batch that first needed it. The key covers the weights' values, the encoder's
-    settings, the preprocessing, the file's content and the frame numbers.
+    windows of ``clip.windows``, or else a block of frames at a fixed place in the video. Each is computed by itself, so
+    it does not depend on the batch that first needed it. The key covers the weights' values, the encoder's settings,
+    the precision, the preprocessing, the file's content and the frame numbers.
 
     Args:
         encoder: the frozen module, in evaluation mode. Its weights may change only through ``load_state_dict``.
@@ -67,6 +67,8 @@ class CachedFeatures:
                 "weights": _remembered_hash(encoder),
                 "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
                 **({"black_out": True} if clips.config.black_out else {}),  # older entries stay valid
+                **({"precision": "bf16"} if clips.feature_precision == "bf16" else {}),  # as in training
+                **({"large layers": "bf16"} if uses_bfloat16(encoder) else {}),  # as in `Predictor`
                 "normalisation": (clips.spec.mean, clips.spec.std),
                 **settings,
             }
@@ -153,8 +155,9 @@ class CachedFeatures:
         return {}
 
     def _encoded(self, video: Tensor) -> Tensor:
-        with torch.no_grad():
-            return self.encode(video[None].to(next(self.encoder.parameters()).device))[0].cpu()
+        device = next(self.encoder.parameters()).device
+        with torch.no_grad(), torch.autocast(device.type, torch.bfloat16, self.clips.feature_precision == "bf16"):
+            return self.encode(video[None].to(device))[0].cpu()
 
     def _absent(self, video: Tensor) -> Tensor:
         """Return the features of a window beyond the video's end, or of a view that a study lacks."""

@@ -124,6 +124,9 @@ def subtitle(run: RunData) -> str:
     cases = [f"{count} {names.get(part, part)}" for part, count in (data.get("cases") or {}).items() if count]
     if cases:
         parts.append(f"{' + '.join(cases)} {'videos' if run.record.get('studies') else 'cases'}")
+    if omitted := data.get("omitted"):
+        read = (str(count - omitted[part]) for part, count in data["cases"].items() if count)
+        parts.append(f"of which the run has read {' + '.join(read)}")
     if unlabelled := data.get("unlabelled"):
         parts.append(counted(unlabelled["videos"], "unlabelled video"))
     steps = [line["step"] for line in run.log if line.get("kind") == "train"]

@@ -12,6 +12,7 @@ from typing import Any
 from medvid.cohort import CaseFiles, Memory, key_fingerprint, other_key
 from medvid.cohort import fingerprint as fingerprint_of
 from medvid.settings import as_word, compose, read_config_file
+from medvid.training import PRECISIONS
 from medvid_core.config import ResolvedConfig
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, few
@@ -49,7 +50,7 @@ def continued(
         return dict(plans)
     written, asked = read_settings(begun), plans[begun].settings
     then, now = StoredRun(begun).record.get("origins") or {}, plans[begun].origins
-    free = {*PLACES, TRACKERS, "train.cache_gb"}
+    free = {*PLACES, TRACKERS, "train.cache_gb", *list_float32_overrides(begun, plans[begun])}
     other = sorted(key for key in asked.keys() - free if written.get(key) != asked[key])
     for key in sorted(other, key=lambda key: key not in written):
         if not all(_SUGGESTED.match(origins.get(key, "default")) for origins in (then, now)):
@@ -65,6 +66,12 @@ def continued(
         origins = {key: composed.origins[key] if key in own else then.get(key, "default") for key in earlier.origins}
         found[directory] = dataclasses.replace(earlier, origins=origins, weights=composed.weights)
     return found
+
+
+def list_float32_overrides(directory: Path, composed: ResolvedConfig) -> list[str]:
+    """Return the keys with which the user turns off the bfloat16 of a run's plan, as on a processor without it."""
+    origins = StoredRun(directory).record.get("origins") or {}
+    return [key for key in PRECISIONS if composed.settings[key] == "no" and origins.get(key, "").startswith("plan")]
 
 
 def as_begun(directory: Path, plugins: Registry, words: Sequence[str]) -> ResolvedConfig:

@@ -23,6 +23,7 @@ from medvid_standard.tools.continuing import (
     check_same_files,
     continued,
     has_moved,
+    list_float32_overrides,
     other_setting,
     places,
 )
@@ -110,7 +111,9 @@ def train_or_resume(
             say(f"kept     run {name}: {directory}")
         else:
             say(f"resuming run {name}")
-            Outset().train(as_begun(directory, plugins, [*places(composed), *moved]), plugins, resume=directory)
+            in_float32 = [f"{key}=no" for key in list_float32_overrides(directory, composed)]
+            begun = as_begun(directory, plugins, [*places(composed), *in_float32, *moved])
+            Outset().train(begun, plugins, resume=directory)
     except StoppedError as error:
         raise StoppedError(
             f"Stopped in {directory}. Resume with the same command: what is finished is kept."
@@ -204,7 +207,7 @@ def check_settings(
     if not StoredRun(directory).is_run:
         return
     written, wanted = read_settings(directory), composed.settings
-    but = (*but, TRACKERS)
+    but = (*but, TRACKERS, *list_float32_overrides(directory, composed))
     other = sorted(key for key in written.keys() & wanted.keys() if written[key] != wanted[key] and key not in but)
     if other:
         raise other_setting(directory, other[0], written[other[0]], wanted[other[0]])

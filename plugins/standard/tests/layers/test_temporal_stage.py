@@ -262,7 +262,7 @@ def test_a_single_drawn_frame_shows_that_the_stage_enlarges_a_structure():
 def test_validation_videos_are_scaled_and_turned_like_those_of_training():
     stored, harmonised = mock.Mock(frames=8), mock.Mock()
     stored.drop_model_labels.return_value = stored
-    session = mock.Mock(items=[], **{"data.splits": {"val": [stored]}})
+    session = mock.Mock(items=[], **{"data.list_used.return_value": [stored]})
     session.registry.manager.hook.medvid_harmonise.return_value = [harmonised]
     assert _divide_videos(session, np.random.default_rng(0))[1] == [harmonised]
 

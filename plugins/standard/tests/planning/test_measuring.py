@@ -16,7 +16,8 @@ from safetensors.torch import load_file
 
 import medvid as package
 from medvid.settings.composition import compose
-from medvid.system import _compiling
+from medvid.settings.layers import user_settings
+from medvid.system import _compiling, has_bfloat16
 from medvid.training import TrainingRequest, _pace, _rehearsal, setup
 from medvid.training.start import Start
 from medvid_core import OutputSpec, plugins
@@ -190,7 +191,9 @@ def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatc
 
     before, costs = read_generators(), rehearse()
     works = ("training", "forward", "loading", "reading", "compiling")
-    assert costs.keys() == {*(f"{work}_s" for work in works), "clip_gb", "weights_gb", *more}
+    names = {*(f"{work}_s" for work in works), "clip_gb", "weights_gb", *more}
+    repeated = {name.replace("_s", "_bf16_s") for name in names & {"training_s", "encoding_s"}}
+    assert costs.keys() == names | (repeated if has_bfloat16(torch.device("cpu")) else set())
     assert (read_generators(), list(tmp_path.iterdir())) == (before, [])
 
 
@@ -222,6 +225,54 @@ def test_a_rehearsal_reports_full_memory(monkeypatch):
 def test_a_frozen_encoder_that_fills_the_memory_is_reported(monkeypatch, text):
     monkeypatch.setattr(_rehearsal, "_time_encoder", Mock(side_effect=RuntimeError(text)))
     assert rehearse_tiny("cnn-mamba", "model.frozen=true", "dataset.patients=6")()["clip_gb"] == math.inf
+
+
+def plan_on_processor(model, step_share, encoder_share=1.0, *words, data=HEARTS, bf16=True):
+    """Return the plan for a processor on which bfloat16 takes these shares of the time, and its planned settings."""
+
+    def rehearse(plan, cases, seconds):
+        assert not any("precision" in key for choice in plan.choices for key in choice.settings)
+        return {
+            **{"training_s": 0.1, "training_bf16_s": 0.1 * step_share, "clip_gb": 0.01},
+            **{"encoding_s": 0.4, "encoding_bf16_s": 0.4 * encoder_share},
+        }
+
+    draft = compose(plugins.registry(), model, "echo-phantom", words, plan=Plan())
+    request = PlanRequest(draft=draft, given=user_settings(words, None), obtain=lambda name: None, rehearse=rehearse)
+    machine = Machine(device="cpu", processes=1, cores=1, minutes=15, bf16=bf16)
+    choose = partial(draft_plan, request, list_suitable(request, data), data)
+    plan = plan_for(request, data, _measuring.climb(request, machine, choose, lambda: 0.0))
+    return plan, {key for choice in plan.choices for key, value in choice.settings.items() if value == "bf16"}
+
+
+def test_a_processor_gets_bfloat16_where_it_gains_and_more_steps_for_it():
+    (quick, lowered), (usual, unchanged) = (
+        plan_on_processor("vivim", share, 1, "clip.size=[96,96]") for share in (0.5, 0.9)
+    )
+    assert (lowered, unchanged) == ({"train.precision"}, set())
+    assert quick.timings["expected"]["steps"] > 1.7 * usual.timings["expected"]["steps"]
+    (line,) = (choice.reason for choice in quick.choices if choice.topic == "precision")
+    assert line == "bf16 makes training steps 2.0 times as fast here; scores are computed in float32"
+
+
+def test_features_and_steps_get_their_precision_separately():
+    assert plan_on_processor("medivista-sam", 1.0, 0.35)[1] == {"train.feature_precision"}
+    assert plan_on_processor("medivista-sam", 0.5, 0.35)[1] == {"train.precision", "train.feature_precision"}
+
+
+def test_bfloat16_is_neither_emulated_nor_forced_on_the_user():
+    assert not plan_on_processor("medivista-sam", 0.5, 0.35, bf16=False)[1]
+    assert not plan_on_processor("medivista-sam", 0.5, 0.35, "train.precision=no")[1]
+
+
+def test_a_cross_validation_encodes_each_video_in_one_precision():
+    assert not plan_on_processor("medivista-sam", 1.0, 0.35, data=replace(HEARTS, is_cross_validated=True))[1]
+
+
+def test_a_network_that_fails_in_bfloat16_is_timed_in_float32(monkeypatch):
+    monkeypatch.setattr(_rehearsal, "has_bfloat16", lambda device: True)
+    monkeypatch.setattr(_rehearsal, "_BFLOAT16", Mock(side_effect=NotImplementedError))
+    assert {name for name in rehearse_tiny("unet", "dataset.cases=6")() if "training" in name} == {"training_s"}
 
 
 def test_no_plan_pays_for_compiling():
@@ -315,8 +366,8 @@ def test_advice_about_more_time_names_one_figure_that_is_enough():
     draft = compose(plugins.registry(), "medivista-sam", "echo-phantom", plan=Plan())
     request = PlanRequest(draft=draft, given={}, obtain=lambda name: None)
     data = replace(HEARTS, length=2, mean_length=2, labelled=2, size=(224, 224))
-    machine = Machine(device="cpu", processes=1, cores=1, minutes=4)
+    machine = Machine(device="cpu", processes=1, cores=1, minutes=2)
     plan = plan_for(request, data, machine)
-    assert (plan.weights, plan.notes[0].rpartition(": ")[2]) == ("", "it needs about train.minutes=12")
+    assert (plan.weights, plan.notes[0].rpartition(": ")[2]) == ("", "it needs about train.minutes=3")
     assert "train.minutes" not in plan.choices[0].reason
-    assert plan_for(request, data, replace(machine, minutes=12)).weights == "sam-vit-base"
+    assert plan_for(request, data, replace(machine, minutes=3)).weights == "sam-vit-base"

@@ -47,6 +47,7 @@ MASKS = Survey(
 CLASSES = replace(MASKS, outputs=(LABEL,), level="clip", smallest=None, counts=(100, 100, 100), length=300)
 LAPTOP = Machine(device="cpu", processes=1, cores=2, minutes=15)
 SERVER = Machine(device="cuda", processes=4, cores=32, minutes=120)
+READ_ALL = ("train.max_train_cases=0", "train.max_val_cases=0", "train.max_test_cases=0", "train.max_clips_per_case=0")
 
 
 def planned(data, *words, model="vivim", machine=LAPTOP, lacking=(), **more):
@@ -217,7 +218,7 @@ def test_the_probe_learns_from_few_validation_patients_unless_they_have_another_
 def test_labels_of_frames_get_a_pretrained_encoder_at_the_budget_that_the_note_names():
     phase = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
     data = replace(CLASSES, outputs=(phase,), level="frame", length=60, patients=20, videos=200)
-    plan, _ = planned(data, model="cnn-mamba", machine=replace(LAPTOP, minutes=3))
+    plan, _ = planned(data, model="cnn-mamba", machine=replace(LAPTOP, minutes=1))
     minutes = int(re.search(r"it needs about train.minutes=(\d+)", " ".join(plan.notes))[1])
     assert minutes <= LAPTOP.minutes
     assert planned(data, model="cnn-mamba", machine=replace(LAPTOP, minutes=minutes))[0].weights == "resnet18"
@@ -290,7 +291,8 @@ def test_a_budget_that_is_too_small_is_said():
 def test_a_tight_budget_keeps_pretrained_weights_or_says_what_they_need():
     many = replace(CLASSES, videos=1000, patients=1000, size=(480, 640))
     assert planned(many, model="probe")[0].weights == "dinov2-s-hub"
-    plan, _ = planned(replace(many, videos=300_000), model="probe")
+    assert planned(replace(many, videos=300_000), model="probe")[0].weights == "dinov2-s-hub"
+    plan, _ = planned(replace(many, videos=300_000), *READ_ALL, model="probe")
     assert plan.weights == ""
     assert "too little for a pretrained network on these data: it needs about train.minutes=" in plan.notes[0]
     assert "make this run take about" in plan.notes[-1]
@@ -692,7 +694,9 @@ def test_more_time_is_never_advised_for_the_sake_of_random_weights():
 
 def test_validating_on_a_share_of_thousands_of_patients_would_break_the_budget():
     data = replace(MASKS, videos=5000, patients=5000, test=0.01)
-    capped, whole = (planned(data, "clip.size=[96,96]", *words)[0].notes for words in ((), ("split.val=0.15",)))
+    capped, whole = (
+        planned(data, "clip.size=[96,96]", *words)[0].notes for words in ((), ("split.val=0.15", *READ_ALL))
+    )
     assert not capped
     assert whole[-1].endswith("despite train.minutes=15")
 
@@ -746,7 +750,7 @@ def test_the_rate_follows_the_segments_and_falls_with_the_budget():
 
 @pytest.mark.parametrize("model", ["cnn-mamba", "cnn-tcn", "cnn-gru", "cnn", "probe"])
 def test_forty_hours_get_a_pretrained_network_and_a_warning_of_the_time(model):
-    plan, config = planned(OPERATIONS, model=model)
+    plan, config = planned(OPERATIONS, *READ_ALL, model=model)
     assert plan.weights
     assert (config.clip.rate, config.clip.stride) == (pytest.approx(4 / 48), 1)
     assert any("despite train.minutes=15" in note for note in plan.notes)
@@ -913,3 +917,76 @@ def test_beside_stills_a_video_gives_more_clips():
 def test_grey_lesions_are_mirrored_however_many_the_patients_are(has_colour, chance):
     augment = planned(replace(LESIONS, has_colour=has_colour))[1].augment
     assert (augment.horizontal_flip, augment.vertical_flip) == (chance, 0)
+
+
+def grow(data, videos):
+    return replace(data, videos=videos, patients=videos, counts=(videos // 3,) * 3 if data.counts else ())
+
+
+def read_minutes(plan):
+    return int(re.search(r"about (\d+) min in all", reason(plan, "schedule"))[1])
+
+
+ENDS = replace(MASKS, length=2, mean_length=2, labelled=2)
+HALF_BEATS = replace(MASKS, length=20, mean_length=20, labelled=20)
+
+
+@pytest.mark.parametrize(
+    ("model", "data", "minutes"),
+    [
+        ("medivista-sam", ENDS, 15),
+        ("medivista-sam", HALF_BEATS, 15),
+        ("vivim", replace(MASKS, has_lesions=True), 15),
+        ("cnn-mamba", CLASSES, 15),
+        ("two-stream", replace(CLASSES, prepared=True), 120),
+    ],
+)
+def test_more_patients_cost_neither_the_network_nor_the_budget(model, data, minutes):
+    machine = replace(LAPTOP, minutes=minutes)
+    (few, first), *others = (planned(grow(data, n), model=model, machine=machine) for n in (60, 700, 30_000))
+    assert few.weights
+    for plan, config in others:
+        assert plan.weights == few.weights
+        assert getattr(config.model.config, "cross_branch", None) == getattr(first.model.config, "cross_branch", None)
+        assert read_minutes(plan) <= minutes
+        assert not 0 < config.train.max_train_cases < 60
+    assert "of 6,000 test cases" in reason(plan, "reading")
+
+
+@pytest.mark.parametrize("frames", [2, 20, 60])
+def test_longer_videos_lose_clips_before_the_network_loses_its_branch(frames):
+    data = replace(MASKS, videos=698, patients=349, length=frames, mean_length=frames, labelled=frames)
+    plan, config = planned(data, model="medivista-sam", machine=replace(LAPTOP, cores=1, minutes=20))
+    assert (plan.weights, config.model.config.cross_branch) == ("sam-vit-base", True)
+    assert config.train.max_clips_per_case == (1 if frames > 2 else 0)
+    assert read_minutes(plan) <= 20
+
+
+def test_a_sparser_probe_of_all_videos_goes_before_a_denser_one_of_some():
+    config = planned(CLASSES, model="cnn-mamba")[1]
+    assert (config.model.config.probe_stride, config.train.max_train_cases) == (12, 0)
+
+
+@pytest.mark.parametrize("videos", [300, 1000, 3000, 30_000])
+def test_a_rare_class_does_not_cost_the_network(videos):
+    data = replace(grow(CLASSES, videos), counts=(videos // 2, videos // 2, videos // 100))
+    assert planned(data, model="cnn-mamba")[0].weights == "dinov2-small"
+
+
+@pytest.mark.parametrize("videos", [80, 100, 120, 150, 200])
+def test_the_test_shrinks_to_a_few_cases_only_as_a_last_resort(videos):
+    machine = replace(LAPTOP, cores=1, minutes=20)
+    plan, config = planned(grow(HALF_BEATS, videos), model="medivista-sam", machine=machine)
+    assert (plan.weights, config.train.max_test_cases or 16) == ("sam-vit-base", 16)
+    assert planned(grow(HALF_BEATS, videos), model="medivista-sam", machine=machine, folds=5)[0].weights == plan.weights
+
+
+@pytest.mark.parametrize("more", [{"folds": 5}, {"searches": True}])
+def test_cross_validations_and_comparisons_test_every_case(more):
+    train = planned(grow(ENDS, 700), model="medivista-sam", **more)[1].train
+    assert (train.max_test_cases, train.max_train_cases > 0) == (0, True)
+
+
+@pytest.mark.parametrize("words", [("train.epochs=3",), ("train.max_train_cases=0",)])
+def test_the_user_can_have_all_training_cases_read(words):
+    assert planned(grow(ENDS, 3000), *words, model="medivista-sam")[1].train.max_train_cases == 0

@@ -111,9 +111,11 @@ def split(of: Records) -> Facts:
 
 def counts(of: Records) -> Facts:
     """Videos and patients of each part."""
+    omitted = of.run.stored.omitted
     for part, ids in of.run.splits.items():
         patients = f" of {counted(len(of.patients[part]), 'patient')}" if of.patients else ""
-        yield f"{part}: {counted(len(ids), 'video')}{patients}", StoredRun.SPLITS
+        used = f", of which the run used {len(set(ids) - omitted)}" if omitted.intersection(ids) else ""
+        yield f"{part}: {counted(len(ids), 'video')}{patients}{used}", StoredRun.SPLITS
     for each in of.scorings:
         yield f"{each.name}: {_scored(each)}", StoredRun.CASES
 

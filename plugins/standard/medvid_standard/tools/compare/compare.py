@@ -33,6 +33,7 @@ from medvid_standard.analysis.finished import (
     check_comparable,
     describe_flaws,
     grouped,
+    keep_common_cases,
     read_finished,
     read_scored,
 )
@@ -77,7 +78,7 @@ def compare(
         raise ConfigError("There is nothing to compare. Name finished runs, or models with --models.")
     if out.exists() and not out.is_dir():
         raise DataError(f"Choose another --out: {out} is a file; it must be a folder.")
-    finished = [read_finished(path) for path in runs]
+    finished = keep_common_cases([read_finished(path) for path in runs])
     check_comparable(finished)
     groups = grouped(finished)
     found = _scored(groups, resamples, say)
@@ -171,7 +172,9 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
         notes.append(f"Left out, because not every run was scored with it: {', '.join(left_out)}.")
     if studies := runs[0].record.get("studies"):
         notes.append(f"A case is a study: {len(runs[0].rows)} of {studies['studies']} were answered and scored.")
-    if any(set(run.splits.get("train", ())) != set(runs[0].splits.get("train", ())) for run in runs):
+    if any(run.is_cut for run in runs):
+        notes.append("Some runs had no time for all test cases, so only those that every run has scored are compared.")
+    if len({frozenset(run.splits.get("train", ())) - run.stored.omitted for run in runs}) > 1:
         notes.append("The runs were not trained on the same cases.")
     versions_of_data = {(run.data.get("fingerprint"), run.data.get("recordings")) for run in runs}
     if len(versions_of_data) > len({run.data.get("fingerprint") for run in runs}):

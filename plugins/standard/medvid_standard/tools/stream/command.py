@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "model that does not record the form of its training videos",
     )
     parser.add_argument("--out", metavar="DIR", type=Path, default=Path("predictions"), help="default: predictions")
-    add_options(parser, "device")
+    add_options(parser, "device", "precision")
     parser.add_argument("--device-format", metavar="KIND", help="PATH is a camera: v4l2, avfoundation, dshow, lavfi")
     parser.add_argument("--queue", metavar="N", type=int, default=8, help="size of the queue of frames (default: 8)")
     parser.add_argument(
@@ -56,4 +56,5 @@ def run(arguments: argparse.Namespace) -> None:
         most=arguments.frames,
         idle_s=arguments.idle,
         adapt=parse_adapt(getattr(arguments, "settings", ())),  # a program may fill in only the released options
+        precision=getattr(arguments, "precision", "float32"),
     )

@@ -346,6 +346,7 @@ def predict_stream(
     most: int | None = None,
     idle_s: float = IDLE_S,
     adapt: bool | None = None,
+    precision: str = "float32",
 ) -> StreamResult:
     """Predict on a file, a growing folder or a capture device, frame by frame.
 
@@ -359,6 +360,7 @@ def predict_stream(
         most: stop after so many predictions.
         idle_s: see `live_frames`.
         adapt: ``clip.adapt``: whether the frames are brought into the form of the training videos.
+        precision: see `Predictor.load`.
 
     Returns:
         The figures, which are also printed.
@@ -369,7 +371,7 @@ def predict_stream(
     """
     if waiting < 1 or (most is not None and most < 1):
         raise ConfigError("--queue and --frames must be at least 1.")
-    predictor = Predictor.load(model_or_run, progress=True)
+    predictor = Predictor.load(model_or_run, progress=True, precision=precision)
     if predictor.loaded and (runs := predictor.loaded.runs):
         raise ConfigError(f"A stream is predicted by one model, not by the mean of several. Name one run: {runs[0]}.")
     streamer, progress = Streamer(predictor.model, predictor.device, adapt=adapt), predictor.progress
