@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -46,6 +47,12 @@ class Option:
     @property
     def has_patients(self) -> bool:
         return self.patients >= self.schedule.candidate.least_patients
+
+    @property
+    def keeps_network(self) -> bool:
+        """Whether the time suffices for it. With random weights, too few steps lead to no other network."""
+        schedule = self.schedule
+        return schedule.can_keep_budget and (schedule.affordable or not schedule.candidate.weights)
 
     @property
     def freezes_random_weights(self) -> bool:
@@ -99,25 +106,27 @@ def _fit_rate(request: PlanRequest, data: Survey, machine: Machine, candidate: C
 
 
 def _limit_reading(whole: Option, fit: Callable[[Settings], Option]) -> Option:
-    """Read as much as leaves the candidate its time to learn. If no limit does, take the first that saves much."""
+    """Read as much as leaves the candidate its time to learn. A limit that saves little is not worth its loss."""
 
-    def limit(factor: float, fewest: dict[str, int]) -> Option:
+    def limit(factor: float, fewest: dict[str, int] = _reading.FEWEST_CASES) -> Option:
         if not (limits := _reading.choose_limits(whole.schedule, factor, fewest)):
             return whole
         option = fit(limits)
         return replace(option, own=(*option.own, _reading.describe_limits(whole.schedule, limits)))
 
-    def is_paid(option: Option) -> bool:
-        return option.schedule.affordable and option.schedule.can_keep_budget
+    def suffices(option: Option) -> bool:
+        return not option.schedule.reads_too_much and option.keeps_network == tightest.keeps_network
 
-    if is_paid(whole) and not whole.schedule.reads_too_much:
+    if whole.keeps_network and not whole.schedule.reads_too_much:
         return whole
-    options = [whole, *(limit(factor, _reading.FEWEST_CASES) for factor in _reading.FACTORS)]
-    if not is_paid(options[-1]):
-        options.append(limit(_reading.FACTORS[-1], _reading.LAST_RESORT))
-    options = list(filter(is_paid, options)) or options
-    tolerable_s = 1.2 * min(each.schedule.reading_s for each in options)
-    return next(each for each in options if not each.schedule.reads_too_much or each.schedule.reading_s <= tolerable_s)
+    *factors, least = _reading.FACTORS
+    tightest = limit(least)
+    if not tightest.keeps_network and (last_resort := limit(least, _reading.LAST_RESORT)).keeps_network:
+        return last_resort
+    first = bisect.bisect_left(factors, True, key=lambda factor: suffices(limit(factor)))
+    best = limit(_reading.FACTORS[first])
+    saves_little = whole.schedule.reading_s <= 1.2 * best.schedule.reading_s
+    return whole if saves_little and whole.keeps_network == best.keeps_network else best
 
 
 def _fit_teacher(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, fixed: Settings) -> Option:

@@ -9,8 +9,8 @@ from medvid_core.plan import Choice
 from medvid_standard.planning._patients import FEW_PATIENTS, HANDFUL
 from medvid_standard.planning.budget import READING_SHARES, Schedule
 
-FACTORS = (1.0, 0.8, 0.64, 0.5, 0.35, 0.2)
-"""The factors on `READING_SHARES` that a plan tries."""
+FACTORS = tuple(0.9**step for step in range(16))
+"""The factors on `READING_SHARES` from which a plan chooses, down to a fifth."""
 
 FEWEST_CASES = {"train": FEW_PATIENTS, "val": HANDFUL, "test": 2 * HANDFUL}
 LAST_RESORT = {"train": FEW_PATIENTS, "val": 2, "test": 4}

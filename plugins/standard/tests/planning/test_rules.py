@@ -962,6 +962,12 @@ def test_longer_videos_lose_clips_before_the_network_loses_its_branch(frames):
     assert read_minutes(plan) <= 20
 
 
+def test_no_case_is_omitted_to_save_a_few_seconds():
+    data = replace(grow(ENDS, 349), size=(211, 256))
+    plan, _ = planned(data, model="medivista-sam", machine=replace(LAPTOP, cores=1))
+    assert "reading" not in [choice.topic for choice in plan.choices]
+
+
 def test_a_sparser_probe_of_all_videos_goes_before_a_denser_one_of_some():
     config = planned(CLASSES, model="cnn-mamba")[1]
     assert (config.model.config.probe_stride, config.train.max_train_cases) == (12, 0)
