@@ -38,7 +38,8 @@ def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
         )
     if tuple(bias.shape) != (channels,):
         raise ValueError(f"bias must have shape {(channels,)}; got {tuple(bias.shape)}.")
-    if x.is_cpu and x.dtype in (torch.float32, torch.bfloat16) and has_cpu_kernels() and not exporting_onnx():
+    suits_kernel = x.device.type == "cpu" and x.dtype in (torch.float32, torch.bfloat16)
+    if suits_kernel and has_cpu_kernels() and not exporting_onnx():
         refuse_tangents(x, weight, bias)
         return cast(Tensor, _conv(x.float(), weight.float(), bias.float())).to(x.dtype)
     if weight.shape[1] == 1:  # GPUs have far better kernels in 2D
