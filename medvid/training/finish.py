@@ -50,10 +50,9 @@ def finish(session: Session) -> None:
         cases = _sample_training_cases(session, cases)
     if omitted := run.record["dataset"].get("omitted", {}).get(part):
         total = len(session.data.splits[part])
+        choice = ", with some of each rare class" if session.scorer.others else ""
         command = f"medvid-run evaluate {quoted(run.directory)} --split {part}"
-        session.note(
-            f"only {total - omitted} of {total} {part} cases are scored, rare classes first. For all: {command}"
-        )
+        session.note(f"only {total - omitted} of {total} {part} cases are scored{choice}. For all: {command}")
     session.completion.complete()
     _check_positions(session, cases)
     _save_model(session)
