@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from functools import partial
 from typing import Any
 
@@ -34,8 +35,11 @@ def enable_bfloat16(network: nn.Module, device: torch.device) -> None:
     if hasattr(network, "after_training"):
         return
     for layer in network.children():
-        is_plain = isinstance(layer, nn.Linear | nn.Conv2d | nn.Conv3d) or type(layer).__module__.startswith(_LIBRARIES)
-        if is_plain and sum(weight.numel() for weight in layer.parameters()) >= _LEAST_WEIGHTS:
+        if sum(weight.numel() for weight in layer.parameters()) < _LEAST_WEIGHTS:
+            continue
+        if isinstance(layer, nn.Linear | nn.Conv2d | nn.Conv3d):  # a copy saves converting its weights in every call
+            layer.forward = partial(_forward_in_bfloat16, copy.deepcopy(layer).to(device, torch.bfloat16), device.type)
+        elif type(layer).__module__.startswith(_LIBRARIES):
             layer.forward = partial(_forward_in_bfloat16, layer, device.type)
         enable_bfloat16(layer, device)  # a network may call the blocks of a library without its `forward`
 
