@@ -122,7 +122,9 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
 @torch.no_grad()
 def _segment_clips(session: Session, clips: Sequence[tuple[Case, range]], part: str) -> Iterator[DrawnClip]:
     """Yield clips with the network's masks for each frame alone. Those of ``train`` teach, and others judge."""
-    network, windows, output = session.network, choose_windows(session, part), session.scorer.masks
+    network = session.network
+    windows = choose_windows(session, part)
+    output = session.scorer.masks
     title = "clips for the temporal stage" if part == "train" else "judging the temporal stage"
     assert output is not None
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)

@@ -80,7 +80,8 @@ def list_options(
 
 def _sees_more_cases(one: Option, other: Option) -> bool:
     """Whether the same network can be had for more training cases, by encoding fewer frames of each."""
-    sparse, dense = one.schedule.candidate, other.schedule.candidate
+    sparse = one.schedule.candidate
+    dense = other.schedule.candidate
     is_same = (sparse.weights, sparse.trained_side) == (dense.weights, dense.trained_side)
     has_more = one.schedule.training_videos > other.schedule.training_videos
     return is_same and 0 < dense.encoder_stride < sparse.encoder_stride and has_more and one.schedule.affordable

@@ -271,7 +271,8 @@ class Workload(Layout):
     def _estimate_encoding_s(self, part: str) -> float:
         if not self.candidate.encoder_cost:
             return 0.0
-        windows, encoder_s = self._mean_windows, self._encoder_s
+        windows = self._mean_windows
+        encoder_s = self._encoder_s
         if part == "train":
             windows = self.count_encoded_clips(self._given("train.max_clips_per_case", 0))
             encoder_s /= self.encoding_gain

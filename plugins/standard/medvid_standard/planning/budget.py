@@ -98,7 +98,8 @@ class Schedule(Workload):
 
     def estimate_reading_s(self, part: str) -> float:
         """Return the seconds to prepare, encode and score a part: the work that grows with the data."""
-        machine, frames = self.machine, self.read_shares[part] * self.data.videos * self.data.mean_length
+        machine = self.machine
+        frames = self.read_shares[part] * self.data.videos * self.data.mean_length
         preparers = min(machine.cores, 8) ** SCALING if machine.device == "cpu" else machine.processes
         preparing_s = self._costs["preparing_s"] * frames / preparers
         return preparing_s + self._estimate_encoding_s(part) + self._estimate_scoring_s(part)
