@@ -38,7 +38,8 @@ def enable_bfloat16(network: nn.Module, device: torch.device) -> None:
         if sum(weight.numel() for weight in layer.parameters()) < _LEAST_WEIGHTS:
             continue
         if isinstance(layer, nn.Linear | nn.Conv2d | nn.Conv3d):  # a copy saves converting its weights in every call
-            layer.forward = partial(_forward_in_bfloat16, copy.deepcopy(layer).to(device, torch.bfloat16), device.type)
+            converted = copy.deepcopy(layer).to(device, torch.bfloat16)
+            layer.forward = partial(_forward_in_bfloat16, converted, device.type)  # type: ignore[method-assign]
         elif type(layer).__module__.startswith(_LIBRARIES):
             layer.forward = partial(_forward_in_bfloat16, layer, device.type)
         enable_bfloat16(layer, device)  # a network may call the blocks of a library without its `forward`
