@@ -41,9 +41,12 @@ __all__ = [
     "OutputSpec",
     "PoolingSpec",
     "PreprocessorSpec",
+    "PublishedMethod",
     "ReaderSpec",
+    "Row",
     "Settings",
     "Spec",
+    "Table",
     "TaskSpec",
     "TrackerSpec",
     "Weights",
@@ -316,6 +319,57 @@ class Candidate:
 
 
 @dataclass(frozen=True, kw_only=True)
+class PublishedMethod:
+    """How a paper trains its network. ``train.method=NAME`` follows it, and lists every difference from it.
+
+    Attributes:
+        name: what the user types.
+        source: where it is described, in a few words, such as ``Vivim's paper``.
+        settings: its network, inputs, preprocessing, sampling, loss, optimiser, schedule and metrics. A setting that
+            is left out has medvid's own default, whatever the model's recipe says.
+        network: the weights that it starts from, the cost of its network, and the smaller frames that this can take.
+            Its ``settings`` are those that a short run needs. They apply only if there is no time for a quarter of the
+            paper's epochs at the paper's size.
+        parts: further downloads, by the setting that needs them, such as the network for ``preprocess.flow``.
+        substitutes: what to advise if a download fails: another value of that setting or, under ``weights``, another
+            start. Without the latter, random weights are advised.
+        departures: what no setting can make as in the paper, in a sentence each.
+    """
+
+    name: str
+    source: str
+    settings: Settings
+    network: Candidate
+    parts: Mapping[str, Weights] = field(default_factory=dict)
+    substitutes: Settings = field(default_factory=dict)
+    departures: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Row:
+    """A row of a comparison: its name, the settings that it changes, and its model if that is not the table's."""
+
+    name: str
+    settings: Settings = field(default_factory=dict)
+    model: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Table:
+    """A comparison that ``compare --table NAME`` makes.
+
+    Attributes:
+        summary: what it shows, in one line.
+        rows: the others are compared with the first.
+        settings: those of all rows, such as ``train.method``.
+    """
+
+    summary: str
+    rows: tuple[Row, ...]
+    settings: Settings = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
 class ModelSpec:
     """An architecture. Only ``name``, ``tasks`` and ``build`` are required; add a card with a summary.
 
@@ -380,6 +434,8 @@ class ModelSpec:
             name, and returns an empty text if it does not. The console, the report and the model card show that line.
         prompts: the module that reads the points, boxes and masks with which users mark an object; see
             `medvid_core.inference.prompted.Pointing`. It is empty if the model takes no prompts.
+        methods: the methods of its papers. ``train.published_network=true`` takes the first.
+        tables: the comparisons of its papers, by name.
     """
 
     name: str
@@ -407,6 +463,8 @@ class ModelSpec:
     card: Card = Card()
     needs_weights: bool = False
     variant: str = ""
+    methods: tuple[PublishedMethod, ...] = ()
+    tables: Mapping[str, Table] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)

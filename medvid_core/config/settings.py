@@ -452,8 +452,10 @@ class TrainConfig:
         unlabelled: whether a model of masks also learns from videos without any. null: ``preset=auto`` decides, and
             other presets do so only with ``unlabelled_data``.
         unlabelled_data: a further folder or manifest of such videos. Any labels in it are ignored.
-        published_network: whether ``preset=auto`` plans for the network as its paper describes it, instead of medvid's
-            variant. Clips, schedule and budget are planned as usual.
+        method: the published method to follow, such as ``paper``; empty: medvid's variant. The plan then only fits
+            sizes and steps to the machine, and the run lists each difference from the paper.
+        published_network: whether to follow the model's first published method. If a download fails, its substitute is
+            then taken with a note, whereas ``method`` stops and names it.
         partial_classes: the classes of the masks that were outlined in only some videos. In a video whose masks lack
             such a class, it is neither learnt as background nor scored.
         false_alarms_per_hour: how often a model of anomalies may raise an alarm in normal video. If the left-out normal
@@ -502,6 +504,7 @@ class TrainConfig:
     max_val_cases: int = 0
     max_test_cases: int = 0
     max_clips_per_case: int = 0
+    method: str = ""
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")
