@@ -19,9 +19,11 @@ from griffe import Docstring, DocstringSectionAttributes
 import medvid
 from medvid.cli import main
 from medvid.cli.new_plugin import TEMPLATE
+from medvid.settings import compose
 from medvid_core import errors, hookspecs, plugins
 from medvid_core.config import format_value
 from medvid_core.config.settings import SECTIONS
+from medvid_core.plan import Plan
 from medvid_core.specs import ModelSpec, Spec, resolve
 
 ROOT = Path(__file__).parents[1]
@@ -39,8 +41,9 @@ Explained = dict[tuple[str, str, str], tuple[str, str]]
 """For the key, type and meaning of a setting: under which component a page has shown it, and with which default."""
 
 PLUGIN_TYPES = {
-    "medvid_core.specs": "ModelSpec OutputSpec ClipSpec Card Weights Candidate DatasetSpec LossSpec MetricSpec "
-    "PreprocessorSpec TaskSpec CommandSpec ReaderSpec WriterSpec TrackerSpec PoolingSpec BaselineSpec",
+    "medvid_core.specs": "ModelSpec OutputSpec ClipSpec Card Weights Candidate PublishedMethod Table Row "
+    "DatasetSpec LossSpec MetricSpec PreprocessorSpec TaskSpec CommandSpec ReaderSpec WriterSpec TrackerSpec "
+    "PoolingSpec BaselineSpec",
     "medvid_core.data.cases": "Batch Index Case Source",
     "medvid_core.losses": "Loss ChecksTraining",
     "medvid_core.metrics": "Metric ScoredFrames CaseMetric ScoredCase",
@@ -314,6 +317,27 @@ def card(kind: str, name: str) -> str:
     return _ADDRESS.sub(r"<\g<0>>", "\n".join([about.summary, "", *lines]))
 
 
+def method(model: str, name: str) -> str:
+    """Return the settings of a published method, and how runs differ from it."""
+    composed = compose(plugins.registry(), model, overrides=[f"train.method={name}"], plan=Plan())
+    declared = composed.method
+    assert declared is not None
+    published = {"--weights": declared.network.weights, **declared.settings}
+    usual = {**composed.settings, "loss": composed.config.loss.name, **published}
+    short = {"--weights": declared.short.weights, **declared.short.settings}
+    changes = [(code(key), code(usual[key]), code(value)) for key, value in short.items() if value != usual[key]]
+    typed = ", ".join(f"`{key}={format_value(value)}`" for key, value in declared.settings.items())
+    return "\n\n".join(
+        [
+            f"`train.method={name}` follows {declared.source}. It starts from `{declared.network.weights}`, and sets "
+            f"{typed}. In every run:",
+            "\n".join(f"- {each[0].upper()}{each[1:]}." for each in declared.departures),
+            "A short run also fits the frames, the clips, the batch and the epochs to the time, and changes these:",
+            table(("setting", "published", "short run"), changes),
+        ]
+    )
+
+
 def presets(name: str, listed: dict[tuple[str, str], str]) -> str:
     """Return what a model's recipe and presets set, except the presets for trials.
 
@@ -376,6 +400,7 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "dataset-settings": dataset_settings,
     "plugin-api": plugin_api,
     "card": card,
+    "method": method,
     "python-api": python_api,
     "model-settings": model_settings,
     "weights": all_weights,

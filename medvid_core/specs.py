@@ -327,9 +327,9 @@ class PublishedMethod:
         source: where it is described, in a few words, such as ``Vivim's paper``.
         settings: its network, inputs, preprocessing, sampling, loss, optimiser, schedule and metrics. A setting that
             is left out has medvid's own default, whatever the model's recipe says.
-        network: the weights that it starts from, the cost of its network, and the smaller frames that this can take.
-            Its ``settings`` are those that a short run needs. They apply only if there is no time for a quarter of the
-            paper's epochs at the paper's size.
+        network: the weights that it starts from, and the cost of its network. Its recipe is kept if there is time for a
+            quarter of its epochs and for ``least_steps``.
+        short: the same for all other runs, with the smaller frames and the further settings that they need to learn.
         parts: further downloads, by the setting that needs them, such as the network for ``preprocess.flow``.
         substitutes: what to advise if a download fails: another value of that setting or, under ``weights``, another
             start. Without the latter, random weights are advised.
@@ -340,6 +340,7 @@ class PublishedMethod:
     source: str
     settings: Settings
     network: Candidate
+    short: Candidate
     parts: Mapping[str, Weights] = field(default_factory=dict)
     substitutes: Settings = field(default_factory=dict)
     departures: tuple[str, ...] = ()

@@ -1,10 +1,11 @@
 """Merge the settings of a run from all their sources.
 
 Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
-set, data set, the preset's clip size, what the model's settings imply, ``--weights``, the plan of ``preset=auto``,
-``accelerate launch``, ``--config file.yaml``, ``key=value``. Each value remembers which of these it came from. Nothing
-in a configuration is ever executed or looked up. Where people write ``${``, they expect an expression, so it is refused
-unless it is marked as text or is part of an existing path; from any other source it is plain text.
+set, data set, the preset's clip size, a published method (which replaces the recipe), what the model's settings imply,
+``--weights``, the plan of ``preset=auto``, ``accelerate launch``, ``--config file.yaml``, ``key=value``. Each value
+remembers which of these it came from. Nothing in a configuration is ever executed or looked up. Where people write
+``${``, they expect an expression, so it is refused unless it is marked as text or is part of an existing path; from any
+other source it is plain text.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from medvid.settings._method import add_method, find_method
 from medvid.settings.datasets import choose_dataset, located
 from medvid.settings.layers import Layers, user_layers
 from medvid.settings.parsing import expand_short_keys, is_complete, read_config_file
@@ -43,6 +45,7 @@ from medvid_core.specs import (
     LossSpec,
     ModelSpec,
     PreprocessorSpec,
+    PublishedMethod,
     Settings,
     Weights,
     resolve,
@@ -134,14 +137,24 @@ def compose(
     preset = str(user.get("preset") or (usual_preset if plan is None else AUTO_PRESET))
     if preset == AUTO_PRESET and can_be_planned(model_spec) and plan is None:
         _check_planned(model_spec, config_file)
+    planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
+    method_name = user.get("train.method") or planned.get("train.method")
+    method = find_method(model_spec, method_name) if method_name else None
+    if method and preset != AUTO_PRESET:
+        cause = f"preset={preset}" if user.get("preset") else "this command, which makes no plan"
+        raise ConfigError(f"train.method={method.name} does not go with {cause}. Leave one of them out.")
 
     # 2. Collect their defaults.
     is_installed = normalise(recipe_dataset) in registry.names("dataset")
     is_recipe_dataset = is_installed and registry.find("dataset", recipe_dataset).spec is dataset_spec
     original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
-    layers = _collect_defaults(model_spec, original, preset, is_recipe_dataset)
-    is_stored = config_file is not None and is_complete(config_file)
-    if not is_stored and (plan is not None or not user.get("preset")) and layers.get("clip.balance_positions") is None:
+    layers = _collect_defaults(model_spec, original, preset, is_recipe_dataset, method)
+    keeps_clips = method or (config_file is not None and is_complete(config_file))
+    if (
+        not keeps_clips
+        and (plan is not None or not user.get("preset"))
+        and layers.get("clip.balance_positions") is None
+    ):
         layers.add({"clip.balance_positions": True}, "default")  # named presets and stored runs keep their clips
     tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
     usual_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
@@ -153,13 +166,15 @@ def compose(
     of_weights = weights.settings if weights else {}
     facts = {"dataset.name": dataset_spec.name, "weights": weights is not None, "source": weights and weights.source}
     facts["command"] = command
-    planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
     derived = derive_settings(model_spec, {**layers.plain(), **of_weights, **planned, **user.plain(), **facts})
     layers.add(derived, f"settings of {model_spec.name}")
     if weights is not None:
         layers.add(of_weights, f"weights {weights.name}")
     if plan is not None:
-        _add_plan(layers, plan, original)
+        if method is None:  # the plan replaces the recipe's augmentation, and the clips that the data set suggests
+            layers.drop("augment")
+            layers.drop("clip", f"data set {original.name}")
+        _add_plan(layers, plan)
     if config_file is not None and (derived or of_weights):
         _check_file(config_file, model_spec, user, {**derived, **of_weights}, weights is not None)
 
@@ -181,13 +196,13 @@ def compose(
         place = str(Path(further).expanduser().resolve())  # a run may be resumed from another folder
         layers.add({"train.unlabelled_data": place}, layers.origin("train.unlabelled_data"))
     composed = _build_config(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
-    if composed.config.train.published_network and plan != Plan():  # the draft for a plan has no network yet
+    if composed.config.train.published_network and not method and plan != Plan():  # a draft has no network yet
         is_planned = preset == AUTO_PRESET and can_be_planned(model_spec)
         variant = model_spec.variant and resolve(model_spec.variant)(dataclasses.asdict(composed.config.model.config))
         if variant or not is_planned:
             cause = "the network of your model.… settings, --weights or --config" if is_planned else f"preset={preset}"
             raise ConfigError(f"train.published_network has no effect with {cause}. Leave one of them out.")
-    return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan)
+    return dataclasses.replace(composed, weights=weights, original=original.name, plan=plan, method=method)
 
 
 def accepts_settings(model: ModelSpec, settings: Settings) -> bool:
@@ -203,7 +218,7 @@ def accepts_settings(model: ModelSpec, settings: Settings) -> bool:
 def can_be_planned(model: ModelSpec) -> bool:
     """Whether ``preset=auto`` makes a plan. Without candidates, a model must learn labels from random weights."""
     suits_recipe = not model.needs_weights and "reconstruction" not in model.tasks
-    return AUTO_PRESET not in model.presets and (bool(model.candidates) or suits_recipe)
+    return AUTO_PRESET not in model.presets and (bool(model.candidates or model.methods) or suits_recipe)
 
 
 def _check_planned(model: ModelSpec, config_file: Path | None) -> None:
@@ -213,10 +228,7 @@ def _check_planned(model: ModelSpec, config_file: Path | None) -> None:
         raise ConfigError(f"preset=auto is for the commands train, cv and compare. Choose one of {others}.")
 
 
-def _add_plan(layers: Layers, plan: Plan, dataset: DatasetSpec) -> None:
-    """Add a plan, in place of the recipe's augmentation and of the clips that the data set suggests."""
-    layers.drop("augment")
-    layers.drop("clip", f"data set {dataset.name}")
+def _add_plan(layers: Layers, plan: Plan) -> None:
     for choice in plan.choices:
         settings = expand_short_keys(choice.settings)
         if "loss.name" in settings:
@@ -243,7 +255,9 @@ def compose_data(
     return spec, located(root) if root else None, build_section(spec.config, "dataset", own)
 
 
-def _collect_defaults(model: ModelSpec, dataset: DatasetSpec, preset: str, is_recipe_dataset: bool) -> Layers:
+def _collect_defaults(
+    model: ModelSpec, dataset: DatasetSpec, preset: str, is_recipe_dataset: bool, method: PublishedMethod | None
+) -> Layers:
     """Return all settings that the user need not give; later layers override earlier ones.
 
     Args:
@@ -251,6 +265,7 @@ def _collect_defaults(model: ModelSpec, dataset: DatasetSpec, preset: str, is_re
         dataset: the data set.
         preset: the name of the preset.
         is_recipe_dataset: whether the data set is the one that the model's recipe names.
+        method: the published method that the run follows.
     """
     if preset == AUTO_PRESET and can_be_planned(model):
         preset = "" if model.candidates else FULL_PRESET
@@ -258,6 +273,11 @@ def _collect_defaults(model: ModelSpec, dataset: DatasetSpec, preset: str, is_re
     layers = Layers()
     layers.add(TOP_LEVEL, "default")
     layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, f"model {model.name}")
+    if method:
+        layers.add(expand_short_keys(dataset.defaults), f"data set {dataset.name}")
+        add_method(layers, method)
+        layers.add(expand_short_keys(model.embedded if is_recipe_dataset else {}), f"{model.name} on {dataset.name}")
+        return layers
     layers.add(expand_short_keys(model.recipe), f"recipe of {model.name}")
     layers.add(of_preset, f"preset {preset}")
     if is_recipe_dataset:

@@ -19,6 +19,7 @@ from medvid.cohort.splits import fixes_parts, straddles
 from medvid.own.specs import is_own
 from medvid.prediction.cautions import on_weights
 from medvid.prediction.studies import warn_of_pooling_choice
+from medvid.settings._method import warn_of_namesake
 from medvid.settings.composition import can_be_planned
 from medvid.training._epoch import have_targets
 from medvid.training._frozen import find_frozen_parameters
@@ -171,7 +172,9 @@ def _explain_missing_plan(session: Session) -> list[str]:
     lost = "time budget, planned sizes or pretrained weights" if has_lost_weights else "time budget or planned sizes"
     cause = few(causes) if causes else "--weights"
     remedy = "add preset=auto"
-    if not composed.weights and any(each.is_published for each in composed.model.candidates):
+    if composed.model.methods:
+        remedy += f" for medvid's variant, or train.method={composed.model.methods[0].name} for the published method"
+    elif not composed.weights and any(each.is_published for each in composed.model.candidates):
         remedy += " for medvid's variant, or train.published_network=true for the published network"
     return [f"because of {cause}, this run uses preset=full, and has no {lost}. To get these, {remedy}"]
 
@@ -186,7 +189,7 @@ def on_data(session: Session) -> list[str]:
             "no --data was given: this is the built-in phantom with preset=small. "
             "Full size: preset=full; your own data: --data FOLDER"
         )
-    notes += _explain_missing_plan(session)
+    notes += [*_explain_missing_plan(session), *warn_of_namesake(composed)]
     if composed.origins["train.minutes"] == "command line" and composed.config.preset != AUTO_PRESET:
         notes.append("train.minutes has no effect without preset=auto. Set train.epochs or train.max_steps instead")
     learns = composed.config.train.max_steps != 0

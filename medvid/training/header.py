@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from medvid.settings._method import method_lines
 from medvid.settings.launcher import LAUNCHER
 from medvid.system._console import LOG_FILE
 from medvid.system.header import prepare_lines, scan_lines, weights_lines
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 _FREE_TERMS = {f"terms    {licence}" for licence in ("Apache-2.0", "MIT", "BSD-3-Clause")}
 _MAIN_CHOICES = tuple(
-    f"plan     {topic}" for topic in ("network", "walker", "rate", "reading", "precision", "schedule")
+    f"plan     {topic}" for topic in ("network", "recipe", "walker", "rate", "reading", "precision", "schedule")
 )
 
 
@@ -56,7 +57,7 @@ def header_lines(record: Mapping[str, Any]) -> list[str]:
     return [
         f"model    {model['name']} {model['version']}, preset {record['preset']}, "
         f"{_large(model['parameters'])} parameters ({_large(model['trained_parameters'])} trained{trained})",
-        *([f"variant  {model['variant']}"] if model.get("variant") else []),
+        *(method_lines(record.get("method")) or ([f"variant  {model['variant']}"] if model.get("variant") else [])),
         *weights_lines(record.get("weights")),
         f"data     {data['name']}{' at ' + data['root'] if data['root'] else ''}: {parts} cases{omitted}",
         *([f"labels   {_describe_labels(data['unlabelled'])}"] if "unlabelled" in data else []),

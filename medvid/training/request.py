@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.cohort.reuse import indexed_once
+from medvid.settings._method import describe_method, method_lines, warn_of_namesake
 from medvid.settings._words import as_word
 from medvid.settings.composition import accepts_settings, can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
@@ -113,7 +114,9 @@ class TrainingRequest:
     def run(self) -> None:
         """Do what the command does: train, or only print the settings."""
         if self.print_config:
-            print(printable(self._composed()[0].explain()))
+            composed = self._composed()[0]
+            lines = [f"# {line}" for line in (*method_lines(describe_method(composed)), *warn_of_namesake(composed))]
+            print(printable("\n".join([*lines, composed.explain()])))
         else:
             self.train()
 
@@ -206,7 +209,7 @@ class TrainingRequest:
         draft.weights_file = theirs.weights
         request = PlanRequest(draft=draft, given=given, obtain=obtain if free else None, folds=folds, searches=searches)
         if not self.print_config:
-            request = replace(request, fetch=None if random else self.fetch)
+            request = replace(request, fetch=None if random and not draft.method else self.fetch)
             request = replace(request, rehearse=functools.partial(self._rehearse, theirs.listed))
         with indexed_once():
             plan = registry.manager.hook.medvid_plan(request=request)
@@ -219,6 +222,9 @@ class TrainingRequest:
     def _compose_draft(self, theirs: Weights | None, given: Settings) -> ResolvedConfig:
         """Return the settings from which a plan starts. The user's may be valid only for the network of a candidate."""
         asked = plugins.registry(), self.model, self.data, self.settings, self.config, theirs
+        methods = self._model().methods
+        if methods and _is_true(given.get("train.published_network")):
+            return compose(*asked, Plan((Choice("method", methods[0].source, {"train.method": methods[0].name}),)))
         try:
             return compose(*asked, Plan())
         except ConfigError:
@@ -243,7 +249,7 @@ class TrainingRequest:
         model, given = self._model(), self.given
         if not can_be_planned(model):
             return False
-        if given.get("preset") or str(given.get("train.published_network")).lower() == "true":
+        if given.get("preset") or given.get("train.method") or _is_true(given.get("train.published_network")):
             return bool(given.get("preset", AUTO_PRESET) == AUTO_PRESET)
         switches = {candidate.switch for candidate in model.candidates}
         architecture = any(key.startswith("model.") for key in given.keys() - _SAME_NETWORK - switches)
@@ -288,6 +294,10 @@ class TrainingRequest:
         # data that have moved are the same data set, whatever else might read the folder
         moved = [as_word("dataset.root", self.data)] if self.data else []
         return compose(plugins.registry(), overrides=[*self.settings, *moved], config_file=config_file)
+
+
+def _is_true(value: object) -> bool:
+    return str(value).lower() == "true"
 
 
 def _repeated(config_file: Path, needs_weights: bool) -> Plan:

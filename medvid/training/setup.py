@@ -25,6 +25,7 @@ from medvid.evaluation._pointing import pointing_of
 from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
 from medvid.own.functions import FunctionLoss
+from medvid.settings._method import describe_method, summarise_method
 from medvid.system import devices
 from medvid.system._compiling import announce_first_call
 from medvid.system._signals import StopRequest
@@ -343,6 +344,8 @@ def _write_start(session: Session, new: bool) -> None:
     run.begin(config.to_yaml(), parts | others, _identities(session), new)
     parameters = list(session.network.parameters())
     by_model, masks = count_masks(data.splits["train"])
+    method = run.record.get("method") or describe_method(session.composed)
+    variant = summarise_method(method) if method else session.info.variant
     run.update(
         format=FORMAT,
         status="running",
@@ -360,8 +363,9 @@ def _write_start(session: Session, new: bool) -> None:
             "parameters": sum(p.numel() for p in parameters),
             "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
             "trainable": session.config.train.trainable,
-            **({"variant": variant} if (variant := session.info.variant) else {}),
+            **({"variant": variant} if variant else {}),
         },
+        **({"method": method} if method else {}),
         dataset={
             "name": config.dataset.name,
             "root": config.data_root,

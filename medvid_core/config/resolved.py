@@ -13,7 +13,17 @@ from medvid_core.config.settings import PRESETS, RunConfig
 from medvid_core.config.values import flatten, with_types
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.plan import Plan, plan_lines
-from medvid_core.specs import ClipSpec, DatasetSpec, LossSpec, ModelSpec, OutputSpec, Settings, Weights, resolve
+from medvid_core.specs import (
+    ClipSpec,
+    DatasetSpec,
+    LossSpec,
+    ModelSpec,
+    OutputSpec,
+    PublishedMethod,
+    Settings,
+    Weights,
+    resolve,
+)
 
 
 @dataclass
@@ -30,6 +40,7 @@ class ResolvedConfig:
         original: the name of the data set or, if it is a copy such as shards, of its original.
         plan: what ``preset=auto`` has chosen, and why; None for any other preset.
         weights_file: the file that a new run starts from. Patients whom it has learnt from stay out of the test.
+        method: the published method that ``train.method`` names.
     """
 
     config: RunConfig
@@ -41,6 +52,7 @@ class ResolvedConfig:
     original: str = ""
     plan: Plan | None = None
     weights_file: Path | None = None
+    method: PublishedMethod | None = None
 
     @property
     def input_spec(self) -> ClipSpec:

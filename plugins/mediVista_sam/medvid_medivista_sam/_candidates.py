@@ -45,17 +45,6 @@ _FINE = Candidate(
     if_still={"model.pixel_attention": True},
 )
 
-_PUBLISHED = Candidate(
-    summary="MediViSTA-SAM as its first paper describes it, on SAM ViT-B",
-    weights="sam-vit-base",
-    settings={"model.wiring": "paper", "model.checkpointing": True, "train.trainable": "figure", "optimizer.lr": 3e-4},
-    sides=(96, 128, 192, 256),
-    frames=4,
-    cost=90.0,
-    output_stride=4,
-    is_published=True,
-)
-
 _NETWORKS = (
     Candidate(
         summary="SAM ViT-B with adapters in its encoder",
@@ -112,13 +101,6 @@ _NETWORKS = (
         settings={**_INTACT, **_DETAIL, "model.variant": "tiny"},
         cost=3.9,
         encoder_cost=0.0,
-    ),
-    _PUBLISHED,
-    replace(
-        _PUBLISHED,
-        summary="MediViSTA-SAM as its first paper describes it, from random weights",
-        weights="",
-        settings={**_PUBLISHED.settings, "train.trainable": "all"},
     ),
 )
 

@@ -11,6 +11,7 @@ from medvid_core.specs import Settings
 
 WIRINGS = ("released", "paper", "fusion", "sam")
 UP_PATHS = ("mhca", "sam")
+ADAPTER_STARTS = ("random", "identity")
 
 PRESETS = ("tiny", "small", "full")
 """The named presets, all of which have ``wiring=paper``."""
@@ -97,6 +98,9 @@ class MediViSTAConfig:
         temporal_stage: SAM reads each frame alone, and the attention over frames lies in a small stage that follows all
             frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
             for ``train.temporal_steps``, and takes no part if there are prompts (``sam`` only).
+        adapter_start: the initial weights of what each block adds to SAM: ``random``; or ``identity``, with which the
+            adapter passes an eighth of the channels on, and the attention across frames is silent. Without that, the
+            picture fades from block to block, and a short run learns little (``paper`` only).
     """
 
     wiring: str = "paper"
@@ -118,9 +122,11 @@ class MediViSTAConfig:
     pixel_attention: bool = False
     colour: bool = False
     temporal_stage: bool = False
+    adapter_start: str = "random"
 
     def __post_init__(self) -> None:
-        for name, known in (("wiring", WIRINGS), ("variant", tuple(VARIANTS)), ("up_path", UP_PATHS)):
+        choices = {"wiring": WIRINGS, "variant": tuple(VARIANTS), "up_path": UP_PATHS, "adapter_start": ADAPTER_STARTS}
+        for name, known in choices.items():
             value = getattr(self, name)
             if value not in known:
                 raise ConfigError(
@@ -171,6 +177,7 @@ SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
         "temporal": ("paper", "fusion", "sam"),
         "cross_frame": ("paper",),
         "adapter": ("paper",),
+        "adapter_start": ("paper",),
         "mlp_residual": ("paper",),
         "sam_positions": ("paper",),
         "up_path": ("paper",),
@@ -198,7 +205,7 @@ def describe_variant(config: Settings) -> str:
         difference = "with layers of our own around an intact SAM"
     else:
         return ""
-    return f"medvid's variant of MediViSTA-SAM, {difference}. For the published one, add train.published_network=true"
+    return f"medvid's variant of MediViSTA-SAM, {difference}. For the published method, train with train.method=paper"
 
 
 def count_channels(config: MediViSTAConfig) -> int:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
+from medvid_medivista_sam._methods import METHODS
 
-MEDVID_PLUGIN_API = (2, 6)
+MEDVID_PLUGIN_API = (2, 9)
 
 _SAM = "Kirillov et al., Segment Anything, ICCV 2023"
 
@@ -272,6 +273,7 @@ def medvid_models() -> list[ModelSpec]:
             channels="medvid_medivista_sam.config:count_channels",
             presets={"tiny": _TINY, "small": _SMALL, "full": _FULL},
             candidates=CANDIDATES,
+            methods=METHODS,
             implies="medvid_medivista_sam.config:implies",
             recipe=_RECIPE,
             importers={

@@ -91,8 +91,8 @@ class TrunkConfig:
             and with ``compat`` its head pools 4 frames instead of 8.
         dropout: dropout probability before the classifier.
         compat: compute the same as the original code. Two classes then come from one logit, and the pretrained stem is
-            discarded. The head averages over windows of 8x7x7, which gives the middle frames more weight and needs 8
-            frames of at least 193 pixels. Use the preset ``original``, which also sets the clip and its normalisation.
+            discarded. The head averages over windows of 8x7x7, which gives the middle frames more weight.
+            Use the preset ``original``, which also sets the clip and its normalisation.
     """
 
     trunk: str = "slow_r50"
@@ -314,7 +314,7 @@ def describe_variant(config: Mapping[str, Any]) -> str:
     if trunk == TrunkConfig.trunk and is_usual:
         return ""
     difference = f"with the trunk {trunk}" + ("" if is_usual else " at another size")
-    return f"medvid's variant of two-stream, {difference}. For the published network, add train.published_network=true"
+    return f"medvid's variant of two-stream, {difference}. For the published method, train with train.method=paper"
 
 
 def implies(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -7,8 +7,9 @@ from dataclasses import replace
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
 from medvid_standard.pretrained import RESNET18, RESNET50
+from medvid_two_stream._methods import METHODS
 
-MEDVID_PLUGIN_API = (2, 8)
+MEDVID_PLUGIN_API = (2, 9)
 
 _PAPER = "Chen et al., Two-stream 3D CNN with optical flow for adult spinal deformity, from videos of gait, 2023"
 _UPSTREAM = "https://github.com/ChenKaiXuSan/Two_Stream_PyTorch"
@@ -159,7 +160,6 @@ _WEIGHTS = (
 def medvid_models() -> list[ModelSpec]:
     """The two-stream network and its baselines."""
     network, config = "medvid_two_stream.network", "medvid_two_stream.config"
-    published = replace(_candidates(2, {})[0], sides=(64, 96, 128, 160, 192, 224), is_published=True)
     return [
         ModelSpec(
             name="two-stream",
@@ -170,9 +170,8 @@ def medvid_models() -> list[ModelSpec]:
             candidates=(
                 *_candidates(2, {}, _COMPACT_TRUNK, 0.35),
                 replace(_candidates(2, {})[-1], is_fallback=True),
-                replace(published, summary="the published network, from ImageNet's ResNet-50"),
-                replace(published, summary="the published network, from random weights", weights=""),
             ),
+            methods=METHODS,
             variant=f"{config}:describe_variant",
             clip=_CLIP,
             inherits_clips=False,

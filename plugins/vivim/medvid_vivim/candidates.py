@@ -7,6 +7,7 @@ from dataclasses import replace
 from medvid_core.specs import Candidate, Settings, Weights
 from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
+from medvid_vivim._methods import NETWORK
 from medvid_vivim.config import VARIANTS, VivimConfig
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
@@ -98,9 +99,8 @@ _FOR_LESIONS = Candidate(
     for_lesions=True,
 )
 
-_PUBLISHED = Candidate(
-    summary="Vivim on SegFormer, its published encoder",
-    weights="segformer-b3",
+_ON_SEGFORMER = replace(
+    NETWORK,
     settings={
         "loss": "dice-ce",
         "optimizer.name": "adamw",
@@ -109,19 +109,12 @@ _PUBLISHED = Candidate(
         "schedule.unit": "step",
         "schedule.warmup": 0.05,
     },
-    sides=(96, 128, 160, 192, 224, 256),
-    frames=5,
-    cost=16.0,
-    memory=7.0,
-    output_stride=4,
+    least_steps=500,
     is_published=True,
 )
+"""The published network with a recipe of ours, for those who name its weights."""
 
-CANDIDATES = (
-    *map(_extend_unet, (_FOR_LESIONS, *UNET_CANDIDATES)),
-    _PUBLISHED,
-    replace(_PUBLISHED, summary="Vivim on SegFormer, its published encoder, from random weights", weights=""),
-)
+CANDIDATES = (*map(_extend_unet, (_FOR_LESIONS, *UNET_CANDIDATES)), _ON_SEGFORMER)
 
 _PUBLISHED_SIZES = {
     **dict(zip(("depths", "widths", "decoder_width"), VARIANTS[VivimConfig.variant], strict=True)),
@@ -143,4 +136,4 @@ def describe_variant(config: Settings) -> str:
         difference = "of another size"
     else:
         return ""
-    return f"medvid's variant of Vivim, {difference}. For the published network, add train.published_network=true"
+    return f"medvid's variant of Vivim, {difference}. For the published method, train with train.method=paper"

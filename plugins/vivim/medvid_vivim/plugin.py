@@ -4,28 +4,11 @@ from __future__ import annotations
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec
+from medvid_vivim._methods import METHODS, PRESETS, RECIPE
 
-MEDVID_PLUGIN_API = (2, 6)
+MEDVID_PLUGIN_API = (2, 9)
 
 _PAPER = "Yang et al., Vivim: a Video Vision Mamba for Medical Video Segmentation, IEEE TCSVT 2025"
-
-_RECIPE = {
-    "loss": "structure",
-    "metrics": ("dice", "jaccard", "precision", "recall", "specificity", "f-measure", "mae"),
-    "optimizer.name": "adam",
-    "optimizer.lr": 1e-4,
-    "optimizer.weight_decay": 0.0,
-    "schedule.name": "cosine",
-    "schedule.unit": "epoch",
-    "schedule.final_lr": 1e-6,
-    "train.epochs": 200,
-    "clip.sampling": "dense",
-    "augment.horizontal_flip": 0.5,
-    "augment.vertical_flip": 0.5,
-    "augment.brightness": 0.5,
-    "augment.contrast": 0.5,
-    "train.batch_size": 8,
-}
 
 _TINY = {
     "model.depths": (1, 1, 1, 1),
@@ -65,56 +48,6 @@ _SMALL = {
     "loss": "dice-ce",
 }
 
-# the loss trains only the centre frame of a clip, so only that frame is used
-_FULL = {"model.variant": "mit_b3", "clip.frames": 5, "clip.size": (256, 256), "clip.blend": "centre"}
-
-# as the original's code trains: 200 epochs of the recipe, colours drawn for every frame separately, scored at 256x256
-_AS_RELEASED = {
-    **_FULL,
-    "augment.saturation": 1.0,
-    "augment.sharpness": 2.0,
-    "augment.colour_per_frame": True,
-    "train.evaluate_every": 5,
-    "evaluate.at": "model",
-    "metrics": (
-        *("threshold-mean-dice", "threshold-mean-jaccard", "threshold-mean-precision", "threshold-mean-recall"),
-        *("threshold-mean-specificity", "s-measure", "e-measure", "stretched-mae", "dice", "jaccard"),
-    ),
-}
-
-# as the paper says: its edge branch, shorter, smaller batches, and the measures of its tables
-_AS_IN_THE_PAPER = {
-    **_FULL,
-    "model.edge": True,
-    "model.edge_head": "paper",
-    "loss.edge": "paper",
-    "train.epochs": 100,
-    "train.batch_size": 4,
-    "metrics": (
-        *("dice", "jaccard", "precision", "recall", "threshold-max-dice", "threshold-max-specificity"),
-        *("threshold-max-jaccard", "s-measure", "e-measure", "stretched-mae"),
-    ),
-}
-
-# as the ovarian extension trains, except where its code does not do what it intends: see the docs
-_OVARIAN = {
-    **_FULL,
-    "model.mamba_drop_path": 0.2,
-    "model.mamba_drop_path_by": "stage",
-    "model.map_dropout": 0.15,
-    "model.decoder_dropout": 0.19,
-    "model.channel_dropout": 0.3,
-    "loss": "focal-tversky",
-    "metrics": ("dice-present", "jaccard-present", "precision-present", "recall-present", "dice", "jaccard"),
-    "optimizer.name": "adamw",
-    "optimizer.weight_decay": 1e-2,
-    "train.epochs": 100,
-    "train.batch_size": 3,
-    "clip.sampling": "all",
-    "clip.blend": "mean",  # every frame of a clip is supervised
-    "augment.preset": "medium",
-}
-
 _HEADS = ("encoder.narrow.", "decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head.", "temporal_stage.")
 
 # With its first two stages and its depthwise convolutions frozen, a ConvNeXt takes twice as many steps on a CPU.
@@ -134,17 +67,11 @@ def medvid_models() -> list[ModelSpec]:
             tasks=("segmentation",),
             build="medvid_vivim.network:build",
             config="medvid_vivim.config:VivimConfig",
-            presets={
-                "tiny": _TINY,
-                "small": _SMALL,
-                "full": _FULL,
-                "released": _AS_RELEASED,
-                "paper": _AS_IN_THE_PAPER,
-                "ovarian": _OVARIAN,
-            },
+            presets={"tiny": _TINY, "small": _SMALL, **PRESETS},
+            methods=METHODS,
             candidates=CANDIDATES,
             clip=ClipSpec(frames=5, size=(256, 256)),
-            recipe=_RECIPE,
+            recipe=RECIPE,
             importers={
                 "upstream": "medvid_vivim.importer:import_upstream",
                 "segformer": "medvid_vivim.importer:import_segformer",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import cast
 
+import torch
 import torch.nn.functional as F
 from timm.layers import Mlp
 from torch import Tensor, nn
@@ -101,6 +102,27 @@ class SpatioTemporalBlock(SamBlock):
             self.cross_norm = nn.LayerNorm(dim, eps=eps)
             self.cross_attn = CrossFrameAttention(dim, heads)
         self.adapter = Adapter(dim) if adapter else None
+
+    @torch.no_grad()
+    def start_as_identity(self) -> None:
+        """Let the adapter stand in for the missing skip connection, and silence the attention across frames.
+
+        Since GELU(x) - GELU(-x) = x, two hidden units of the adapter carry one channel through it unchanged.
+        """
+        if self.cross_frame:
+            for parameter in self.cross_attn.qkv.parameters():
+                parameter.chunk(3)[2].zero_()  # the values
+        elif self.temporal:
+            for parameter in self.temporal_fc.parameters():
+                parameter.zero_()
+        if self.adapter is not None:
+            hidden, dim = self.adapter.fc1.weight.shape
+            selection = torch.eye(hidden // 2, dim)
+            both_signs = torch.cat([selection, -selection])
+            self.adapter.fc1.weight.copy_(both_signs)
+            self.adapter.fc2.weight.copy_(both_signs.T / ADAPTER_SCALE)
+            self.adapter.fc1.bias.zero_()
+            self.adapter.fc2.bias.zero_()
 
     def across(self, x: Tensor, clip: Clip) -> Tensor:
         """Exchange between frames: tokens [M,N,D] -> [M,N,D]."""

@@ -74,6 +74,9 @@ class VideoEncoder(nn.Module):
             )
             for index in indexes
         )
+        if config.adapter_start == "identity":
+            for block in self.blocks:
+                cast(SpatioTemporalBlock, block).start_as_identity()
         self.out_conv = nn.Sequential(*conv_relu(shape.dim, EMBEDDING, 3))
 
     def forward(self, frames: Tensor, clip: Clip, checkpointing: bool = False) -> tuple[Tensor, Skips]:

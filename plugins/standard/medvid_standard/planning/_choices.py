@@ -19,6 +19,9 @@ from medvid_standard.planning.suitable import find_foreign_settings, find_given_
 
 _ONLY_IN_OPENCV = ("augment.wide", "augment.sector", "augment.deform", "augment.contraction", "augment.scanner")
 
+_LEFT_TO_METHODS = ("augmentation", "classes", "numbers", "lesions")
+"""The topics on which a plan chooses nothing for a published method."""
+
 _LESIONS = Choice(
     "lesions",
     "Dice counts only frames with one, and validation patients set a threshold",
@@ -38,6 +41,8 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
     data, candidate = schedule.data, schedule.candidate
     is_solved = schedule.has_decoder and not schedule.steps  # no loss is ever computed
     has_planned_patch = candidate.allows_patches and schedule.patch
+    method = request.draft.method
+    patience = schedule.fixed.get("train.patience", request.draft.config.train.patience)
     choices = [
         choose_from_videos(candidate, data.training, schedule.fixed, fetch=request.fetch),
         chosen.validation,
@@ -46,7 +51,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         rules.exploit_stillness(data, candidate),
         _describe_augmentation(chosen, request.given),
         None if is_solved else _balance_classes(request, schedule),
-        _describe_steps(schedule, patient=request.draft.config.train.patience > 0),
+        _describe_steps(schedule, patient=bool(int(patience))),
         _describe_stage(schedule) if schedule.has_temporal_stage else None,
         _describe_decoder(schedule) if schedule.has_decoder else None,
         _describe_shrinking(schedule) if rules.has_numbers(data) else None,
@@ -55,6 +60,9 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         *(_describe_checks(schedule) if data.test else ()),
         _describe_precision(schedule),
     ]
+    if method:
+        named = Choice("method", f"that of {method.source}", {"train.method": method.name})
+        choices = [named, *(choice for choice in choices if choice and choice.topic not in _LEFT_TO_METHODS)]
     made = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     weights = candidate.weights if request.obtain is not None else ""
     remark = _ANOMALY_LABELS.get(data.anomaly_labels, "") + outlook
@@ -78,7 +86,8 @@ def _describe_network(request: PlanRequest, candidate: Candidate, remark: str) -
         reason = f"your trained model, with the recipe and the time estimate of: {candidate.summary}"
     elif candidate.weights and not (request.obtain or theirs or request.draft.weights_file):
         reason = f"random weights, with the recipe and the time estimate of: {candidate.summary}"
-    return omit_fixed(Choice("network", reason, {"metrics": ("auto",), **own}), given, given)
+    metrics = {} if request.draft.method else {"metrics": ("auto",)}
+    return omit_fixed(Choice("network", reason, {**metrics, **own}), given, given)
 
 
 def _describe_clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:

@@ -155,6 +155,8 @@ class Layout:
         return statistics.fmean(map(self._count_windows, self.data.lengths or (self.data.mean_length,)))
 
     def _count_windows(self, length: float) -> int:
+        if self.data.level != "clip" and self.fixed.get("clip.blend") == "centre":
+            return math.ceil(length)
         if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
             return math.ceil(length / self.frames)
         covering = math.ceil(length / (self.frames * self.stride))

@@ -199,7 +199,15 @@ class Workload(Layout):
     @cached_property
     def epoch_steps(self) -> int:
         """The number of steps in an epoch."""
-        clips_per_video = self._count_fixed_clips() if self.has_fixed_clips else self._count_random_clips()
+        sampling = self.fixed.get("clip.sampling")
+        if sampling == "dense":
+            clips_per_video = self.data.labelled
+        elif sampling == "all" or self.has_fixed_clips:
+            clips_per_video = self._count_fixed_clips()
+        else:
+            clips_per_video = self._count_random_clips()
+        if most := self._given("clip.max_numerosity", 0):
+            clips_per_video = min(clips_per_video, most * self.data.patients / self.data.videos)
         clips_per_video = min(clips_per_video, self._given("train.max_clips_per_case", math.ceil(clips_per_video)))
         return math.ceil(self.training_videos * clips_per_video / self.batch_size)
 

@@ -17,7 +17,8 @@ from medvid_core.runtime import Progress
 from medvid_core.specs import Candidate
 from medvid_standard.planning._choices import write_down
 from medvid_standard.planning._measuring import measure_machine
-from medvid_standard.planning._options import LENGTHS, Option, list_options, rank_options
+from medvid_standard.planning._method import LENGTHS, obtain_parts
+from medvid_standard.planning._options import Option, list_options, rank_options
 from medvid_standard.planning._sizes import LEAST_CEILING
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import list_suitable
@@ -35,11 +36,13 @@ def make_plan(request: PlanRequest) -> Plan:
     data, machine = survey(request.draft, request.folds), Machine.of(accelerator, train.minutes)
     surveying_s = time.monotonic() - began
     candidates = list_suitable(request, data)  # this may call the network, and no plan pays for compiling
+    candidates, notes = obtain_parts(request, candidates)
     if not _explain_estimates(request, machine):
         Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")
         machine = replace(machine, planning_s=surveying_s)
         machine = measure_machine(request, machine, partial(draft_plan, request, candidates, data), accelerator)
-    return accelerator.gather_objects(_plan_among(request, candidates, data, machine))[0]
+    plan = _plan_among(request, candidates, data, machine)
+    return accelerator.gather_objects(replace(plan, notes=(*notes, *plan.notes)))[0]
 
 
 def plan_for(request: PlanRequest, data: Survey, machine: Machine) -> Plan:
@@ -69,7 +72,8 @@ def draft_plan(
 def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Plan:
     options, coarse = list_options(request, candidates, data, machine)
     chosen, notes = _find_available(request, rank_options(options))
-    outlook, advice = ("", ()) if notes else _describe_outlook(request, candidates, chosen, options)
+    has_outlook = not notes and not request.draft.method
+    outlook, advice = _describe_outlook(request, candidates, chosen, options) if has_outlook else ("", ())
     plan, schedule = write_down(request, chosen, coarse, outlook), chosen.schedule
     unused = [choice.reason for choice in chosen.own if choice.settings.get("train.unlabelled") is False]
     timings: dict[str, object] = {}
@@ -86,6 +90,10 @@ def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Sur
 
 def _find_available(request: PlanRequest, ranked: Sequence[Option]) -> tuple[Option, list[str]]:
     """Return the first option whose weights can be had, and a note on each that cannot."""
+    if request.draft.method:
+        schedule = ranked[0].schedule
+        (candidate,), notes = obtain_parts(replace(request, fetch=None), [schedule.candidate])
+        return replace(ranked[0], schedule=replace(schedule, candidate=candidate)), notes
     lacking: dict[str, CheckpointError] = {}
     for option in ranked:
         if (name := option.schedule.candidate.weights) in lacking:

@@ -23,6 +23,8 @@ _RECIPE = Candidate(summary="the model's own recipe", refine="medvid.own._recipe
 def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen."""
     model, theirs, given = request.draft.model, request.draft.weights, request.given
+    if method := request.draft.method:
+        return method.network, method.short
     tasks = {output.task for output in data.outputs}
     able = [each for each in model.candidates or (_RECIPE,) if not each.tasks or tasks <= set(each.tasks)]
     if not able:

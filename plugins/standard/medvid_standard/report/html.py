@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid_core.errors import counted
-from medvid_standard.render.text import as_float, document, duration, metric_name, section, side_by_side, tag
+from medvid_standard.render.text import as_float, document, duration, esc, metric_name, section, side_by_side, tag
 from medvid_standard.report import curves
 from medvid_standard.report._next_round import render_next_round
 from medvid_standard.report._robustness import changes_section
@@ -47,7 +47,7 @@ def write_report(run: RunData, evidence: Evidence) -> Path:
     from medvid_core.io import write_text
 
     path = run.directory / "report.html"
-    more = render_next_round(run.record), curves_section(run)
+    more = _list_differences(run), render_next_round(run.record), curves_section(run)
     parts = [*list_sections(run, evidence, *more), fold(environment_section(run))]
     write_text(path, _make_document(run, parts))
     return path
@@ -133,6 +133,14 @@ def subtitle(run: RunData) -> str:
     if steps:
         parts.append(f"{counted(int(max(steps)), 'step')} in {duration(as_float(run.record.get('seconds')))}")
     return " · ".join([*parts, model["variant"]] if model.get("variant") else parts)
+
+
+def _list_differences(run: RunData) -> str:
+    """Return how a run differs from the published method that it follows; empty if it follows none."""
+    method = run.record.get("method") or {}
+    items = "".join(tag("li", esc(each)) for each in method.get("differences", ()))
+    lead = "State these if you cite the result. Brackets say where a setting comes from."
+    return section(f"Differences from {method.get('source')}", items and tag("ul", items), lead=lead)
 
 
 def _in_thousands(count: float) -> str:

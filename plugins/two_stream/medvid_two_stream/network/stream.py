@@ -8,7 +8,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_core.errors import ConfigError
 from medvid_two_stream.network.inputs import as_pictures
 
 KINETICS_MEAN = (0.43216, 0.394666, 0.37645)
@@ -45,8 +44,8 @@ class Head(nn.Module):
         dropout: probability.
         window: pool over windows of this many frames, rows and columns, one step apart, classify each window and
             average the logits. As the classifier is affine, this equals a mean of the features whose weights over time
-            form a trapezoid (with 17 frames and windows of 8: 1, 2, …, 8, 8, 8, …, 2, 1); fewer frames than the window
-            needs are an error. Dropout is drawn separately for every window. None: the mean over all positions, for any
+            form a trapezoid (with 17 frames and windows of 8: 1, 2, …, 8, 8, 8, …, 2, 1). The window shrinks to fit
+            smaller maps. Dropout is drawn separately for every window. None: the mean over all positions, for any
             size.
         one_logit: two classes from one logit z, as (0, z): softmax is then sigmoid, cross-entropy binary.
         per_frame: do not pool over time; answer for every frame.
@@ -77,23 +76,13 @@ class Head(nn.Module):
                 nn.init.zeros_(self.proj.bias)
 
     def pool(self, maps: Tensor) -> Tensor:
-        """Maps [B,D,T,H,W] -> [B,T',H',W',D]: one position, one per frame, or one per window.
-
-        Raises:
-            ConfigError: the maps are smaller than the window.
-        """
+        """Maps [B,D,T,H,W] -> [B,T',H',W',D]: one position, one per frame, or one per window."""
         if self.norm_of_peaks is not None:
             maps = self.norm_of_peaks(maps.amax((3, 4), keepdim=True))
         if self.window is None:
             return maps.mean((3, 4) if self.per_frame else (2, 3, 4), keepdim=True).permute(0, 2, 3, 4, 1)
-        if any(have < need for have, need in zip(maps.shape[2:], self.window, strict=True)):
-            frames, height, width = self.window
-            raise ConfigError(
-                f"model.compat=true pools features over {frames} frames and {height}x{width} places, and these clips "
-                f"give {maps.shape[2]} frames and {maps.shape[3]}x{maps.shape[4]} places. Use at least {frames} frames "
-                f"(one more where flow is read) of at least {32 * (height - 1) + 1} pixels, or model.compat=false."
-            )
-        return F.avg_pool3d(maps, self.window, stride=1).permute(0, 2, 3, 4, 1)
+        window = [min(side, most) for side, most in zip(self.window, maps.shape[2:], strict=True)]
+        return F.avg_pool3d(maps, window, stride=1).permute(0, 2, 3, 4, 1)
 
     def features(self, maps: Tensor) -> Tensor:
         """Maps [B,D,T,H,W] -> [B,D], or for every frame [B,T,D]."""

@@ -1,0 +1,119 @@
+"""Find a model's published method, and list how the settings of a run differ from it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from medvid.settings.layers import Layers
+from medvid.settings.parsing import expand_short_keys
+from medvid_core.config.resolved import ResolvedConfig, format_value
+from medvid_core.config.sections import typed_section
+from medvid_core.config.settings import CHOSEN, NO_PREPROCESSOR, TOP_LEVEL, EvaluateConfig
+from medvid_core.errors import ConfigError, counted, did_you_mean
+from medvid_core.specs import RANDOM, ModelSpec, PublishedMethod
+
+_SECTIONS = ("model", "preprocess", "clip", "augment", "loss", "optimizer", "schedule", "train")
+"""The sections whose settings make up a method."""
+
+_OF_TRAINING = (
+    *("epochs", "max_steps", "batch_size", "accumulate", "precision", "ema", "patience", "trainable", "calibrate"),
+    *("shrink", "partial_classes", "lesion_threshold", "max_train_cases", "max_clips_per_case"),
+)
+"""The settings of ``train`` that change what a network learns or answers."""
+
+_WITHOUT_EFFECT = ("model.scan_backend", "model.checkpointing", "augment.preset")
+"""The first two change only time and memory, and the last only stands for other settings."""
+
+
+def find_method(model: ModelSpec, name: object) -> PublishedMethod:
+    """Return the method of this name.
+
+    Raises:
+        ConfigError: the model has none of that name.
+    """
+    known = {method.name: method for method in model.methods}
+    if not known:
+        raise ConfigError(f"The model {model.name} has no published method. Leave train.method out.")
+    if str(name) not in known:
+        remedy = did_you_mean(str(name), known).strip() or f"Choose one of {', '.join(known)}."
+        raise ConfigError(f"{remedy} The model {model.name} has no method {name!r}.")
+    return known[str(name)]
+
+
+def add_method(layers: Layers, method: PublishedMethod) -> None:
+    """Add the settings of a method. Its precision is left to the plan, and no teacher draws masks for it."""
+    settings = {key: value for key, value in expand_short_keys(method.settings).items() if key != "train.precision"}
+    layers.add({"train.unlabelled": False, **settings}, f"method {method.name}")
+
+
+def describe_method(composed: ResolvedConfig) -> dict[str, Any] | None:
+    """Return the method of a run with its differences, as the run records them; None if it follows none."""
+    method = composed.method
+    if method is None:
+        return None
+    differences = [*_compare_start(composed, method), *_compare_settings(composed, method), *method.departures]
+    return {"name": method.name, "source": method.source, "differences": differences}
+
+
+def warn_of_namesake(composed: ResolvedConfig) -> list[str]:
+    """Return a note if the run has a preset that is named after a method, and is easily mistaken for it."""
+    preset = composed.config.preset
+    for method in composed.model.methods:
+        if method.name == preset:
+            differences = "; ".join([*_compare_start(composed, method), *_compare_settings(composed, method)])
+            remedy = f"To follow {method.source}, replace preset={preset} with train.method={preset}"
+            return [f"{remedy}. This run differs from it: {differences}"] if differences else []
+    return []
+
+
+def summarise_method(method: Mapping[str, Any]) -> str:
+    """Say in one line what `describe_method` has found."""
+    return f"the method of {method['source']}, with {counted(len(method['differences']), 'difference')}"
+
+
+def method_lines(method: Mapping[str, Any] | None) -> list[str]:
+    """Return the lines that show a method and its differences; none if there is no method."""
+    if not method:
+        return []
+    return [f"follows  {summarise_method(method)}", *(f"differs  {each}" for each in method["differences"])]
+
+
+def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
+    own = composed.weights.name if composed.weights else getattr(composed.weights_file, "name", RANDOM)
+    if own != (published := method.network.weights or RANDOM):
+        yield f"the initial weights are {own} instead of {published}"
+
+
+def _compare_settings(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
+    """Yield a sentence for each setting that the method names, or leaves at its default, and that the run changes."""
+    published = Layers()
+    published.add({"preprocess.name": NO_PREPROCESSOR, "evaluate.at": EvaluateConfig.at, **TOP_LEVEL}, "default")
+    published.add({"clip.frames": composed.model.clip.frames, "clip.size": composed.model.clip.size}, "default")
+    published.add(expand_short_keys(method.settings), method.name)
+    own = composed.settings
+    for key, value in _list_published_values(composed, published):
+        if format_value(own[key]) != format_value(value):
+            origin = composed.origins[key].partition(": ")[0]
+            yield f"{key}={format_value(own[key])} instead of {format_value(value)} ({origin})"
+
+
+def _list_published_values(composed: ResolvedConfig, published: Layers) -> Iterator[tuple[str, Any]]:
+    """Yield the settings of a method in their types. Those of a loss or a preprocessor that was replaced are moot."""
+    for section in _SECTIONS:
+        values = published.section(section)
+        config = getattr(composed.config, section)
+        if section in CHOSEN:
+            name, _ = values.pop("name", (config.name, ""))
+            if name != config.name:
+                yield f"{section}.name", name
+                continue
+            config = config.config
+        for field, value in dataclasses.asdict(typed_section(type(config), section, values)).items():
+            if f"{section}.{field}" not in _WITHOUT_EFFECT and (section != "train" or field in _OF_TRAINING):
+                yield f"{section}.{field}", value
+    if composed.config.train.unlabelled or composed.config.train.unlabelled_data:
+        yield "train.unlabelled", published.get("train.unlabelled")
+    yield "metrics", published.get("metrics")
+    yield "evaluate.at", published.get("evaluate.at")

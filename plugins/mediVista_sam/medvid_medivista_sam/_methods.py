@@ -1,0 +1,123 @@
+"""How MediViSTA's two papers train their networks. Imports no torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from medvid_core.specs import Candidate, PublishedMethod, Settings
+
+_SHARED: Settings = {
+    "loss": "cross-entropy",
+    "metrics": ("dice", "hausdorff", "asd", "temporal-consistency", "auto"),
+    "augment.rotation_deg": 15.0,
+    "augment.translate": 0.05,
+    "augment.scale": 0.15,
+    "augment.brightness": 0.3,
+    "augment.contrast": 0.3,
+}
+
+_FIRST = Candidate(
+    summary="the network of the first paper, on SAM ViT-H",
+    weights="sam-vit-huge",
+    settings={"model.checkpointing": True},
+    cost=400.0,
+    memory=6.0,
+    least_steps=2000,
+)
+
+_SECOND = Candidate(
+    summary="the network of the second paper, on SAM ViT-B",
+    weights="sam-vit-base",
+    settings={"model.checkpointing": True},
+    cost=70.0,
+    memory=4.0,
+    least_steps=2000,
+)
+
+_SHORT_RUN: Settings = {
+    "loss": "dice-ce",
+    "optimizer.name": "muon",
+    "optimizer.weight_decay": 0.05,
+    "optimizer.decay": "weights",
+    "optimizer.clip_norm": 1.0,
+    "schedule.name": "cosine",
+    "schedule.warmup_steps": 20,
+}
+
+_FIRST_SHORT = Candidate(
+    summary="the network of the first paper, on SAM ViT-B",
+    weights="sam-vit-base",
+    settings={**_SHORT_RUN, "model.variant": "vit_b", "model.adapter_start": "identity"},
+    sides=(64, 96, 128),
+    frames=2,
+    cost=45.0,
+    memory=8.0,
+    least_steps=1000,
+    output_stride=2,
+)
+
+_SECOND_SHORT = replace(_SECOND, settings=_SHORT_RUN, sides=(128, 192, 256), frames=2, cost=50.0, memory=12.0)
+
+_UNREAD = "the paper's text could not be read, so the recipe is that of its authors' code and configuration"
+_AUGMENTATION = "the augmentation is not published in full: clips are turned, shifted, zoomed and changed in brightness"
+
+METHODS = (
+    PublishedMethod(
+        name="paper",
+        source="MediViSTA's first paper",
+        settings={
+            **_SHARED,
+            "model.wiring": "paper",
+            "model.variant": "vit_h",
+            "clip.frames": 32,
+            "clip.size": (128, 128),
+            "optimizer.name": "madgrad",
+            "optimizer.lr": 1e-4,
+            "optimizer.weight_decay": 0.0,
+            "schedule.name": "constant",
+            "train.trainable": "figure",
+            "train.epochs": 1000,
+            "train.batch_size": 5,
+        },
+        network=_FIRST,
+        short=_FIRST_SHORT,
+        departures=(
+            _UNREAD,
+            "the blocks are stacked and attend across frames as in its figure, whereas its code uses only the last one",
+            "the learning rate stays constant, since the steps of its decay are not published",
+            _AUGMENTATION,
+        ),
+    ),
+    PublishedMethod(
+        name="fusion",
+        source="MediViSTA's second paper",
+        settings={
+            **_SHARED,
+            "model.wiring": "fusion",
+            "model.variant": "vit_b",
+            "model.low_rank": 32,
+            "clip.frames": 10,
+            "clip.size": (256, 256),
+            "optimizer.name": "adamw",
+            "optimizer.lr": 8e-4,
+            "optimizer.weight_decay": 0.1,
+            "schedule.name": "poly",
+            "schedule.power": 7.0,
+            "schedule.final_lr": 0.0,
+            "schedule.warmup_steps": 250,
+            "train.trainable": "adapters",
+            "train.epochs": 400,
+            "train.batch_size": 2,
+            "train.precision": "fp16",
+        },
+        network=_SECOND,
+        short=_SECOND_SHORT,
+        departures=(
+            _UNREAD,
+            "the block that fuses a frame with its wavelet detail is not published, and is our own design",
+            "the attention over time is scaled and normalised as usual, which its code omits",
+            "training goes on to the end of the schedule, whereas its code stops after three quarters",
+            _AUGMENTATION,
+        ),
+    ),
+)

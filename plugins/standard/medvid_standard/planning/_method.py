@@ -1,0 +1,108 @@
+"""Plan a published method: get its parts, and keep to its paper as far as the time allows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from medvid_core.errors import CheckpointError
+from medvid_core.plan import Choice, PlanRequest
+from medvid_core.specs import RANDOM, Candidate, Settings
+from medvid_standard.planning.survey import Survey
+
+if TYPE_CHECKING:
+    from medvid_standard.planning._options import Option
+
+LENGTHS = {"train.epochs", "train.max_steps"}
+"""If the user gives one of these settings, the budget does not decide when training ends."""
+
+LEAST_SHARE = 0.25
+"""With less than this share of its steps, a paper's recipe gives way to that of a short run."""
+
+_SIZES = ("clip.size", "clip.frames", "clip.per_case", "train.epochs", "train.batch_size")
+"""The settings of a method that the plan of a short run chooses anew."""
+
+
+def fit_method(
+    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, fit: Callable[[Candidate, Settings], Option]
+) -> Option:
+    """Return the paper's own recipe if there is time for enough of it, and else the short run.
+
+    Args:
+        request: its draft has the paper's settings.
+        candidates: the method's ``network`` and ``short``.
+        data: the survey.
+        fit: fits a candidate to the machine, given the paper's settings that must stay.
+    """
+    network, short = candidates
+    method, settings = request.draft.method, request.draft.settings
+    assert method is not None
+    kept = {key: value for key, value in settings.items() if key.startswith("clip.") or key in _SIZES}
+    network = _add_settings(network, {"clip.frames": min(settings["clip.frames"], max(data.longest, data.length))})
+    published = fit(network, kept)
+    schedule = published.schedule
+    epochs = method.settings.get("train.epochs", settings["train.epochs"])
+    all_steps = epochs * schedule.epoch_steps
+    enough_steps = max(LEAST_SHARE * all_steps, min(network.least_steps, all_steps))
+    if request.given.keys() & LENGTHS:
+        if schedule.steps >= enough_steps:
+            return published
+    elif schedule.fits_memory and schedule.affordable_steps >= enough_steps:
+        affordable = min(epochs, schedule.affordable_steps // schedule.epoch_steps)
+        return fit(_add_settings(network, {"train.epochs": max(1, affordable)}), kept)
+    option = fit(short, {key: value for key, value in kept.items() if key not in _SIZES})
+    hours = (schedule.other_s + all_steps * schedule.step_s) / 3600
+    reason = (
+        f"a short run, with a recipe of its own. That of {method.source} would take about {hours:,.1f} hours here. "
+        f"To follow it, set train.epochs={epochs}"
+        + (" and leave train.max_steps out" * ("train.max_steps" in request.given))
+    )
+    return replace(option, own=(Choice("recipe", reason), *option.own))
+
+
+def obtain_parts(request: PlanRequest, candidates: Sequence[Candidate]) -> tuple[Sequence[Candidate], list[str]]:
+    """Download what a method needs with any of these candidates.
+
+    Returns:
+        The candidates, with substitutes for what cannot be had, and a note on these.
+
+    Raises:
+        CheckpointError: something cannot be had, and the user has named the method.
+    """
+    method, first = request.draft.method, candidates[0]
+    if method is None:
+        return candidates, []
+    settings = {**request.draft.settings, **first.settings}
+    downloads: dict[str, Callable[[], object]] = {}
+    if request.obtain and first.weights and all(each.weights == first.weights for each in candidates):
+        downloads["weights"] = partial(request.obtain, first.weights)
+    for key, part in method.parts.items():
+        if request.fetch and settings[key] == method.settings[key]:
+            downloads[key] = partial(request.fetch, part)
+    failures, substitutes = [], {}
+    for key, download in downloads.items():
+        try:
+            download()
+        except CheckpointError as error:
+            failures.append(str(error))
+            substitute = method.substitutes.get(key, RANDOM)
+            substitutes[key] = RANDOM if substitute == first.weights else substitute
+    if not failures:
+        return candidates, []
+    words = " ".join(
+        f"--weights {value}" if key == "weights" else f"{key}={value}" for key, value in substitutes.items()
+    )
+    if request.given.get("train.method"):
+        remedy = f"To go on without, add: {words}\nThe run then lists that among its differences from {method.source}."
+        raise CheckpointError("\n".join([f"train.method={method.name} lacks what it needs.", *failures, remedy]))
+    start = substitutes.pop("weights", None)
+    if start is not None:
+        candidates = [replace(each, weights="" if start == RANDOM else start) for each in candidates]
+    note = f"parts of {method.source} cannot be had, so the run takes {words}. {' '.join(failures)}"
+    return [_add_settings(each, substitutes) for each in candidates], [note]
+
+
+def _add_settings(candidate: Candidate, settings: Settings) -> Candidate:
+    return replace(candidate, settings={**candidate.settings, **settings})

@@ -1,0 +1,82 @@
+"""How the two-stream paper prepares its videos and trains its network. Imports no torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from medvid_core.specs import Candidate, PublishedMethod
+from medvid_standard.pretrained import RESNET50
+from medvid_two_stream._parts import DETECTOR, KINETICS, POSE, RAFT
+from medvid_two_stream.preprocess.config import BACKGROUND
+
+_NETWORK = Candidate(
+    summary="a slow 3D ResNet-50 for each input",
+    weights=KINETICS.name,
+    cost=32.0,
+    memory=3.2,
+    least_steps=2000,
+)
+
+_SHORT = replace(
+    _NETWORK,
+    settings={
+        "preprocess.size": 64,
+        "optimizer.name": "muon",
+        "optimizer.lr": 1e-3,
+        "schedule.name": "cosine",
+        "schedule.warmup": 0.05,
+        "train.patience": 0,
+    },
+    sides=(64,),
+    frames=9,
+    least_steps=400,
+)
+
+METHODS = (
+    PublishedMethod(
+        name="paper",
+        source="the two-stream paper",
+        settings={
+            "model.trunk": "slow_r50",
+            "model.inputs": ("masked-rgb", "flow"),
+            "model.fusion": "separate",
+            "model.compat": True,
+            "preprocess": "gait",
+            "preprocess.person": DETECTOR.name,
+            "preprocess.score": 0.9,
+            "preprocess.who": "shorter",
+            "preprocess.mask": POSE.name,
+            "preprocess.flow": RAFT.name,
+            "preprocess.size": 224,
+            "preprocess.rate": 16.0,
+            "clip.frames": 17,
+            "clip.size": (224, 224),
+            "clip.mean": (0.0, 0.0, 0.0),
+            "clip.std": (1.0, 1.0, 1.0),
+            "augment.horizontal_flip": 0.5,
+            "loss": "two-stream",
+            "optimizer.name": "adam",
+            "optimizer.lr": 1e-4,
+            "optimizer.weight_decay": 0.0,
+            "schedule.name": "constant",
+            "train.epochs": 50,
+            "train.batch_size": 3,
+            "train.patience": 5,
+            "metrics": ("accuracy", "f1", "auroc", "precision", "recall"),
+        },
+        network=_NETWORK,
+        short=_SHORT,
+        parts={"preprocess.person": DETECTOR, "preprocess.mask": POSE, "preprocess.flow": RAFT},
+        substitutes={
+            "weights": RESNET50.name,
+            "preprocess.person": BACKGROUND,
+            "preprocess.mask": BACKGROUND,
+            "preprocess.flow": "dis",
+        },
+        departures=(
+            "the crop around the person is steadied, and frames without a detection are kept",
+            "the checkpoint is chosen on validation patients by both streams, and scored clips are not mirrored",
+            "a video gets one answer, the mean of its clips, whereas the paper scores each clip",
+        ),
+    ),
+)
