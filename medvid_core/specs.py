@@ -155,7 +155,7 @@ class Weights:
             ``repository``, or if users must fetch them by hand.
         page: the web page on which users find them and their terms.
         megabytes: the size of the download; 0 if unknown.
-        sha256: the checksum of the file; empty if unknown.
+        sha256: the checksum of the file, or its first digits if only these are published; empty if unknown.
         terms: the licence in one line. If the authors state several, give the strictest.
         restricted: whether the terms restrict use, for example to research.
         trained_on: the data on which they were trained, in words.

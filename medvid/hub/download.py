@@ -155,6 +155,11 @@ def by_hand(weights: Weights, path: Path) -> str:
     return f"Get {inside}{where} and save it as {path}, or give your copy with --weights FILE."
 
 
+def has_wrong_checksum(file: Path, weights: Weights) -> bool:
+    """Whether a file's SHA-256 differs from the digits that are known of these weights."""
+    return bool(weights.sha256) and not sha256(file).startswith(weights.sha256)
+
+
 def download(weights: Weights, path: Path) -> None:
     """Download a file with a progress bar; it gets its name once it is complete and readable.
 
@@ -167,7 +172,7 @@ def download(weights: Weights, path: Path) -> None:
         file = folder / path.name
         if hub := HubFile.of(weights):
             cached = hub.cached()
-            damaged = cached is not None and weights.sha256 not in ("", sha256(cached))
+            damaged = cached is not None and has_wrong_checksum(cached, weights)
             _link(hub.fetch(again=damaged).resolve(), file)
         elif weights.url.endswith(".zip"):
             _from_url(weights.url, folder / "archive.zip")
@@ -178,7 +183,7 @@ def download(weights: Weights, path: Path) -> None:
             _from_url(weights.url, file)
         if not weights.sha256:
             read_state(file)  # a connection may end early without an error
-        elif sha256(file) != weights.sha256:
+        elif has_wrong_checksum(file, weights):
             raise CheckpointError("its checksum is wrong")
         file.replace(path)
     except (OSError, http.client.HTTPException, zipfile.BadZipFile, KeyError, CheckpointError) as error:

@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from medvid.hub.download import HubFile, by_hand, download
+from medvid.hub.download import HubFile, by_hand, download, has_wrong_checksum
 from medvid.hub.runs import choose_model_file
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.io import checkpoint
@@ -68,7 +68,7 @@ class Found:
         if not self.present:
             _ask(self.listed, self.path, agreed)
         path = self.path if self.path.is_file() else _obtain(self.listed, self.path)
-        if self.listed.sha256 and sha256(path) != self.listed.sha256:
+        if has_wrong_checksum(path, self.listed):
             raise CheckpointError(
                 f"{path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
                 "try again."
@@ -127,8 +127,8 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
     state |= unwrap_state(state)
     alike = [weights for weights in listed.values() if source in (None, weights.source) and _has_keys(state, weights)]
     alike = list(_first(alike, "file").values())  # several models may list one file
-    digest = sha256(given) if any(weights.sha256 for weights in alike) else None
-    same = [weights for weights in alike if weights.sha256 == digest]
+    digest = sha256(given) if any(weights.sha256 for weights in alike) else ""
+    same = [weights for weights in alike if weights.sha256 and digest.startswith(weights.sha256)]
     if not same and (other := _recognised(models, given)) and source in (None, other.source):
         return Found(given, other.source, other)
     name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash

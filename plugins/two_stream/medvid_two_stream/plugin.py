@@ -159,6 +159,8 @@ _WEIGHTS = (
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """The two-stream network and its baselines."""
+    from medvid_two_stream._parts import KINETICS
+
     network, config = "medvid_two_stream.network", "medvid_two_stream.config"
     return [
         ModelSpec(
@@ -193,7 +195,7 @@ def medvid_models() -> list[ModelSpec]:
                 upstream=_UPSTREAM,
                 code_license="Apache-2.0",
                 weights_license=_WEIGHTS,
-                weights=_RESNETS,
+                weights=(*_RESNETS, KINETICS),
                 reproduced=(
                     "logits, losses and gradients of the original code, in all six of its combinations, on random "
                     "weights (preset=original). The paper's scores are not reproduced, because its videos are private"

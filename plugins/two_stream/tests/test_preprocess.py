@@ -390,7 +390,7 @@ def test_absent_weights_are_asked_for_by_name(no_cache, key, name, file, entry, 
     text = str(error.value)
     assert text.startswith(f"preprocess.{key}={name} needs its published weights, the file {file} ({entry})")
     assert f'-o "{no_cache / file}" https://download.pytorch.org/models/{file}`' in text
-    assert f"Without weights: preprocess.{key}={free}" in text
+    assert f"trained without weights: preprocess.{key}={free}" in text
 
 
 def test_weights_are_found_and_belong_to_the_key(no_cache):

@@ -14,13 +14,13 @@ import numpy as np
 from medvid_core.arrays import Array
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.packages import install_command
-from medvid_core.specs import Weights
 from medvid_core.weights import downloads
 from medvid_standard.prepare import Made, Work
+from medvid_two_stream._parts import POSE, POSE_ADDRESS
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess._poses import LANDMARKS
 from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, crop, overlaps, together
-from medvid_two_stream.preprocess.config import GIVEN, POSES, GaitConfig
+from medvid_two_stream.preprocess.config import GIVEN, GaitConfig
 from medvid_two_stream.preprocess.pose_process import PoseProcess
 from medvid_two_stream.preprocess.weights import advise_fetching
 
@@ -34,18 +34,8 @@ _SIDE = 256
 """The side of the square in which the pose of a tracked person is found, however small the prepared video is."""
 
 _FINER = 3  # masks are drawn so many times as large, for soft edges
-_ADDRESS = "https://storage.googleapis.com/mediapipe-models/pose_landmarker/{0}/float16/1/{0}.task"
 
-PLANNED = Weights(
-    name=POSES[0],
-    source="",
-    file=f"{POSES[0]}.task",
-    url=_ADDRESS.format(POSES[0]),
-    page="https://ai.google.dev/edge/mediapipe/solutions/vision/pose_landmarker",
-    megabytes=9,
-    sha256="5134a3aad27a58b93da0088d431f366da362b44e3ccfbe3462b3827a839011b1",
-    terms="Apache-2.0",
-)
+PLANNED = POSE
 """The pose network that plans download."""
 
 
@@ -97,7 +87,7 @@ class Landmarker:
             return found
         raise ConfigError(
             f"preprocess.{self.key}={self.name} needs the file {found.name}. "
-            f"{advise_fetching(_ADDRESS.format(self.name), found)} {self.instead}"
+            f"{advise_fetching(POSE_ADDRESS.format(self.name), found)} {self.instead}"
         )
 
     def settings(self) -> Mapping[str, Any]:

@@ -1,4 +1,4 @@
-"""Networks of torchvision with their published weights: from a file at hand, never downloaded, never at random."""
+"""Networks of torchvision with their published weights: from the folder of downloads, and never at random."""
 
 from __future__ import annotations
 
@@ -73,10 +73,11 @@ class Published:
         found = downloads() / self.file
         if found.is_file():
             return found
+        substitutes = " or ".join(f"preprocess.{self.key}={name}" for name in self.free)
         raise ConfigError(
             f"preprocess.{self.key}={self.name} needs its published weights, the file {self.file} "
             f"({type(self.entry).__module__}.{self.entry}). {advise_fetching(self.entry.url, found)} "
-            f"Without weights: {' or '.join(f'preprocess.{self.key}={name}' for name in self.free)}."
+            f"A new model can be trained without weights: {substitutes}."
         )
 
     def settings(self) -> Mapping[str, Any]:
