@@ -137,9 +137,7 @@ def _sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
     )
 
 
-def _sam_on_hub(
-    variant: str, size: str, *, width: int, megabytes: int = 0, pinned: tuple[str, str] = ("", "")
-) -> Weights:
+def _sam_on_hub(variant: str, size: str, *, width: int, megabytes: int, pinned: tuple[str, str]) -> Weights:
     """SAM as transformers stores it; ``pinned`` holds the commit and the file's checksum."""
     return Weights(
         name=f"sam-vit-{size}",
@@ -214,12 +212,20 @@ _SAM_BASE = (
     "70c1a07f894ebb5b307fd9eaaee97b9dfc16068f",
     "892c410e496344e527255ccdcb2cb7244a609acb5389c7c4fdba1288f861c579",
 )
+_SAM_LARGE = (
+    "6851e0441005b0fb96f2cc4dfac472f3d1b14af1",
+    "a57e1b13cd1545938dfcbc9fb26df7f60de6650237a9383382a874a623564b81",
+)
+_SAM_HUGE = (
+    "87aecf0df4ce6b30cd7de76e87673c49644bdf67",
+    "edfb0462392541fca9af44ff039bfb32dbd0c939997f3abb77a26e23af7afd7c",
+)
 
 # files without a checksum are those that we could not download to verify them
 _SAM_WEIGHTS = (
     _sam_on_hub("vit_b", "base", width=768, megabytes=375, pinned=_SAM_BASE),
-    _sam_on_hub("vit_l", "large", width=1024),
-    _sam_on_hub("vit_h", "huge", width=1280),
+    _sam_on_hub("vit_l", "large", width=1024, megabytes=1249, pinned=_SAM_LARGE),
+    _sam_on_hub("vit_h", "huge", width=1280, megabytes=2564, pinned=_SAM_HUGE),
     _sam("vit_b", "sam_vit_b_01ec64.pth", width=768, megabytes=375),
     _sam("vit_l", "sam_vit_l_0b3195.pth", width=1024, megabytes=1250),
     _sam("vit_h", "sam_vit_h_4b8939.pth", width=1280, megabytes=2564),

@@ -10,7 +10,7 @@ from medvid.settings import accepts_settings
 from medvid_core.config import derive_settings
 from medvid_core.errors import ConfigError
 from medvid_core.plan import PlanRequest
-from medvid_core.specs import Candidate, Settings, resolve
+from medvid_core.specs import Candidate, Settings, Weights, resolve
 from medvid_standard.planning import rules
 from medvid_standard.planning._rate import classify_segments
 from medvid_standard.planning.survey import Survey
@@ -70,9 +70,26 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
             size = candidate.sides * 2
         return not size or "clip.size" not in given or tuple(size) == tuple(request.draft.config.clip.size)
 
+    if not any(map(fits, pretrained)) and (adapted := _adapt_weights(pretrained, card, given)):
+        return adapted  # none with random weights: the user's network would be no quicker without its own
     able = [each for each in able if fits(each)] or able
     sized = [each for each in able if takes_size(each)]
     return sized if any(each.weights for each in sized) else able  # a size alone costs no pretraining
+
+
+def _adapt_weights(candidates: list[Candidate], card: dict[str, Weights], given: Settings) -> list[Candidate]:
+    """Give candidates the card's weights from the same source for the user's network; leave out those that get none."""
+    adapted = []
+    for candidate in candidates:
+        usual = card[candidate.weights]
+        changed = {key: given[key] for key in usual.settings if key.startswith("model.") and key in given}
+        alike = [each for each in card.values() if each.source == usual.source and each.address]
+        if name := next((each.name for each in alike if each.settings == {**usual.settings, **changed}), ""):
+            summary = candidate.summary
+            if not changed.keys() & candidate.settings.keys():  # otherwise, the plan itself names the other network
+                summary = f"{name}, with the recipe and the time estimate of: {summary}"
+            adapted.append(dataclasses.replace(candidate, weights=name, summary=summary))
+    return adapted
 
 
 def _choose_published_or_not(request: PlanRequest, candidates: list[Candidate]) -> list[Candidate]:

@@ -446,6 +446,18 @@ def test_another_encoder_does_not_get_these_weights():
     assert reason(plan, "network").startswith("convnext_atto, with the recipe and the time estimate of: ")
 
 
+@pytest.mark.parametrize("words", [("preset=auto",), ("train.published_network=true",)])
+@pytest.mark.parametrize(("variant", "name"), [("vit_l", "sam-vit-large"), ("vit_h", "sam-vit-huge")])
+def test_another_variant_gets_its_own_weights_or_is_refused(variant, name, words):
+    words = (*words, f"model.variant={variant}")
+    plan, config = planned(MASKS, *words, model="medivista-sam")
+    assert (plan.weights, config.model.config.variant) == (name, variant)
+    assert reason(plan, "network").startswith(f"{name}, with the recipe")
+    assert not planned(MASKS, *words, model="medivista-sam", obtain=None)[0].weights
+    with pytest.raises(CheckpointError, match=name):
+        planned(MASKS, *words, model="medivista-sam", lacking=(name,))
+
+
 @pytest.mark.parametrize("name", ["sam-vit-base", "sam-vit-b"])
 def test_the_same_weights_in_another_format_get_the_same_plan(name):
     registry, words = plugins.registry(), ("preset=auto",)
