@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 
 from torch import nn
@@ -42,7 +42,9 @@ def on_training(session: Session, start: Start) -> list[str]:
         MedvidError: the loss cannot learn from these cases.
     """
     data, anew = session.data, start.past is None and start.weights is None
-    notes = _frozen_at_random(session.network) if anew and not is_own(session.info.name) else []
+    notes = []
+    if anew and not is_own(session.info.name):
+        notes += [*_explain_random_start(session), *_frozen_at_random(session.network)]
     if data.fallen and start.past is None:
         notes.append(
             f"{len(data.fallen)} case(s) of the given parts cannot be used and are skipped; the parts are otherwise "
@@ -105,6 +107,23 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[str]:
                 "patients with their ids. Add patients, or hold out more in the run that makes the weights (split.test)"
             )
     return notes
+
+
+def _explain_random_start(session: Session) -> list[str]:
+    """Say that a network starts at random if weights for it are listed, or the user has chosen one that has none."""
+    composed = session.composed
+    if session.info.weights or composed.config.preset in ("tiny", "small"):  # their sizes fit no published weights
+        return []
+    own = {f"model.{name}": value for name, value in asdict(composed.config.model.config).items()}
+    needs = {each.name: own.keys() & each.settings.keys() for each in composed.model.card.weights}
+    typed = [key for key in sorted(set().union(*needs.values())) if composed.origins.get(key) == "command line"]
+    if composed.plan and not typed:  # the plan gives its own reason
+        return []
+    for weights in composed.model.card.weights:
+        if needs[weights.name] and all(own[key] == weights.settings[key] for key in needs[weights.name]):
+            return [f"the network starts from random weights. For published ones, use --weights {weights.name}"]
+    chosen = " ".join(f"{key}={own[key]}" for key in typed)
+    return [f"the network starts from random weights: no published ones are listed for {chosen}"] if typed else []
 
 
 def _frozen_at_random(model: nn.Module) -> list[str]:
