@@ -23,6 +23,12 @@ _NEED_ENCODER = (
     "clip_statistics",
 )
 
+TO_VARIANT = "set preset=auto, and leave out train.published_network, train.method and SegFormer's weights and settings"
+"""The advice that leads from any Vivim on SegFormer to medvid's variant."""
+
+TO_SEGFORMER = "leave out model.encoder and its weights, and set train.published_network=true in place of any preset"
+"""The advice that leads back."""
+
 VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingProxyType(
     {
         "mit_b0": ((2, 2, 2, 2), (32, 64, 160, 256), 256),
@@ -143,12 +149,18 @@ class VivimConfig:
         for name in _NEED_ENCODER:
             if not self.encoder and getattr(self, name) != getattr(VivimConfig, name):
                 raise ConfigError(
-                    f"model.{name} needs a timm network. Add preset=auto, or name one with model.encoder."
+                    f"model.{name} needs a timm network, and the published Vivim is built on SegFormer. Leave "
+                    f"model.{name} out. Or, for medvid's variant, {TO_VARIANT}."
                 )
-        if self.encoder and (self.edge or self.details):
+        if self.encoder and self.edge:
             raise ConfigError(
-                f"model.encoder={self.encoder} has no edge branch and needs no details. Set model.edge=false and "
-                "model.details=0, or leave model.encoder out. If the plan has set it, add --weights segformer-b3."
+                f"model.encoder={self.encoder} has no edge branch. Leave out model.edge and loss.edge. Or, for the "
+                f"published network, {TO_SEGFORMER}."
+            )
+        if self.encoder and self.details:
+            raise ConfigError(
+                f"model.encoder={self.encoder} needs no details. Set model.details=0, or leave model.encoder out. If "
+                "the plan has set it, add --weights segformer-b3."
             )
         if self.variant not in VARIANTS:
             raise ConfigError(

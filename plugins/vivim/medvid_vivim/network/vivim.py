@@ -11,11 +11,11 @@ from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
-from medvid_vivim.config import VivimConfig
+from medvid_vivim.config import TO_VARIANT, VivimConfig
 from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import Details, Outlines
 from medvid_vivim.network.mamba import mamba_stages, over_clips
-from medvid_vivim.network.pyramid import NOT_CAUSAL, PyramidVivim
+from medvid_vivim.network.pyramid import PyramidVivim
 from medvid_vivim.network.segformer import MixTransformer
 
 EDGE_OUTPUT = "edge"
@@ -72,7 +72,10 @@ class Vivim(nn.Module):
 
     def initial_state(self, clips: int) -> NoReturn:
         """Refuse to stream, with a `ConfigError`."""
-        raise ConfigError(NOT_CAUSAL)
+        raise ConfigError(
+            "Vivim on SegFormer, the published network, is not causal and cannot stream. Use medvid-run predict. Or "
+            f"train medvid's variant with model.causal=true: {TO_VARIANT}."
+        )
 
     def start_as_published(self) -> None:
         """Let the details add nothing at first, so that published weights start with what they were trained to do."""
@@ -148,9 +151,11 @@ def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | Pyram
         raise ConfigError(
             f"With model.edge, the output {EDGE_OUTPUT!r} is Vivim's own; name the segmentation otherwise."
         )
-    if (config.causal or config.temporal_stage) and not (config.temporal_stage and config.encoder):
+    if (config.causal or config.temporal_stage) and not config.encoder:
         raise ConfigError(
-            "Add preset=auto model.temporal_stage=true. Only a Vivim with model.encoder can have a temporal stage, "
-            "and only one with that stage can be causal."
+            "Vivim on SegFormer, the published network, has no temporal stage and cannot stream. Leave out "
+            f"model.causal and model.temporal_stage. Or, for medvid's variant, {TO_VARIANT}."
         )
+    if config.causal and not config.temporal_stage:
+        raise ConfigError("Add preset=auto model.temporal_stage=true. Only a Vivim with that stage can be causal.")
     return (PyramidVivim if config.encoder else Vivim)(config, outputs[0])
