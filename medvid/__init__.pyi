@@ -28,13 +28,13 @@ from ._framework import Task as Task
 from ._framework import TaskSpec as TaskSpec
 from ._framework import Weights as Weights
 from ._framework import config_from_upstream as config_from_upstream
-from ._framework import create_model as create_model
 from ._framework import hookimpl as hookimpl
 from ._framework import import_weights as import_weights
 from ._framework import list_models as list_models
 from ._framework import on_host as on_host
 from ._framework import read_images as read_images
 from ._framework import send as send
+from ._models import create_model as create_model
 from ._plain_loss import PlainLoss as PlainLoss
 from .api import clips as clips
 from .api import evaluate as evaluate

@@ -13,8 +13,10 @@ import torch
 from huggingface_hub import constants
 from safetensors.torch import save
 
+from medvid import create_model
 from medvid.hub.published import find
-from medvid_core import Card, CheckpointError, ModelSpec, Weights
+from medvid_core import Card, CheckpointError, ModelSpec, OutputSpec, Weights
+from medvid_core.models.build import model_spec
 
 CONTENT, COMMIT = save({"w": torch.ones(3)}), "c" * 40
 LISTED = Weights(
@@ -87,6 +89,24 @@ def test_the_pinned_file_is_downloaded_once_with_the_token(mirror, change):
         (path,) = set(pool.map(lambda _: found(**change).fetch(), range(3)))
     assert (path.name, path.read_bytes()) == ("theirs.safetensors", CONTENT)
     assert gets(mirror) == [(f"/lab/net/resolve/{COMMIT}/model.safetensors", "Bearer mine")]
+
+
+@pytest.mark.slow
+def test_segformer_arrives_with_consent_and_loads(mirror, monkeypatch, tmp_path):
+    output = OutputSpec(name="mask", task="segmentation", classes=("a",))
+    ours = create_model("vivim", outputs=[output]).state_dict()
+    names = {"encoder.downsample_layers.": "segformer.encoder.", "decoder.": "decode_head."}
+    state = {names[part] + key.removeprefix(part): ours[key] for key in ours for part in names if key.startswith(part)}
+    torch.save(state, tmp_path / "served.bin")
+    mirror.content = (tmp_path / "served.bin").read_bytes()
+    monkeypatch.setitem(globals(), "CONTENT", mirror.content)
+    wanted = find([model_spec("vivim")], Path("segformer-b3"))
+    with pytest.raises(CheckpointError, match="add --yes"):
+        wanted.fetch()
+    assert not mirror.asked
+    model = create_model("vivim", outputs=[output], checkpoint=wanted.fetch(agreed=True))
+    assert model.medvid.weights["name"] == "segformer-b3"
+    assert all(torch.equal(model.state_dict()[key], ours[key]) for key in ours if key.startswith(tuple(names)))
 
 
 def test_a_file_in_either_cache_needs_neither_network_nor_consent(mirror, monkeypatch, tmp_path):
