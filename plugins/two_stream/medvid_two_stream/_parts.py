@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from medvid_core.specs import Weights
-from medvid_two_stream.preprocess.config import POSES
 
 POSE_ADDRESS = "https://storage.googleapis.com/mediapipe-models/pose_landmarker/{0}/float16/1/{0}.task"
 
@@ -27,10 +26,10 @@ DETECTOR = _describe_torchvision_file("fasterrcnn_resnet50_fpn", "fasterrcnn_res
 RAFT = _describe_torchvision_file("raft_large", "raft_large_C_T_SKHT_V2", "ff5fadd5", 21)
 
 POSE = Weights(
-    name=POSES[0],
+    name="pose_landmarker_full",
     source="",
-    file=f"{POSES[0]}.task",
-    url=POSE_ADDRESS.format(POSES[0]),
+    file="pose_landmarker_full.task",
+    url=POSE_ADDRESS.format("pose_landmarker_full"),
     page="https://ai.google.dev/edge/mediapipe/solutions/vision/pose_landmarker",
     megabytes=9,
     sha256="5134a3aad27a58b93da0088d431f366da362b44e3ccfbe3462b3827a839011b1",
