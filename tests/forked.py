@@ -24,6 +24,22 @@ import torch
 LIBRARIES = ("torch", "torchvision", "accelerate", "monai", "timm", "av", "numba", "matplotlib.figure")
 PATIENCE_S = 900
 
+KILLED_AT_STEP_TWO = """
+import os, sys
+from medvid.cli.main import main
+from medvid_core.training.session import Session
+
+def save(session, write=Session.save):
+    write(session)
+    session.accelerator.wait_for_everyone()
+    if session.state.step == 2:
+        os._exit(9)
+
+Session.save = save
+main(sys.argv[1:])
+"""
+"""A script that runs medvid-run, and dies after the checkpoint of the second step."""
+
 
 def _context():
     if sys.platform != "linux" or torch.cuda.is_available():  # neither CUDA nor Apple's libraries survive a fork

@@ -140,9 +140,8 @@ def compose(
     planned = {key: value for choice in (plan or Plan()).choices for key, value in choice.settings.items()}
     method_name = user.get("train.method") or planned.get("train.method")
     method = find_method(model_spec, method_name) if method_name else None
-    if method and preset != AUTO_PRESET:
-        cause = f"preset={preset}" if user.get("preset") else "this command, which makes no plan"
-        raise ConfigError(f"train.method={method.name} does not go with {cause}. Leave one of them out.")
+    if method and user.get("preset") not in (None, AUTO_PRESET):
+        raise ConfigError(f"train.method={method.name} does not go with preset={preset}. Leave one of them out.")
 
     # 2. Collect their defaults.
     is_installed = normalise(recipe_dataset) in registry.names("dataset")

@@ -148,29 +148,13 @@ def test_a_cache_keeps_each_precision_apart(vtus, tmp_path):
     assert len(list(tmp_path.glob("features/**/features.safetensors"))) == 3
 
 
-DYING = """
-import os, sys
-from medvid.cli.main import main
-from medvid_core.training.session import Session
-
-def save(session, write=Session.save):
-    write(session)
-    session.accelerator.wait_for_everyone()
-    if session.state.step == 2:
-        os._exit(9)
-
-Session.save = save
-main(sys.argv[1:])
-"""
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("words", "processes"), [(SAM, 1), (VIVIM, 2)], ids=["features", "two processes"])
 def test_a_killed_run_resumes_to_the_bit(forked, tmp_path, words, processes):
     run = forked.run if processes == 1 else forked.run_two
     words = (*words, *SHORT, *BOTH)
     run("-m", "medvid", *words, "cache=first", "--out", "whole", cwd=tmp_path)
-    run("-c", DYING, *words, "cache=second", "--out", "killed", cwd=tmp_path, check=False)
+    run("-c", forked.KILLED_AT_STEP_TWO, *words, "cache=second", "--out", "killed", cwd=tmp_path, check=False)
     assert not (tmp_path / "killed" / "model.safetensors").exists()
     run("-m", "medvid", "--resume", "killed", "cache=third", cwd=tmp_path)
     resumed, whole = (load_file(tmp_path / name / "model.safetensors") for name in ("killed", "whole"))

@@ -36,7 +36,7 @@ def plan(model, output, *words):
     [
         ("vivim", MASK, "segformer-b3"),
         pytest.param("medivista-sam", MASK, "sam-vit-base", marks=pytest.mark.exhaustive),
-        pytest.param("two-stream", LABEL, "resnet50", marks=pytest.mark.exhaustive),
+        pytest.param("two-stream", LABEL, "slow-r50-kinetics", marks=pytest.mark.exhaustive),
     ],
 )
 def test_the_command_that_a_variant_names_plans_the_published_network(model, output, weights):
@@ -85,10 +85,10 @@ def test_the_published_network_is_refused_where_it_cannot_be_planned():
 
 
 @pytest.mark.slow
-def test_the_published_network_is_refused_beside_the_settings_of_another():
+def test_the_published_network_takes_the_settings_of_the_user():
     words = ["dataset.cases=4", "train.published_network=true", "train.minutes=600", "model.details=8"]
-    with pytest.raises(ConfigError, match=r"has no effect with the network of your model\.… settings"):
-        TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True)._composed()
+    composed = TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True)._composed()[0]
+    assert (composed.config.train.method, composed.config.model.config.details) == ("paper", 8)
 
 
 @pytest.mark.slow
@@ -107,7 +107,7 @@ def test_a_run_names_its_variant_and_what_a_setting_has_cost(medvid, capsys, vtu
     )
     shown = capsys.readouterr().err
     assert "train.minutes has no effect without preset=auto" in shown
-    assert "variant  medvid's variant of Vivim, a U-Net on test_resnet with Mamba layers. For the published" in shown
+    assert "variant  medvid's variant of Vivim, a U-Net on test_resnet with Mamba layers. The published" in shown
     assert "because of model.encoder, this run uses preset=full, and has no time budget, planned sizes or pre" in shown
     assert "variant of Vivim, a U-Net on test_resnet" in (tmp_path / "run" / "report.html").read_text("utf-8")
 

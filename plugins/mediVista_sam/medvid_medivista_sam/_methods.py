@@ -47,7 +47,20 @@ _SHORT_RUN: Settings = {
 _FIRST_SHORT = Candidate(
     summary="the network of the first paper, on SAM ViT-B",
     weights="sam-vit-base",
-    settings={**_SHORT_RUN, "model.variant": "vit_b", "model.adapter_start": "identity"},
+    settings={
+        **_SHORT_RUN,
+        "model.variant": "vit_b",
+        "model.adapter_start": "identity",
+        "optimizer.lr": 1e-2,
+        # This rate is that of the narrow convolutions. The wider a layer is, the less of it does it bear.
+        "optimizer.lr_scale": {
+            "image_encoder.blocks": 0.01,
+            "image_encoder.stem.levels.4": 0.1,
+            "image_encoder.out_conv": 0.2,
+            "mask_decoder.transformer": 0.03,
+        },
+        "train.batch_size": 4,
+    },
     sides=(64, 96, 128),
     frames=2,
     cost=45.0,

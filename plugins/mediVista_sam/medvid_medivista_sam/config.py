@@ -205,7 +205,7 @@ def describe_variant(config: Settings) -> str:
         difference = "with layers of our own around an intact SAM"
     else:
         return ""
-    return f"medvid's variant of MediViSTA-SAM, {difference}. For the published method, train with train.method=paper"
+    return f"medvid's variant of MediViSTA-SAM, {difference}. The published method is train.method=paper"
 
 
 def count_channels(config: MediViSTAConfig) -> int:

@@ -314,7 +314,7 @@ def describe_variant(config: Mapping[str, Any]) -> str:
     if trunk == TrunkConfig.trunk and is_usual:
         return ""
     difference = f"with the trunk {trunk}" + ("" if is_usual else " at another size")
-    return f"medvid's variant of two-stream, {difference}. For the published method, train with train.method=paper"
+    return f"medvid's variant of two-stream, {difference}. The published method is train.method=paper"
 
 
 def implies(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -87,18 +87,34 @@ NETWORK = Candidate(
     output_stride=4,
 )
 
+_WIDE_LAYERS = (
+    "*.block.[23].*",
+    "*.patch_embeddings.[23].*",
+    "encoder.stages.[23].*",
+    "*.linear_c.[23].*",
+    "*.linear_fuse.*",
+)
+"""The last two stages and their way into the decoder. At the rate that suits the narrow layers, they learn nothing."""
+
 _SHORT_RUN: Settings = {
-    "optimizer.name": "adamw",
-    "optimizer.lr": 3e-4,
+    "model.start": "shallow",
+    "augment.rotation_deg": 15.0,
+    "augment.scale": 0.15,
+    "augment.translate": 0.05,
+    "optimizer.name": "muon",
+    "optimizer.lr": 2e-3,
+    "optimizer.lr_scale": dict.fromkeys(_WIDE_LAYERS, 0.1),
+    "optimizer.weight_decay": 0.05,
+    "optimizer.decay": "weights",
     "optimizer.clip_norm": 1.0,
     "schedule.unit": "step",
     "schedule.warmup": 0.05,
 }
 
-_SHORT = replace(NETWORK, settings=_SHORT_RUN, least_steps=600)
+_SHORT = replace(NETWORK, settings=_SHORT_RUN, frames=3, least_steps=400)
 
 _ON_ALL_FRAMES: Settings = {"loss.frames": "all", "clip.blend": "mean", "clip.sampling": "random"}
-"""A step learns from five frames for the price of one, and scoring takes a fifth of the time."""
+"""A step learns from all its frames at no further cost, and scoring needs no window for each frame."""
 
 _SHORT_ON_ALL_FRAMES = replace(_SHORT, settings={**_SHORT_RUN, **_ON_ALL_FRAMES})
 

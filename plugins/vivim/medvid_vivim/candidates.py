@@ -136,4 +136,4 @@ def describe_variant(config: Settings) -> str:
         difference = "of another size"
     else:
         return ""
-    return f"medvid's variant of Vivim, {difference}. For the published method, train with train.method=paper"
+    return f"medvid's variant of Vivim, {difference}. The published method is train.method=paper"

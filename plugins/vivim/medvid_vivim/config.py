@@ -26,7 +26,7 @@ _NEED_ENCODER = (
 TO_VARIANT = "set preset=auto, and leave out train.published_network, train.method and SegFormer's weights and settings"
 """The advice that leads from any Vivim on SegFormer to medvid's variant."""
 
-TO_SEGFORMER = "leave out model.encoder and its weights, and set train.published_network=true in place of any preset"
+TO_SEGFORMER = "leave out model.encoder and its weights, and set train.method=paper in place of any preset"
 """The advice that leads back."""
 
 VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingProxyType(
@@ -107,6 +107,9 @@ class VivimConfig:
             for ``train.temporal_steps``.
         causal: the temporal stage uses only earlier frames, so that it also works in a live stream. With
             ``preset=auto``, it turns ``temporal_stage`` on, unless you start from a trained model that has none.
+        start: the initial weights of the network on SegFormer, where published ones do not replace them: ``published``;
+            or ``shallow``, with which every block begins as the identity, and the masks begin as background. A short
+            run then learns much faster.
     """
 
     variant: str = "mit_b3"
@@ -142,6 +145,7 @@ class VivimConfig:
     clip_statistics: bool = False
     temporal_stage: bool = False
     causal: bool = False
+    start: str = "published"
 
     def __post_init__(self) -> None:
         if self.coarsest not in (8, 16, 32):
@@ -184,6 +188,7 @@ class VivimConfig:
             "mamba_drop_path_by": ("layer", "stage"),
             "edge_head": ("released", "paper"),
             "mamba_start": ("published", "identity"),
+            "start": ("published", "shallow"),
         }
         for name, allowed in choices.items():
             if getattr(self, name) not in allowed:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import torch
+from torch import nn
+
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig
 from medvid_medivista_sam.network.decoder import MaskDecoder
@@ -38,4 +41,8 @@ def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA
     up = transposed_convs(EMBEDDING, UP_STAGES) if sam_up else UpPath(EMBEDDING)
     channels = EMBEDDING >> (UP_STAGES + 1) if sam_up else UpPath.channels
     decoder = MaskDecoder(len(output.classes), EMBEDDING, shape.decoder_mlp, up, channels)
-    return MediViSTA(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
+    network = MediViSTA(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
+    for layer in encoder.modules():
+        if isinstance(layer, nn.Conv2d):  # as the tokens are laid out, so that no step has to reorder the weights
+            layer.weight.data = layer.weight.data.contiguous(memory_format=torch.channels_last)
+    return network

@@ -224,28 +224,32 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
             return cast(Tensor, self.proj(self._attend(q, k, v)))
         if height % window or width % window:
             blanks = self.qkv(x.new_zeros(1, x.shape[3])).chunk(3, -1)
-            q, k, v = (_filled(part, blank, window) for part, blank in zip((q, k, v), blanks, strict=True))
+            k, v = _filled(k, blanks[1], window), _filled(v, blanks[2], window)
+            if max(height, width) <= window:  # in a single window, the padding needs no queries
+                return cast(Tensor, self.proj(self._attend(q, k, v)))
+            q = _filled(q, blanks[0], window)
         y = self._attend(*(window_partition(part, window)[0] for part in (q, k, v)))
         return cast(Tensor, self.proj(window_unpartition(y, window, (height, width), q.shape[1:3])))
 
     def _attend(self, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        """Three times [M,h,w,D] -> [M,h,w,D]."""
-        height, width = q.shape[1:3]
+        """Queries [M,h,w,D] -> [M,h,w,D]. The grid of the keys and values may go on below and to the right."""
+        asked = q.shape[1:3]
+        height, width = k.shape[1:3]
         q, k, v = (by_head(part.flatten(1, 2), self.num_heads) for part in (q, k, v))
         if not self.use_rel_pos:
-            return torch.unflatten(joined(F.scaled_dot_product_attention(q, k, v)), 1, (height, width))
-        places = torch.unflatten(q, 2, (height, width))
-        rows = torch.einsum("mnhwc,hrc->mnhwr", places, self._by_distance(height, self.rel_pos_h))
-        columns = torch.einsum("mnhwc,wsc->mnhws", places, self._by_distance(width, self.rel_pos_w))
+            return torch.unflatten(joined(F.scaled_dot_product_attention(q, k, v)), 1, asked)
+        places = torch.unflatten(q, 2, asked)
+        rows = torch.einsum("mnhwc,hrc->mnhwr", places, self._by_distance(height, self.rel_pos_h)[: asked[0]])
+        columns = torch.einsum("mnhwc,wsc->mnhws", places, self._by_distance(width, self.rel_pos_w)[: asked[1]])
         terms, codes = torch.cat([rows, columns], -1).flatten(2, 3), self._codes(height, width, k)
         if height * width <= FEW_TOKENS and not terms.requires_grad:
             y = F.scaled_dot_product_attention(q, k, v, terms @ codes.T)  # faster than broadcasting short rows
-            return torch.unflatten(joined(y), 1, (height, width))
+            return torch.unflatten(joined(y), 1, asked)
         q = torch.cat([q * self.scale, terms], -1)
         k = torch.cat([k, codes.expand(*k.shape[:2], -1, -1)], -1)
         # the fused kernels need values as wide as keys
         y = F.scaled_dot_product_attention(q, k, F.pad(v, (0, height + width)), scale=1.0)[..., : v.shape[-1]]
-        return torch.unflatten(joined(y), 1, (height, width))
+        return torch.unflatten(joined(y), 1, asked)
 
     @staticmethod
     def _by_distance(size: int, table: Tensor) -> Tensor:

@@ -68,8 +68,9 @@ class MultiScaleGate(nn.Module):
 
     def forward(self, x: Tensor, checkpointing: bool = False) -> Tensor:
         """[M,C,H,W] -> [M,C,H,W]."""
-        scales = torch.cat([run(part, checkpointing, x) for part in (self.point, self.plain, self.dilated)], 1)
-        return cast(Tensor, x * self.vote(F.relu(scales, inplace=True)).sigmoid())
+        # ReLU comes first, since batch norm is slow on the slices that a concatenation passes back
+        scales = [F.relu(run(part, checkpointing, x)) for part in (self.point, self.plain, self.dilated)]
+        return cast(Tensor, x * self.vote(torch.cat(scales, 1)).sigmoid())
 
 
 class WaveletBranch(nn.Module):

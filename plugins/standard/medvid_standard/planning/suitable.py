@@ -24,7 +24,7 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen."""
     model, theirs, given = request.draft.model, request.draft.weights, request.given
     if method := request.draft.method:
-        return method.network, method.short
+        return [_follow_variant(request, each) for each in (method.network, method.short)]
     tasks = {output.task for output in data.outputs}
     able = [each for each in model.candidates or (_RECIPE,) if not each.tasks or tasks <= set(each.tasks)]
     if not able:
@@ -71,10 +71,19 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
         return not size or "clip.size" not in given or tuple(size) == tuple(request.draft.config.clip.size)
 
     if not any(map(fits, pretrained)) and (adapted := _adapt_weights(pretrained, card, given)):
-        return adapted  # none with random weights: the user's network would be no quicker without its own
+        return [*adapted, *(dataclasses.replace(each, weights="") for each in adapted)]  # if the download fails
     able = [each for each in able if fits(each)] or able
     sized = [each for each in able if takes_size(each)]
     return sized if any(each.weights for each in sized) else able  # a size alone costs no pretraining
+
+
+def _follow_variant(request: PlanRequest, candidate: Candidate) -> Candidate:
+    """Give a method the weights of the user's network. Without any, the run says that it starts at random."""
+    if not candidate.weights or request.obtain is None:
+        return candidate
+    card = {weights.name: weights for weights in request.draft.model.card.weights}
+    adapted = _adapt_weights([candidate], card, request.given)
+    return dataclasses.replace(candidate, weights=adapted[0].weights if adapted else "")
 
 
 def _adapt_weights(candidates: list[Candidate], card: dict[str, Weights], given: Settings) -> list[Candidate]:

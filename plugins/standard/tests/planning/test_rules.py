@@ -446,16 +446,19 @@ def test_another_encoder_does_not_get_these_weights():
     assert reason(plan, "network").startswith("convnext_atto, with the recipe and the time estimate of: ")
 
 
-@pytest.mark.parametrize("words", [("preset=auto",), ("train.published_network=true",)])
+@pytest.mark.parametrize("words", [("preset=auto",), ("train.method=fusion",)])
 @pytest.mark.parametrize(("variant", "name"), [("vit_l", "sam-vit-large"), ("vit_h", "sam-vit-huge")])
-def test_another_variant_gets_its_own_weights_or_is_refused(variant, name, words):
+def test_another_variant_gets_its_own_weights(variant, name, words):
     words = (*words, f"model.variant={variant}")
     plan, config = planned(MASKS, *words, model="medivista-sam")
     assert (plan.weights, config.model.config.variant) == (name, variant)
-    assert reason(plan, "network").startswith(f"{name}, with the recipe")
     assert not planned(MASKS, *words, model="medivista-sam", obtain=None)[0].weights
-    with pytest.raises(CheckpointError, match=name):
-        planned(MASKS, *words, model="medivista-sam", lacking=(name,))
+
+
+def test_another_variant_starts_at_random_with_a_note_if_its_weights_cannot_be_had():
+    plan = planned(MASKS, "preset=auto", "model.variant=vit_l", model="medivista-sam", lacking=("sam-vit-large",))[0]
+    assert not plan.weights
+    assert plan.notes[0].startswith("could not get the weights sam-vit-large")
 
 
 @pytest.mark.parametrize("name", ["sam-vit-base", "sam-vit-b"])

@@ -20,6 +20,8 @@ from medvid_vivim.network.segformer import MixTransformer
 
 EDGE_OUTPUT = "edge"
 
+_ENDS_OF_BRANCHES = ("attention.output.dense", "mlp.dense2", "mamba.out_proj", "mlp.fc2")
+
 
 class Encoder(nn.Module):
     """Four stages: patch embedding and SegFormer blocks frame by frame, then Mamba layers over the clip."""
@@ -64,6 +66,19 @@ class Vivim(nn.Module):
             self.outlines = Outlines(config.fused_width, config.details, len(output.classes))
         if config.edge:
             self.edgeocr_cls_head = _edge_head(config)
+        if config.start == "shallow":
+            self._start_shallow()
+
+    @torch.no_grad()
+    def _start_shallow(self) -> None:
+        """Silence the last layer of every residual branch, let the brightness in, and favour the background."""
+        for name, parameter in self.encoder.named_parameters():
+            if name.rpartition(".")[0].endswith(_ENDS_OF_BRANCHES):
+                parameter.zero_()
+        # Without a bias, the layer norm after the first convolution would remove the brightness of a patch.
+        self.get_parameter("encoder.downsample_layers.patch_embeddings.0.proj.bias").normal_(std=0.3)
+        self.out.weight.mul_(0.1)
+        self.get_parameter("out.bias")[0] = 2.0 if self.out.out_channels > 1 else -2.0
 
     @property
     def edge_channels(self) -> int:

@@ -1,0 +1,124 @@
+"""Every published method trains, resumes and predicts, and says how it differs from its paper."""
+
+import json
+import re
+import runpy
+import shlex
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import medvid as api
+from medvid.hub import published
+from medvid.settings._method import describe_method
+from medvid.training import TrainingRequest
+from medvid_core import plugins
+from medvid_core.errors import CheckpointError
+from medvid_core.specs import Candidate, PublishedMethod
+
+ROOT = Path(__file__).parents[2]
+BRIEF = ("train.max_steps=3", "train.batch_size=2", "train.save_every_s=0", "evaluate.overlays=0")
+UNCHECKED = ("evaluate.changed_cases=0", "evaluate.frames_alone=0", "train.measure=false")
+HEARTS = ("dataset.cases=5", "dataset.frames=6", "dataset.size=[32,32]", "clip.size=[32,32]", "clip.patch=[]")
+SMALL = {
+    "vivim": (
+        *("model.depths=[1,1,1,1]", "model.widths=[4,4,8,8]", "model.heads=[1,1,2,2]", "model.decoder_width=8"),
+        *("model.mamba_depths=[1,1,1,1]", *HEARTS),
+    ),
+    "medivista-sam": ("model.variant=tiny", *HEARTS),
+    "two-stream": ("model.width=4", "model.blocks=[1,1,1,1]", "dataset.patients=8", "dataset.frames=40"),
+}
+METHODS = [
+    ("vivim", "paper"),
+    pytest.param("vivim", "released", marks=pytest.mark.exhaustive),
+    pytest.param("vivim", "ovarian", marks=pytest.mark.exhaustive),
+    pytest.param("medivista-sam", "paper", marks=pytest.mark.exhaustive),
+    pytest.param("medivista-sam", "fusion", marks=pytest.mark.exhaustive),
+    pytest.param("two-stream", "paper", marks=pytest.mark.exhaustive),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("model", "method"), METHODS)
+def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medvid, vtus, tmp_path, model, method):
+    words = ("--model", model, f"train.method={method}", "--weights", "random", *SMALL[model], *BRIEF, *UNCHECKED)
+    forked.run_two("-c", forked.KILLED_AT_STEP_TWO, *words, "--out", "run", cwd=tmp_path, check=False)
+    run = tmp_path / "run"
+    begun = json.loads((run / "run.json").read_text("utf-8"))
+    assert not (run / "model.safetensors").exists()
+    forked.run_two("-m", "medvid", "--resume", "run", cwd=tmp_path)
+    record = json.loads((run / "run.json").read_text("utf-8"))
+    assert (record["status"], record["hardware"]["processes"], record["method"]) == ("finished", 2, begun["method"])
+    assert record["method"]["differences"][0].startswith("the initial weights are random instead of ")
+    assert "train.max_steps=3 instead of null (command line)" in (run / "report.html").read_text("utf-8")
+    assert all(torch.isfinite(each).all() for each in load_file(run / "model.safetensors").values())
+    videos = vtus() / "Test" / "d"
+    if model == "two-stream":
+        walkers = runpy.run_path(str(ROOT / "plugins" / "two_stream" / "tests" / "walkers.py"))
+        videos = tmp_path / "walk.mp4"
+        walkers["write"](videos, walkers["scene"]())
+    medvid("predict", run, videos, "--no-video", "--out", tmp_path / "predicted")
+    assert len((tmp_path / "predicted" / "predictions.csv").read_text("utf-8").splitlines()) > 1
+
+
+@pytest.fixture
+def offline(monkeypatch, tmp_path):
+    """Let every download fail, except that of the ResNet, which is never read."""
+
+    def fetch(found, agreed=False):
+        if found.listed.name != "resnet50":
+            raise CheckpointError(f"No connection to get {found.listed.name}.")
+        return found.path
+
+    monkeypatch.setattr(published.Found, "fetch", fetch)
+
+
+def compose_walks(*words, weights=None):
+    settings = ["dataset.cases=6", "train.measure=false", *words]
+    return TrainingRequest(model="two-stream", data="motion-phantom", settings=settings, weights=weights)._composed()[0]
+
+
+@pytest.mark.slow
+def test_one_error_names_all_substitutes_and_they_become_differences(offline):
+    with pytest.raises(CheckpointError, match="raft_large") as refusal:
+        compose_walks("train.method=paper")
+    option, weights, *words = shlex.split(re.search(r"add: (.*)", str(refusal.value))[1])
+    assert (option, weights) == ("--weights", "resnet50")
+    composed = compose_walks("train.method=paper", *words, weights=Path(weights))
+    differences = describe_method(composed)["differences"]
+    assert "the initial weights are resnet50 instead of slow-r50-kinetics" in differences
+    assert "preprocess.flow=dis instead of raft_large (command line)" in differences
+
+
+@pytest.mark.slow
+def test_the_released_setting_takes_the_substitutes_with_a_note(offline):
+    composed = compose_walks("train.published_network=true")
+    assert (composed.weights.name, composed.config.preprocess.config.flow) == ("resnet50", "dis")
+    assert "so the run takes --weights resnet50 preprocess.person=background" in composed.plan.notes[0]
+    assert "preprocess.flow=dis instead of raft_large (plan)" in describe_method(composed)["differences"]
+
+
+@pytest.mark.slow
+def test_any_plugin_can_declare_a_method_and_python_can_follow_it(monkeypatch, tmp_path):
+    registry = plugins.registry()
+    provided = registry.find("model", "unet")
+    network = Candidate(summary="a narrow U-Net", sides=(32,), least_steps=1)
+    settings = {**provided.spec.presets["tiny"], "loss": "dice", "optimizer.lr": 0.02, "train.epochs": 1}
+    method = PublishedMethod(name="mine", source="my paper", settings=settings, network=network, short=network)
+    spec = replace(provided.spec, candidates=(), methods=(method,))
+    monkeypatch.setitem(registry.provided, "model", [replace(provided, spec=spec)])
+    words = ["train.method=mine", "optimizer.lr=0.01", *HEARTS[:3], *UNCHECKED, "evaluate.overlays=0"]
+    run = api.train("unet", "echo-phantom", words, out=tmp_path / "run")
+    differences = ["optimizer.lr=0.01 instead of 0.02 (command line)"]
+    assert run.record["method"] == {"name": "mine", "source": "my paper", "differences": differences}
+
+
+def test_a_preset_with_the_name_of_a_method_says_what_it_lacks(medvid, capsys):
+    medvid("--model", "vivim", "preset=ovarian", "--print-config")
+    note = capsys.readouterr().out.splitlines()[0]
+    assert "replace preset=ovarian with train.method=ovarian" in note
+    assert "clip.fan_crop=none instead of auto" in note
+    assert "clip.max_numerosity=0 instead of 3" in note
