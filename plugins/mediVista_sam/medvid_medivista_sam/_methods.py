@@ -35,6 +35,7 @@ _SECOND = Candidate(
 )
 
 _SHORT_RUN: Settings = {
+    "model.start": "quick",
     "loss": "dice-ce",
     "optimizer.name": "muon",
     "optimizer.weight_decay": 0.05,
@@ -50,7 +51,6 @@ _FIRST_SHORT = Candidate(
     settings={
         **_SHORT_RUN,
         "model.variant": "vit_b",
-        "model.adapter_start": "identity",
         "optimizer.lr": 1e-2,
         # This rate is that of the narrow convolutions. The wider a layer is, the less of it does it bear.
         "optimizer.lr_scale": {
@@ -69,7 +69,24 @@ _FIRST_SHORT = Candidate(
     output_stride=2,
 )
 
-_SECOND_SHORT = replace(_SECOND, settings=_SHORT_RUN, sides=(128, 192, 256), frames=2, cost=50.0, memory=12.0)
+_SECOND_SHORT = replace(
+    _SECOND,
+    settings={
+        **_SHORT_RUN,
+        "optimizer.lr": 6e-3,
+        "optimizer.lr_scale": {
+            "image_encoder": 0.02,
+            "image_encoder.factors": 0.3,
+            "image_encoder.blocks.*.cores.*": 0.3,
+            "mask_decoder.transformer": 0.1,
+        },
+    },
+    sides=(128, 192, 256),
+    frames=2,
+    cost=50.0,
+    memory=12.0,
+    least_steps=1000,
+)
 
 _UNREAD = "the paper's text could not be read, so the recipe is that of its authors' code and configuration"
 _AUGMENTATION = "the augmentation is not published in full: clips are turned, shifted, zoomed and changed in brightness"

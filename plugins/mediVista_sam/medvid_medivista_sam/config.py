@@ -11,7 +11,7 @@ from medvid_core.specs import Settings
 
 WIRINGS = ("released", "paper", "fusion", "sam")
 UP_PATHS = ("mhca", "sam")
-ADAPTER_STARTS = ("random", "identity")
+STARTS = ("published", "quick")
 
 PRESETS = ("tiny", "small", "full")
 """The named presets, all of which have ``wiring=paper``."""
@@ -98,9 +98,9 @@ class MediViSTAConfig:
         temporal_stage: SAM reads each frame alone, and the attention over frames lies in a small stage that follows all
             frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
             for ``train.temporal_steps``, and takes no part if there are prompts (``sam`` only).
-        adapter_start: the initial weights of what each block adds to SAM: ``random``; or ``identity``, with which the
-            adapter passes an eighth of the channels on, and the attention across frames is silent. Without that, the
-            picture fades from block to block, and a short run learns little (``paper`` only).
+        start: the initial weights of the parts that SAM lacks: ``published``, at random; or ``quick``, from which a
+            short run learns much faster. With ``paper``, the adapters then pass an eighth of the channels on, so that
+            the picture does not fade from block to block. With ``fusion``, the new upscaling layers repeat each pixel.
     """
 
     wiring: str = "paper"
@@ -122,10 +122,10 @@ class MediViSTAConfig:
     pixel_attention: bool = False
     colour: bool = False
     temporal_stage: bool = False
-    adapter_start: str = "random"
+    start: str = "published"
 
     def __post_init__(self) -> None:
-        choices = {"wiring": WIRINGS, "variant": tuple(VARIANTS), "up_path": UP_PATHS, "adapter_start": ADAPTER_STARTS}
+        choices = {"wiring": WIRINGS, "variant": tuple(VARIANTS), "up_path": UP_PATHS, "start": STARTS}
         for name, known in choices.items():
             value = getattr(self, name)
             if value not in known:
@@ -177,7 +177,7 @@ SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
         "temporal": ("paper", "fusion", "sam"),
         "cross_frame": ("paper",),
         "adapter": ("paper",),
-        "adapter_start": ("paper",),
+        "start": ("paper", "fusion"),
         "mlp_residual": ("paper",),
         "sam_positions": ("paper",),
         "up_path": ("paper",),

@@ -97,7 +97,7 @@ _WIDE_LAYERS = (
 """The last two stages and their way into the decoder. At the rate that suits the narrow layers, they learn nothing."""
 
 _SHORT_RUN: Settings = {
-    "model.start": "shallow",
+    "model.start": "quick",
     "augment.rotation_deg": 15.0,
     "augment.scale": 0.15,
     "augment.translate": 0.05,

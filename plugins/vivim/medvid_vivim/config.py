@@ -108,7 +108,7 @@ class VivimConfig:
         causal: the temporal stage uses only earlier frames, so that it also works in a live stream. With
             ``preset=auto``, it turns ``temporal_stage`` on, unless you start from a trained model that has none.
         start: the initial weights of the network on SegFormer, where published ones do not replace them: ``published``;
-            or ``shallow``, with which every block begins as the identity, and the masks begin as background. A short
+            or ``quick``, with which every block begins as the identity, and the masks begin as background. A short
             run then learns much faster.
     """
 
@@ -188,7 +188,7 @@ class VivimConfig:
             "mamba_drop_path_by": ("layer", "stage"),
             "edge_head": ("released", "paper"),
             "mamba_start": ("published", "identity"),
-            "start": ("published", "shallow"),
+            "start": ("published", "quick"),
         }
         for name, allowed in choices.items():
             if getattr(self, name) not in allowed:

@@ -38,7 +38,7 @@ def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA
     else:
         encoder = VideoEncoder(config)
     sam_up = fusion or config.up_path == "sam"
-    up = transposed_convs(EMBEDDING, UP_STAGES) if sam_up else UpPath(EMBEDDING)
+    up = transposed_convs(EMBEDDING, UP_STAGES, config.start == "quick") if sam_up else UpPath(EMBEDDING)
     channels = EMBEDDING >> (UP_STAGES + 1) if sam_up else UpPath.channels
     decoder = MaskDecoder(len(output.classes), EMBEDDING, shape.decoder_mlp, up, channels)
     network = MediViSTA(config, output, encoder, PromptEncoder(EMBEDDING), decoder)

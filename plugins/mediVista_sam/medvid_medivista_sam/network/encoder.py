@@ -74,7 +74,7 @@ class VideoEncoder(nn.Module):
             )
             for index in indexes
         )
-        if config.adapter_start == "identity":
+        if config.start == "quick":
             for block in self.blocks:
                 cast(SpatioTemporalBlock, block).start_as_identity()
         self.out_conv = nn.Sequential(*conv_relu(shape.dim, EMBEDDING, 3))

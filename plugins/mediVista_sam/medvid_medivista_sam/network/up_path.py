@@ -152,15 +152,19 @@ class UpPath(nn.Module):
         return cast(Tensor, run(self.final, checkpointing, x))
 
 
-def transposed_convs(embedding: int, stages: int) -> nn.Sequential:
+def transposed_convs(embedding: int, stages: int, is_smooth: bool = False) -> nn.Sequential:
     """SAM's upsampling: each stage doubles the resolution, from D to D/4, D/8, ... channels.
 
-    SAM has two stages, the second version four, so that its masks have the size of the frame.
+    SAM has two stages, the second version four, so that its masks have the size of the frame. With ``is_smooth``,
+    the stages that SAM lacks begin with the same weights for all four new pixels (Aitken et al., arXiv 1707.02937).
     """
     widths = [embedding, *(embedding >> index for index in range(2, stages + 2))]
     layers: list[nn.Module] = []
     for index, (source, target) in enumerate(itertools.pairwise(widths)):
-        layers.append(nn.ConvTranspose2d(source, target, 2, stride=2))
+        layers.append(layer := nn.ConvTranspose2d(source, target, 2, stride=2))
+        if is_smooth and index >= 2:
+            layer.weight.data.copy_(torch.randn(source, target, 1, 1) * (2 / source) ** 0.5)
+            nn.init.zeros_(cast(Tensor, layer.bias))
         if index < stages - 1:
             layers.append(LayerNorm2d(target))
         layers.append(nn.GELU())

@@ -66,11 +66,11 @@ class Vivim(nn.Module):
             self.outlines = Outlines(config.fused_width, config.details, len(output.classes))
         if config.edge:
             self.edgeocr_cls_head = _edge_head(config)
-        if config.start == "shallow":
-            self._start_shallow()
+        if config.start == "quick":
+            self._start_quickly()
 
     @torch.no_grad()
-    def _start_shallow(self) -> None:
+    def _start_quickly(self) -> None:
         """Silence the last layer of every residual branch, let the brightness in, and favour the background."""
         for name, parameter in self.encoder.named_parameters():
             if name.rpartition(".")[0].endswith(_ENDS_OF_BRANCHES):
