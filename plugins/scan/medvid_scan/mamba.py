@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -248,9 +248,11 @@ class SpatioTemporalMixer(ScanMixer):
     Args:
         frames: fixed number of chunks of the third order; None follows the clip. The original always uses 5, which
             equals the clip length only for clips of 5.
+        scans: those of ``forward``, ``backward`` and ``spatial`` that are made. The others have no parameters.
     """
 
-    branches = ("", "_b", "_s")
+    branches: tuple[str, ...] = ("", "_b", "_s")
+    SCANS = ("forward", "backward", "spatial")
 
     def __init__(
         self,
@@ -261,13 +263,20 @@ class SpatioTemporalMixer(ScanMixer):
         dt_rank: int | None = None,
         frames: int | None = None,
         scan_backend: str = "auto",
+        scans: Sequence[str] = SCANS,
     ) -> None:
+        if not scans or set(scans) - set(self.SCANS):
+            raise ScanError(f"scans={list(scans)} must name at least one of {', '.join(self.SCANS)}, and no other.")
+        self._orders = [number for number, name in enumerate(self.SCANS) if name in scans]
+        self.branches = tuple(self.branches[number] for number in self._orders)
         super().__init__(d_model, d_state, d_conv, expand, dt_rank, scan_backend)
         self.frames = frames
 
     def scan_orders(self, x: Tensor, chunks: int) -> Tensor:
-        """x [B,E,L] -> ungated outputs of the three scans [B,3,E,L], in the order of the tokens."""
+        """x [B,E,L] -> ungated outputs of the scans [B,K,E,L], in the order of the tokens."""
         order = spatio_temporal_orders(x.shape[2], chunks, x.device)
+        if len(self._orders) < len(order):
+            order = order[self._orders]
         return self._scan(self._convolve(x, order), order)[0]
 
     def forward(self, tokens: Tensor, frames: int) -> Tensor:
@@ -281,8 +290,8 @@ class SpatioTemporalMixer(ScanMixer):
             )
         x, z = self._split(tokens)
         # taken apart as they lie in memory, so that their gradients are joined with contiguous features too
-        ahead, backward, spatial = self.scan_orders(x, chunks).permute(1, 0, 3, 2).unbind()
-        return cast(Tensor, self.out_proj((ahead + backward + spatial) / 3 * F.silu(z.transpose(1, 2))))
+        first, *others = self.scan_orders(x, chunks).permute(1, 0, 3, 2).unbind()
+        return cast(Tensor, self.out_proj(sum(others, first) / len(self.branches) * F.silu(z.transpose(1, 2))))
 
 
 def _exact(x: Tensor) -> Tensor:

@@ -12,6 +12,7 @@ from medvid_core.errors import ConfigError, did_you_mean
 
 STAGES = 4
 PYRAMID_WIDTH = 32
+SCANS = ("forward", "backward", "spatial")
 
 _NEED_ENCODER = (
     "standardise",
@@ -110,6 +111,10 @@ class VivimConfig:
         start: the initial weights of the network on SegFormer, where published ones do not replace them: ``published``;
             or ``quick``, with which every block begins as the identity, and the masks begin as background. A short
             run then learns much faster.
+        scans: the scans of each Mamba layer: ``forward`` and ``backward`` go through the clip frame by frame, and
+            ``spatial`` follows each pixel through time.
+        mixer: ``mamba``, or ``attention`` for self-attention over all tokens of the clip in its place. With PyTorch's
+            fused kernel, attention's memory grows linearly with the clip, and only its time quadratically.
     """
 
     variant: str = "mit_b3"
@@ -146,6 +151,8 @@ class VivimConfig:
     temporal_stage: bool = False
     causal: bool = False
     start: str = "published"
+    scans: tuple[str, ...] = SCANS
+    mixer: str = "mamba"
 
     def __post_init__(self) -> None:
         if self.coarsest not in (8, 16, 32):
@@ -184,7 +191,13 @@ class VivimConfig:
                 raise ConfigError(f"model.{name}={value} must be at least 1.")
         if self.details < 0:
             raise ConfigError(f"model.details={self.details} must be 0 or more.")
+        if not self.scans or set(self.scans) - set(SCANS):
+            raise ConfigError(
+                f"model.scans={list(self.scans)} must name some of {', '.join(SCANS)}. For no scan at all, set "
+                "model.mamba_depths=[0,0,0,0]."
+            )
         choices = {
+            "mixer": ("mamba", "attention"),
             "mamba_drop_path_by": ("layer", "stage"),
             "edge_head": ("released", "paper"),
             "mamba_start": ("published", "identity"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import cast
 
@@ -12,7 +13,7 @@ from torch import Tensor, nn
 from medvid_core.errors import ConfigError
 from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv
 from medvid_standard.layers import TemporalStage
-from medvid_vivim.config import VivimConfig
+from medvid_vivim.config import SCANS, VivimConfig
 from medvid_vivim.network.segformer import EPS, DropPath, drop_path_rate, on_grid
 
 Grid = tuple[int, int, int]
@@ -46,6 +47,24 @@ class DetailFFN(nn.Module):
         return cast(Tensor, self.fc2(F.gelu(self.dwconv(self.fc1(tokens), grid))))
 
 
+class ClipAttention(nn.Module):
+    """Self-attention over all tokens of a clip, with which Vivim's paper compares its mixer."""
+
+    HEAD_WIDTH = 64
+    frames = None
+
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.heads = math.gcd(width, max(1, width // self.HEAD_WIDTH))
+        self.in_proj = nn.Linear(width, 3 * width)
+        self.out_proj = nn.Linear(width, width)
+
+    def forward(self, tokens: Tensor, frames: int) -> Tensor:
+        """Tokens [B,L,C] -> [B,L,C]."""
+        query, key, value = self.in_proj(tokens).unflatten(2, (3, self.heads, -1)).permute(2, 0, 3, 1, 4)
+        return cast(Tensor, self.out_proj(F.scaled_dot_product_attention(query, key, value).transpose(1, 2).flatten(2)))
+
+
 class MambaLayer(nn.Module):
     """x + Mixer(LN x), then x + DetailFFN(LN x), over the tokens of a whole clip in (t, row, column) order."""
 
@@ -58,11 +77,15 @@ class MambaLayer(nn.Module):
         frames: int | None = None,
         drop_path: float = 0.0,
         scan_backend: str = "auto",
+        scans: Sequence[str] = SCANS,
+        mixer: str = "mamba",
     ) -> None:
         super().__init__()
         self.norm1 = nn.LayerNorm(width, eps=EPS)
-        self.mamba = SpatioTemporalMixer(
-            width, state_size, conv_width, expansion, frames=frames, scan_backend=scan_backend
+        self.mamba = (
+            ClipAttention(width)
+            if mixer == "attention"
+            else SpatioTemporalMixer(width, state_size, conv_width, expansion, None, frames, scan_backend, scans)
         )
         self.drop_path = DropPath(drop_path)
         self.norm2 = nn.LayerNorm(width, eps=EPS)
@@ -129,6 +152,8 @@ def _mamba_layer(config: VivimConfig, width: int, drop_path: float) -> MambaLaye
         config.frames,
         drop_path,
         config.scan_backend,
+        config.scans,
+        config.mixer,
     )
 
 
