@@ -362,12 +362,14 @@ class Table:
     Attributes:
         summary: what it shows, in one line.
         rows: the others are compared with the first.
-        settings: those of all rows, such as ``train.method``.
+        settings: those of all rows. Those of a model, such as ``train.method``, hold only for the table's own.
+        costs_only: whether nothing is trained or scored: the table gives the memory and the time for one clip.
     """
 
     summary: str
     rows: tuple[Row, ...]
     settings: Settings = field(default_factory=dict)
+    costs_only: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from medvid_cnn_mamba._tables import TABLES
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
 from medvid_standard.pretrained import TIMM
@@ -151,6 +152,7 @@ def _models() -> list[ModelSpec]:
             presets=_presets(layers=2),
             streaming=True,
             shard_units=_BLOCKS,
+            tables=TABLES,
             clip=_CLIP,
             recipe=_RECIPE,
             importers=_IMPORTERS,

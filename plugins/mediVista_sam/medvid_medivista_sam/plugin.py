@@ -5,6 +5,7 @@ from __future__ import annotations
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
 from medvid_medivista_sam._methods import METHODS
+from medvid_medivista_sam._tables import TABLES
 
 MEDVID_PLUGIN_API = (2, 9)
 
@@ -282,6 +283,7 @@ def medvid_models() -> list[ModelSpec]:
             methods=METHODS,
             implies="medvid_medivista_sam.config:implies",
             recipe=_RECIPE,
+            tables=TABLES,
             importers={
                 "meta": f"{importer}:import_meta",
                 "timm": f"{importer}:import_timm",

@@ -7,6 +7,7 @@ from dataclasses import replace
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
 from medvid_standard.pretrained import RESNET18, RESNET50
+from medvid_two_stream._tables import TABLES
 
 MEDVID_PLUGIN_API = (2, 9)
 
@@ -180,6 +181,7 @@ def medvid_models() -> list[ModelSpec]:
             streams=f"{config}:two_stream_needs",
             recipe=_RECIPE,
             embedded=_EMBEDDED,
+            tables=TABLES,
             implies=f"{config}:implies",
             importers={**_TRUNK_WEIGHTS, "upstream": "medvid_two_stream.importer:import_upstream"},
             upstream_config=f"{config}:from_upstream",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec
 from medvid_vivim._methods import METHODS, PRESETS, RECIPE
+from medvid_vivim._tables import TABLES
 
 MEDVID_PLUGIN_API = (2, 9)
 
@@ -88,6 +89,7 @@ def medvid_models() -> list[ModelSpec]:
             # loss.edge=none does not read the edges, and the stage is trained last
             unused_parameters=("edgeocr_cls_head.*", "temporal_stage.*"),
             streaming=True,
+            tables=TABLES,
             variant="medvid_vivim.candidates:describe_variant",
             shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck", "ConvNeXtBlock"),
             card=Card(
