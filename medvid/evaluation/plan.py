@@ -84,6 +84,15 @@ def check_settings(settings: Sequence[str]) -> None:
             raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
 
 
+def check_other_data(info: ModelInfo, data: str, settings: Sequence[str]) -> Index:
+    """Return the cases of other data, or refuse them as an evaluation would. The model need not be trained yet."""
+    check_settings(settings)
+    compose = functools.partial(compose_for, info, data, config_file=None)
+    composed, index = Inheritance(info, data, settings, None).read(compose, index_data, info.outputs)
+    _match(info.outputs, index, composed, own=False)
+    return index
+
+
 def plan_evaluation(
     loaded: Loaded, data: str | None, split: str | None, settings: Sequence[str], by: Sequence[str]
 ) -> EvaluationPlan:

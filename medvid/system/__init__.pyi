@@ -5,6 +5,7 @@ from ._bfloat16 import uses_bfloat16 as uses_bfloat16
 from ._file_names import safe_names as safe_names
 from ._hashes import hash_of as hash_of
 from ._hashes import plain as plain
+from ._memory import peak_bytes as peak_bytes
 from ._private import open_private_folder as open_private_folder
 from ._threads import Share as Share
 from .devices import choose_backends as choose_backends

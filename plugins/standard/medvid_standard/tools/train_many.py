@@ -1,17 +1,20 @@
-"""Train several models with several seeds on the same data, and resume where that was stopped."""
+"""Train several models, or rows of a table, with several seeds on the same data, and resume where that was stopped."""
 
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from medvid.cohort import fingerprint, index_data, open_data
-from medvid.settings import as_word, compose, parse_overrides
+from medvid.settings import as_word, choose_model, compose, parse_overrides
 from medvid.training import Outset, check_data
 from medvid_core.config import ResolvedConfig
 from medvid_core.errors import ConfigError, DataError, StoppedError
+from medvid_core.models import ModelInfo
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
@@ -27,6 +30,16 @@ from medvid_standard.tools.continuing import (
     other_setting,
     places,
 )
+
+
+@dataclass(frozen=True)
+class Contender:
+    """A row of a comparison as it is trained: its name, its model, all its ``key=value`` words, and its start."""
+
+    name: str
+    model: str
+    settings: Sequence[str]
+    outset: Outset = field(default_factory=Outset)
 
 
 def train_missing(
@@ -60,22 +73,45 @@ def train_missing(
     Raises:
         ConfigError: a setting cannot be used, models predict different things, or an existing run has other settings.
     """
-    for begun in StoredRun.find(out):
-        begun.require_resumable()
+    names = [plugins.name_of("model", choose_model(plugins, model, settings, None)) for model in models]
     outsets = outsets or dict.fromkeys(models, Outset())
-    plans = _plans(models, data, seeds, settings, out, plugins, say, outsets)
-    check_same_files(out, index_data(next(iter(plans.values()))).cases)
-    of_model = {plugins.find("model", model).full_name: outset for model, outset in outsets.items()}
-    for number, (directory, composed) in enumerate(plans.items(), 1):
-        name = f"{number} of {len(plans)}, {composed.model.name} with seed {composed.config.seed}"
-        outset = of_model[plugins.find("model", composed.config.model.name).full_name]
-        train_or_resume(directory, composed, name, plugins, say, outset.weights, outset.source)
-    return list(plans)
+    rows = [Contender(name, model, settings, outsets[model]) for name, model in zip(names, models, strict=True)]
+    check_folders(out, names)
+    return [run for runs in train_rows(rows, data, seeds, out, plugins, say).values() for run in runs]
+
+
+def train_rows(
+    rows: Sequence[Contender],
+    data: str | None,
+    seeds: int,
+    out: Path,
+    plugins: Registry,
+    say: Callable[[str], None],
+    check_model: Callable[[ModelInfo], object] = lambda info: None,
+) -> dict[str, list[Path]]:
+    """Train rows as `train_missing` does models, and return their runs by name. ``check_model`` may refuse a row."""
+    plans = _plans(rows, data, seeds, out, plugins, say, check_model)
+    runs = [(row, directory, composed) for row in rows for directory, composed in plans[row.name].items()]
+    check_same_files(out, index_data(runs[0][2]).cases)
+    for number, (row, directory, composed) in enumerate(runs, 1):
+        name = f"{number} of {len(runs)}, {row.name} with seed {composed.config.seed}"
+        train_or_resume(directory, composed, name, plugins, say, row.outset.weights, row.outset.source)
+    return {name: list(of_row) for name, of_row in plans.items()}
 
 
 def runs_of(out: Path, model: str) -> Path:
-    """Return the folder of a model's runs."""
-    return out / model.replace("/", "-")
+    """Return the folder of the runs of a model, or of a row with this name."""
+    return out / re.sub(r"[^\w.+-]+", "-", model).strip("-.")
+
+
+def check_folders(out: Path, names: Sequence[str]) -> None:
+    """Refuse runs that are too old to be joined (`DataError`), and rows that would share a folder (`ConfigError`)."""
+    for begun in StoredRun.find(out):
+        begun.require_resumable()
+    folders = [runs_of(out, name.casefold()) for name in names]
+    for name, folder in zip(names, folders, strict=True):
+        if folders.count(folder) > 1:
+            raise ConfigError(f"--models names {name} twice, or a --row has much the same name. Give each its own.")
 
 
 def train_or_resume(
@@ -121,39 +157,35 @@ def train_or_resume(
 
 
 def _plans(
-    models: Sequence[str],
+    rows: Sequence[Contender],
     data: str | None,
     seeds: int,
-    settings: Sequence[str],
     out: Path,
     plugins: Registry,
     say: Callable[[str], None],
-    outsets: Mapping[str, Outset],
-) -> dict[Path, ResolvedConfig]:
-
+    check_model: Callable[[ModelInfo], object],
+) -> dict[str, dict[Path, ResolvedConfig]]:
+    """Return, by the name of each row, the settings of its runs."""
     if seeds < 1:
         raise ConfigError(f"--seeds {seeds} cannot be used: it must be at least 1.")
-    start = parse_overrides(settings).get("seed", 0)
-    plans: dict[Path, ResolvedConfig] = {}
+    start = parse_overrides(rows[0].settings).get("seed", 0)
+    plans: dict[str, dict[Path, ResolvedConfig]] = {}
     predicted: dict[str, tuple[OutputSpec, ...]] = {}
-    shared = [*settings, *_shared(compose(plugins, models[0], data, settings, plan=outsets[models[0]].plan))]
-    for model in models:
-        outset = outsets[model]
-        with_words = functools.partial(compose, plugins, model, weights=outset.listed, plan=outset.plan)
-        composed = with_words(overrides=shared)
-        name = plugins.name_of("model", composed.model)
-        if name in predicted:
-            raise ConfigError(f"--models names {name} twice.")
-        predicted[name] = check_data(composed, plugins).outputs
+    shared = _shared(compose(plugins, rows[0].model, data, rows[0].settings, plan=rows[0].outset.plan))
+    for row in rows:
+        with_words = functools.partial(compose, plugins, row.model, weights=row.outset.listed, plan=row.outset.plan)
+        info = check_data(with_words(overrides=[*row.settings, *shared]), plugins)
+        check_model(info)
+        predicted[row.name] = info.outputs
         asked = {
-            runs_of(out, name) / f"seed{seed}": with_words(overrides=[*shared, f"seed={seed}"])
+            runs_of(out, row.name) / f"seed{seed}": with_words(overrides=[*row.settings, *shared, f"seed={seed}"])
             for seed in range(start, start + seeds)
         }
-        for directory, plan in continued(asked, plugins, say).items():
-            check_settings(directory, plan, PLACES, outset.begun_from())
+        plans[row.name] = continued(asked, plugins, say)
+        for directory, plan in plans[row.name].items():
+            check_settings(directory, plan, PLACES, row.outset.begun_from())
             if has_moved(directory, plan):
                 _check_moved(directory, plan)
-            plans[directory] = plan
     first = next(iter(predicted))
     for name, outputs in predicted.items():
         mine, theirs = names_of(predicted[first]), names_of(outputs)
@@ -185,9 +217,10 @@ def _check_moved(directory: Path, composed: ResolvedConfig) -> None:
 
 
 def _shared(composed: ResolvedConfig) -> list[str]:
-    """Return, as words, the settings that all models must share: the data, their division, and the preset's name."""
+    """Return, as words, the settings that all models must share: data, division, preset and scoring size."""
     shared, settings = ("dataset", "split", "preset"), composed.settings
-    return [as_word(key, settings[key]) for part in shared for key in settings if key.partition(".")[0] == part]
+    keys = [key for part in shared for key in settings if key.partition(".")[0] == part]
+    return [as_word(key, settings[key]) for key in (*keys, "evaluate.at")]
 
 
 def check_settings(

@@ -1,21 +1,22 @@
 """Compare models on the same test cases: results, with intervals and tests over patients, and cost.
 
 Either finished runs (medvid-run compare RUN RUN …), or models to train first (--models A,B,…): these are trained into
-DIR/<model>/seed<k>; existing runs are kept, stopped ones resumed. The others are compared with the first. Writes
-comparison.md, .tex, .csv, .json and .html to DIR.
+DIR/<model>/seed<k>; existing runs are kept, stopped ones resumed. --table takes the rows of a model's paper instead,
+and --row adds your own. The others are compared with the first. Writes comparison.md, .tex, .csv, .json and .html to
+DIR.
 """
 
 from __future__ import annotations
 
 import argparse
+import functools
 import glob
 import os
 from dataclasses import replace
 from pathlib import Path
 
 from medvid.cli import add_options
-from medvid.settings import choose_model
-from medvid.training import Outset, TrainingRequest
+from medvid.training import TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
 from medvid_standard.render.markdown import for_terminal
@@ -24,15 +25,24 @@ from medvid_standard.render.markdown import for_terminal
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``compare``."""
     parser.add_argument("--models", metavar="A,B,…", help="models to train and compare")
+    parser.add_argument("--table", metavar="NAME", help="with one model: a table of its paper, such as ablation")
+    parser.add_argument(
+        "--row", metavar='"NAME: key=value …"', action="append", default=[], help="a further row; may be repeated"
+    )
     parser.add_argument("--data", metavar="NAME|PATH", help="with --models: a data set by name, or a folder or file")
     parser.add_argument(
         "--seeds", metavar="N", type=int, default=1, help="with --models: runs of each model (default: 1)"
     )
     parser.add_argument("--out", metavar="DIR", type=Path, required=True, help="where to write")
+    parser.add_argument("--test-data", metavar="NAME|PATH", help="also score and compare on these, in DIR/test-data")
     parser.add_argument(
-        "--yes", action="store_true", help="with --models: accept the terms of weights and download them without asking"
+        "--test-setting",
+        metavar="key=value",
+        action="append",
+        default=[],
+        help="for --test-data, as evaluate takes it: dataset.…, evaluate.map, metrics; may be repeated",
     )
-    add_options(parser, "device")
+    add_options(parser, "weights", "device")
     parser.add_argument("--no-cost", action="store_true", help="do not measure time, memory and energy")
     parser.add_argument(
         "--resamples", metavar="N", type=int, default=2000, help="bootstrap resamples of patients (default: 2000)"
@@ -53,44 +63,43 @@ def run(arguments: argparse.Namespace) -> None:
     load_average = os.getloadavg()[0] if hasattr(os, "getloadavg") else None  # now, before our own work adds load
     from medvid.system import create_accelerator, reserved
     from medvid_core.runtime import Progress
+    from medvid_standard.tools.compare._elsewhere import FOLDER, OtherData
+    from medvid_standard.tools.compare._rows import find_table, list_contenders, parse_row, plan_contenders
+    from medvid_standard.tools.compare._untrained import compare_untrained
     from medvid_standard.tools.compare.compare import compare
     from medvid_standard.tools.compare.cost import CostSettings
-    from medvid_standard.tools.train_many import train_missing
+    from medvid_standard.tools.train_many import check_folders, train_rows
 
+    table = find_table(models, arguments.table)
+    table = replace(table, rows=(*table.rows, *map(parse_row, arguments.row)))
+    other = OtherData(arguments.test_data, arguments.test_setting) if arguments.test_data else None
     front = create_accelerator()
     progress = Progress(front.is_main_process)
+    if table.costs_only and (other or arguments.no_cost or front.num_processes > 1):
+        raise ConfigError("This table only measures costs. Run it in one process, without --test-data or --no-cost.")
     with reserved(front, arguments.out) as out:
-        if models:
-            registry = plugins.registry()
-            outsets = _outsets(arguments, models, settings, out)
-            runs = train_missing(
-                models, arguments.data, arguments.seeds, settings, out, registry, progress.say, outsets
+        check_folders(out, [row.name for row in table.rows])
+        if table.costs_only:
+            compare_untrained(
+                list_contenders(table, models, settings), arguments.data, table.summary, out, progress.say
             )
+            print(for_terminal((out / "comparison.md").read_text("utf-8")))
+            return
+        named = None
+        if models:
+            request = replace(TrainingRequest.of(arguments), settings=settings, out=None)
+            rows = plan_contenders(table, models, request, out)
+            train = functools.partial(train_rows, rows, arguments.data, arguments.seeds, out, plugins.registry())
+            named = train(progress.say, other.check) if other else train(progress.say)
+            runs = [run for of_row in named.values() for run in of_row]
+        evaluations = {run: other.score(run, out) for run in runs} if other else None
         if not front.is_main_process:
             return
         cost = None if arguments.no_cost else CostSettings()
-        compare(runs, out, cost, front.device, arguments.resamples, progress.say, load_average)
-        print(for_terminal((out / "comparison.md").read_text("utf-8")))
-        progress.say(f"wrote    {out / 'comparison.html'}")
-
-
-def _outsets(
-    arguments: argparse.Namespace, models: list[str], settings: list[str], out: Path
-) -> dict[str, Outset] | None:
-    """Return a plan for each model, for the same time budget; None unless all get one."""
-    from medvid_standard.tools.train_many import runs_of
-
-    registry, shared = plugins.registry(), TrainingRequest(data=arguments.data, settings=settings, yes=arguments.yes)
-    specs = {model: choose_model(registry, model, settings, None) for model in models}
-    begun = {model: sorted(runs_of(out, registry.name_of("model", specs[model])).glob("seed*")) for model in models}
-    if not all(replace(shared, model=model).wants_plan() for model in models):
-        return None
-    outsets = {}
-    for model in sorted(models, key=lambda model: not begun[model]):  # one begun without a plan decides for all
-        outsets[model] = replace(shared, model=model).outset(next(iter(begun[model]), None), searches=True)
-        if outsets[model].plan is None:
-            return None
-    return outsets
+        compare(runs, out, cost, front.device, arguments.resamples, progress.say, load_average, named, evaluations)
+        for folder in (out, out / FOLDER) if other else (out,):
+            print(for_terminal((folder / "comparison.md").read_text("utf-8")))
+            progress.say(f"wrote    {folder / 'comparison.html'}")
 
 
 def _sorted_out(words: list[str]) -> tuple[list[Path], list[str]]:
@@ -102,6 +111,10 @@ def _sorted_out(words: list[str]) -> tuple[list[Path], list[str]]:
 
 
 def _check(arguments: argparse.Namespace, models: list[str], runs: list[Path], settings: list[str]) -> None:
+    if not models and (arguments.table or arguments.row or arguments.weights):
+        raise ConfigError("--table, --row and --weights need --models, which names the model of the rows.")
+    if arguments.test_setting and not arguments.test_data:
+        raise ConfigError("--test-setting is for the data that --test-data names. Give both.")
     if bool(models) == bool(runs):
         raise ConfigError(
             "compare takes either finished runs (medvid-run compare RUN RUN … --out DIR) or models to train "

@@ -2,11 +2,13 @@
 
 Runs of one model that differ only in the seed share one row: every case counts with its mean over the seeds. Intervals
 and tests are over patients (`medvid_standard.stats.intervals`); every model is compared with the first.
+A model that does not beat the trivial baselines has no result, and is compared with nothing.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -38,9 +40,11 @@ from medvid_standard.analysis.finished import (
     read_scored,
 )
 from medvid_standard.analysis.withheld import withheld_warnings
+from medvid_standard.render.text import BASELINES, metric_name, number
 from medvid_standard.stats.intervals import RESAMPLES
+from medvid_standard.tools.compare._elsewhere import FOLDER, read_evaluated
 from medvid_standard.tools.compare.cost import CostSettings, measure_cost
-from medvid_standard.tools.compare.result import Comparison, Entry
+from medvid_standard.tools.compare.result import Comparison, Entry, Training
 from medvid_standard.tools.compare.write import write_comparison
 
 __all__ = ["Comparison", "Difference", "Entry", "Value", "compare", "read_scored"]
@@ -59,6 +63,8 @@ def compare(
     resamples: int = RESAMPLES,
     say: Say = lambda line: None,
     load_average: float | None = None,
+    rows: Mapping[str, Sequence[Path]] | None = None,
+    evaluations: Mapping[Path, Path] | None = None,
 ) -> Comparison:
     """Compare finished runs and write the tables.
 
@@ -70,6 +76,8 @@ def compare(
         resamples: number of resamples for bootstrap and permutations.
         say: shows a line of progress.
         load_average: load of the machine before our first process started; None if unknown.
+        rows: the runs of each row, by its label; None: the runs are grouped and labelled by their settings.
+        evaluations: for each run, its evaluation on other data. These are compared in ``out/test-data``.
 
     Raises:
         DataError: a run has not finished, or the runs cannot be compared; the text says how they differ.
@@ -80,8 +88,16 @@ def compare(
         raise DataError(f"Choose another --out: {out} is a file; it must be a folder.")
     finished = keep_common_cases([read_finished(path) for path in runs])
     check_comparable(finished)
-    groups = grouped(finished)
-    found = _scored(groups, resamples, say)
+    by_path = dict(zip(runs, finished, strict=True))
+    groups = {label: [by_path[path] for path in paths] for label, paths in rows.items()} if rows else grouped(finished)
+    found = _scored(groups, groups, resamples, say)
+    if evaluations:
+        folders = {by_path[path].directory: folder for path, folder in evaluations.items()}
+        others = {
+            label: [read_evaluated(run, folders[run.directory]) for run in each] for label, each in groups.items()
+        }
+        check_comparable([run for group in others.values() for run in group])
+        write_comparison(_scored(others, groups, resamples, say), out / FOLDER)
     if cost is not None:
         where = device or torch.device("cpu")
         entries = []
@@ -94,18 +110,52 @@ def compare(
     return found
 
 
-def _scored(groups: Mapping[str, Sequence[FinishedRun]], resamples: int, say: Say) -> Comparison:
-    """Return all values, intervals and tests."""
+def _find_unbeaten_baseline(group: Sequence[FinishedRun]) -> str:
+    """Say which trivial baseline a model does not beat in its first metric, as the report of a run does."""
+    records = [run.stored.record for run in group]
+    name, is_higher_better = next(iter(records[0]["metrics"].items()))
+    results = [record.get("results", {}).get(name) for record in records]
+    for baseline, values in (records[0].get("baselines") or {}).items():
+        is_trivial = baseline != "single-frames" and (baseline != UNTRAINED or _count_steps(group[0]))
+        if is_trivial and None not in (*results, values.get(name)):
+            result = statistics.fmean(results)
+            if result <= values[name] if is_higher_better else result >= values[name]:
+                rival = f"{BASELINES.get(baseline, baseline)} ({number(values[name])})"
+                return f"in its own test, its {metric_name(name)} of {number(result)} does not beat the {rival}"
+    return ""
+
+
+def _count_steps(run: FinishedRun) -> int | None:
+    return max((line["step"] for line in run.stored.log), default=None)
+
+
+def _describe_training(run: FinishedRun) -> Training:
+    method = run.record.get("method") or {}
+    return Training(
+        method=f"{method['name']} ({method['source']})" if method else "",
+        differences=tuple(method.get("differences", ())),
+        steps=_count_steps(run),
+        minutes=run.record["seconds"] / 60 if "seconds" in run.record else None,
+        clip=(run.info.frames, *run.info.size),
+    )
+
+
+def _scored(
+    groups: Mapping[str, Sequence[FinishedRun]], trained: Mapping[str, Sequence[FinishedRun]], resamples: int, say: Say
+) -> Comparison:
+    """Return all values, intervals and tests; ``trained`` holds the same runs with their own tests."""
+    failures = {label: _find_unbeaten_baseline(group) for label, group in trained.items()}
     runs = [run for group in groups.values() for run in group]
     metrics = common_metrics(runs)
     higher = {name: bool(value) for name, value in (runs[0].record.get("metrics") or {}).items()}
     cases = {label: cases_of(group, metrics) for label, group in groups.items()}
-    first = next(iter(cases))
+    first = min(cases, key=lambda label: bool(failures[label]))
     values, differences = {}, {}
     for label, mine in cases.items():
         say(f"resampling the test cases of {label}")
         values[label] = values_of(mine, metrics, higher, resamples)
-        differences[label] = {} if label == first else differences_of(mine, cases[first], metrics, higher, resamples)
+        is_compared = label != first and not failures[label]
+        differences[label] = differences_of(mine, cases[first], metrics, higher, resamples) if is_compared else {}
     names = ordered(values[first], metrics)
     correct(differences, names)
     baselines = _baselines(runs[0], names)
@@ -123,6 +173,8 @@ def _scored(groups: Mapping[str, Sequence[FinishedRun]], resamples: int, say: Sa
             values={name: values[label][name] for name in names if name in values[label]},
             differences={name: differences[label][name] for name in names if name in differences[label]},
             untrained=_baselines(group[0], names).get(UNTRAINED, {}),
+            training=_describe_training(trained[label][0]),
+            no_result=failures[label],
         )
         for label, group in groups.items()
     )
@@ -140,9 +192,21 @@ def _scored(groups: Mapping[str, Sequence[FinishedRun]], resamples: int, say: Sa
             "cases": len(runs[0].rows),
             "patients": len({row["group_id"] for row in runs[0].rows.values()}),
         },
-        notes=tuple(_notes(runs, metrics)),
+        notes=(*_warn_of_baselines(entries, names[0], baselines), *_notes(runs, metrics)),
         resamples=resamples,
     )
+
+
+def _warn_of_baselines(entries: Sequence[Entry], name: str, baselines: Mapping[str, Mapping[str, float]]) -> list[str]:
+    """Return a note for each row that has no result, or whose interval in this metric holds a trivial baseline."""
+    trivial = [values[name] for values in baselines.values() if name in values]
+    notes = []
+    for entry in entries:
+        if entry.no_result:
+            notes.append(f"{entry.label} has no result: {entry.no_result}. It is compared with no other row.")
+        elif any(entry.values[name].low <= value <= entry.values[name].high for value in trivial):
+            notes.append(f"{entry.label} may be no better than a trivial baseline, which lies within its interval.")
+    return notes
 
 
 def _baselines(run: FinishedRun, names: Sequence[str]) -> dict[str, dict[str, float]]:

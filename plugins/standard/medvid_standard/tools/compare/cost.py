@@ -1,7 +1,7 @@
-"""What a trained model costs: parameters, operations, time, memory and energy, on a clip of its own data.
+"""What a trained model costs: parameters, operations, time, memory and energy, on its own data.
 
-Everything is measured on a clip as the model sees it in evaluation, already in memory: reading and decoding are a cost
-of the data, not of the model. A clip is one window of the model's clip length.
+The true cost is that of a whole video, from its file to the answers (`VideoCost`). The network alone is measured too,
+on one window of the model's clip length that is already in memory.
 
 Operations are counted as usual in the field, a multiplication and an addition as two (2 x MAC): convolutions, matrix
 products, attention, recurrent layers and the selective scan. Element-wise work is not counted.
@@ -25,9 +25,8 @@ import psutil
 import torch
 from torch import nn
 
-from medvid.cohort import index_data, plan_preparation, plan_steps, streams_at_hand
+from medvid.cohort import plan_preparation, plan_steps, streams_at_hand
 from medvid.prediction import Predictor
-from medvid.settings import compose
 from medvid.system import Share, create_accelerator, measure_process_peak_mib
 from medvid_core.data import Batch, ClipPlan, Sample, collate, to_device
 from medvid_core.errors import is_out_of_memory
@@ -36,8 +35,9 @@ from medvid_core.plugins import registry
 from medvid_core.runs import StoredRun
 from medvid_core.runtime import Progress
 from medvid_standard.prompts.follow import annotated
+from medvid_standard.tools.compare._whole_video import WholeVideo, find_own_case
 from medvid_standard.tools.compare.energy import Energy, measure, probe
-from medvid_standard.tools.compare.operations import Operations, estimated_energy_j, operations
+from medvid_standard.tools.compare.operations import Operations, count_operations, estimated_energy_j, operations
 
 MIB = 2**20
 SLOWER = 0.9
@@ -72,11 +72,13 @@ class Memory:
             peak of a fresh process minus its memory before the model was loaded.
         process: the peak of that whole process, libraries included; only on a CPU.
         note: why there is no value.
+        whole_video: as ``model_and_clip``, while a whole video is read, prepared and predicted.
     """
 
     model_and_clip: float | None
     process: float | None = None
     note: str = ""
+    whole_video: float | None = None
 
 
 @dataclass(frozen=True)
@@ -99,6 +101,25 @@ class Estimate:
 
 
 @dataclass(frozen=True)
+class VideoCost:
+    """The cost of everything that a video passes through in prediction; None for what was not measured.
+
+    Attributes:
+        frames: of the video. All other values are for one of its frames, whether or not the network sees that one.
+        seconds: the median time.
+        preparing_s: the part of it that preprocessing takes.
+        joules: the measured energy of the whole device.
+        estimated_joules: as in `Estimate`.
+    """
+
+    frames: int | None = None
+    seconds: float | None = None
+    preparing_s: float | None = None
+    joules: float | None = None
+    estimated_joules: float | None = None
+
+
+@dataclass(frozen=True)
 class Cost:
     """What a model costs, and under which conditions that was measured.
 
@@ -106,7 +127,7 @@ class Cost:
         parameters: all of them.
         trained_parameters: those that training changed.
         gflop_per_clip: operations for one clip in 10⁹; a multiplication with an addition counts as two.
-        gflop_per_frame: the same per frame predicted from it: all frames, or one with ``clip.blend=centre``.
+        gflop_per_frame: the operations of a whole video, with all its windows and networks, for each of its frames.
         latency_s: median seconds for a single clip.
         latency_p95_s: 95th percentile.
         latency_min_s: the fastest call: the value least disturbed by a busy machine.
@@ -124,6 +145,7 @@ class Cost:
         scan: how selective scans were computed; empty if there are none.
         versions: of Python and PyTorch.
         load_average: processes that wanted to run in the minute before our first one started; None if unknown.
+        video: the cost of a whole video.
     """
 
     parameters: int
@@ -147,6 +169,7 @@ class Cost:
     scan: str
     versions: dict[str, str]
     load_average: float | None
+    video: VideoCost = VideoCost()
 
 
 def measure_cost(
@@ -170,7 +193,9 @@ def measure_cost(
     batch = to_device(collate([sample]), device)
     run = caller(model, batch, device)
     counted = operations(model, batch)
-    memory = _memory(directory, run, device)
+    whole = WholeVideo(predictor, directory)
+    of_video = count_operations(model, whole)
+    memory = _memory(directory, run, whole, device)
     times = timed(run, settings.warmup, settings.runs, settings.seconds)
     best, rate = throughput(model, sample, device, settings, memory.model_and_clip)
     parameters = sum(parameter.numel() for parameter in model.parameters())
@@ -179,7 +204,7 @@ def measure_cost(
         parameters=parameters,
         trained_parameters=record.get("model", {}).get("trained_parameters", parameters),
         gflop_per_clip=counted.executed / 1e9,
-        gflop_per_frame=counted.executed / 1e9 / (1 if info.blend == "centre" else info.frames),
+        gflop_per_frame=of_video.executed / 1e9 / whole.frames,
         latency_s=statistics.median(times),
         latency_p95_s=float(np.percentile(times, 95)),
         latency_min_s=min(times),
@@ -197,6 +222,20 @@ def measure_cost(
         scan=scan["backend"] if scan else "",
         versions={"python": platform.python_version(), "torch": torch.__version__},
         load_average=load_average,
+        video=_measure_video(whole, of_video, device, settings),
+    )
+
+
+def _measure_video(whole: WholeVideo, counted: Operations, device: torch.device, settings: CostSettings) -> VideoCost:
+    """Time a video that has been taken once before, so that no kernel is still compiled."""
+    seconds = statistics.median(timed(whole, 0, settings.runs, settings.seconds / 2))
+    joules = measure(whole, probe(device), settings.seconds, idle_seconds=0.0).joules_per_call
+    return VideoCost(
+        frames=whole.frames,
+        seconds=seconds / whole.frames,
+        preparing_s=whole.preparing_s / whole.frames,
+        joules=None if joules is None else joules / whole.frames,
+        estimated_joules=estimated_energy_j(counted) / whole.frames,
     )
 
 
@@ -206,15 +245,10 @@ def own_sample(directory: Path) -> Sample:
     Raises:
         MedvidError: the run's data are missing or cannot be read.
     """
-    run = StoredRun(directory)
-    composed = compose(registry(), config_file=run / run.CONFIG)
+    composed, case = find_own_case(directory)
     clip, spec, evaluate = composed.config.clip, composed.input_spec, composed.config.evaluate
-    cases = index_data(composed).cases
-    part = run.training_record.get("split", "test")
-    scored = run.splits.get(part) or [cases[0].case_id]
-    case = next((case for case in cases if case.case_id == scored[0]), cases[0])
     preparation = plan_preparation(registry(), composed.config.preprocess, spec.streams)
-    steps = plan_steps(registry(), spec.streams, streams_at_hand(preparation, cases))
+    steps = plan_steps(registry(), spec.streams, streams_at_hand(preparation, [case]))
     if preparation is not None:
         config = composed.config
         prepared = preparation.prepare(
@@ -309,11 +343,13 @@ def _free_mib(device: torch.device) -> float:
     return Share.here().memory / MIB
 
 
-def _memory(directory: Path, run: Callable[[], None], device: torch.device) -> Memory:
+def _memory(directory: Path, run: Callable[[], None], whole: WholeVideo, device: torch.device) -> Memory:
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
         run()
-        return Memory(torch.cuda.max_memory_allocated(device) / MIB)
+        of_clip = torch.cuda.max_memory_allocated(device) / MIB
+        whole()
+        return Memory(of_clip, whole_video=torch.cuda.max_memory_allocated(device) / MIB)
     if device.type != "cpu":
         return Memory(None, note=f"devices of type {device.type!r} do not report their peak")
     return memory_of_child(directory)
@@ -327,22 +363,25 @@ def memory_of_child(directory: Path) -> Memory:
     if done.returncode != 0:
         lines = done.stderr.strip().splitlines()
         return Memory(None, note=f"the process that measured it ended with {done.returncode}: {(lines or [''])[-1]}")
-    base, peak = parse_json(done.stdout.strip().splitlines()[-1])
-    return Memory(peak - base, peak)
+    base, peak, of_video = parse_json(done.stdout.strip().splitlines()[-1])
+    return Memory(peak - base, peak, whole_video=of_video - base)
 
 
 def print_memory(directory: str, threads: str) -> None:
-    """Print this process's memory before a run's model was loaded, and its peak with the model, in MiB, as JSON."""
+    """Print this process's memory before a run's model was loaded, and its peaks with a clip and a video, in MiB."""
     device = torch.device("cpu")
     torch.set_num_threads(int(threads))
     batch = collate([own_sample(Path(directory))])
     base = psutil.Process().memory_info().rss / MIB if psutil.LINUX else measure_process_peak_mib()
-    run = caller(Predictor.load(directory, device=device).model, batch, device)
+    predictor = Predictor.load(directory, device=device)
+    run = caller(predictor.model, batch, device)
     with contextlib.suppress(OSError):  # memory used to read the file does not belong to the model
         Path("/proc/self/clear_refs").write_text("5")
     run()
     run()
-    print(json.dumps([base, measure_process_peak_mib()]))
+    of_clip = measure_process_peak_mib()
+    WholeVideo(predictor, Path(directory))()
+    print(json.dumps([base, of_clip, measure_process_peak_mib()]))
 
 
 def device_name(device: torch.device) -> str:

@@ -8,7 +8,7 @@ with multiplications.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -80,11 +80,16 @@ def operations(model: nn.Module, batch: Mapping[str, Any]) -> Operations:
         model: any network; its mode is restored.
         batch: its input, on its device. Divide by the number of clips for the operations of one.
     """
+    return count_operations(model, lambda: model(batch))
+
+
+def count_operations(model: nn.Module, work: Callable[[], object]) -> Operations:
+    """Count as `operations` does, for any work that uses the model. Other networks that it calls count too."""
     modes = {module: module.training for module in model.modules()}
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     model.eval().requires_grad_(False)  # the counter accesses the gradient of anything that seems to have one
     try:
-        return _count(model, batch)
+        return _count(model, work)
     finally:
         for module, mode in modes.items():
             module.training = mode
@@ -92,7 +97,7 @@ def operations(model: nn.Module, batch: Mapping[str, Any]) -> Operations:
             parameter.requires_grad_()
 
 
-def _count(model: nn.Module, batch: Mapping[str, Any]) -> Operations:
+def _count(model: nn.Module, work: Callable[[], object]) -> Operations:
     counter = FlopCounterMode(display=False)
     layers: dict[str, _Layer] = {}
     invisible: list[_Invisible] = []
@@ -107,7 +112,7 @@ def _count(model: nn.Module, batch: Mapping[str, Any]) -> Operations:
         stack.enter_context(_countable_attention())
         stack.enter_context(torch.no_grad())
         with counter:
-            model(batch)
+            work()
     spiking = [layer for layer in layers.values() if layer.rate]
     executed = counter.get_total_flops() + sum(x.missing for x in invisible)
     flops = executed - sum(layer.flops for layer in spiking)

@@ -68,7 +68,7 @@ def _forest(comparison: Comparison, name: str) -> str:
             axes.plot(value.of_seeds, [row] * len(value.of_seeds), "|", ms=9, color=INK)
         if constant is not None:
             axes.axvline(constant, color=INK, linewidth=1, linestyle=":")
-        axes.set_yticks(range(len(entries)), [entry.label for entry in entries])
+        axes.set_yticks(range(len(entries)), [entry.title for entry in entries])
         axes.set_ylim(len(entries) - 0.5, -0.5)
         axes.grid(axis="y", visible=False)
         axes.set_title(f"{metric_name(name)} ({'higher' if comparison.metrics[name] else 'lower'} is better)")
@@ -78,13 +78,13 @@ def _forest(comparison: Comparison, name: str) -> str:
 
 
 def accuracy_against_time(comparison: Comparison) -> str:
-    """Return a picture of the headline metric against the time per clip; empty if no time was measured."""
+    """Return a picture of the headline metric against the time per frame; empty if no time was measured."""
     name = comparison.main[0]
     pairs = zip(comparison.entries, _colours(comparison.entries), strict=True)
     shown = [
-        (entry.label, entry.cost.latency_s * 1e3, entry.values[name], colour)
+        (entry.label, entry.cost.video.seconds * 1e3, entry.values[name], colour)
         for entry, colour in pairs
-        if entry.cost is not None and not math.isnan(entry.values[name].value)
+        if entry.cost and entry.cost.video.seconds and not entry.no_result and not math.isnan(entry.values[name].value)
     ]
     if not shown:
         return ""
@@ -100,8 +100,8 @@ def accuracy_against_time(comparison: Comparison) -> str:
         axes.xaxis.set_minor_formatter(lambda x, _: f"{x:g}" if f"{x:.0e}"[0] in "25" else "")
         axes.grid(which="minor", axis="x", color=FAINT, linewidth=0.3)
         axes.margins(x=0.25)
-        axes.set_xlabel("time per clip, ms (median, batch 1)")
+        axes.set_xlabel("time per frame of a whole video, ms")
         axes.set_title(f"{metric_name(name)} against time")
 
-    picture = plot(draw, f"{metric_name(name)} of every model against the time of a clip", width=9.2, height=3.6)
+    picture = plot(draw, f"{metric_name(name)} of every model against the time of a frame", width=9.2, height=3.6)
     return tag("div", picture, class_="wide")

@@ -37,7 +37,7 @@ def as_data(comparison: Comparison) -> dict[str, Any]:
     for entry, kept in zip(comparison.entries, plain["entries"], strict=True):
         for name, value in entry.values.items():
             kept["values"][name]["deviation_over_seeds"] = value.deviation
-    return plain | {"reference": comparison.entries[0].label, "energy_caveat": ENERGY_CAVEAT}
+    return plain | {"reference": comparison.reference.label, "energy_caveat": ENERGY_CAVEAT}
 
 
 # cells
@@ -61,10 +61,12 @@ def quantity(value: float | None) -> str:
 def tables(comparison: Comparison) -> list[Table]:
     """Return all tables that are not empty."""
     found = [_results(comparison)]
-    if len(comparison.entries) > 1:
+    if any(entry.differences for entry in comparison.entries):
         found.append(_differences(comparison))
+    if any(entry.training.steps is not None for entry in comparison.entries):
+        found.append(_training(comparison))
     if any(entry.cost for entry in comparison.entries):
-        found = [_glance(comparison), *found, _measured(comparison), _estimated(comparison)]
+        found = [_glance(comparison), *found, _whole_video(comparison), _measured(comparison), _estimated(comparison)]
     return [*found, *_spike_rates(comparison)]
 
 
@@ -77,24 +79,24 @@ def glance(comparison: Comparison) -> list[str]:
 
 def _glance(comparison: Comparison) -> Table:
     names = glance(comparison)
-    head = ["model", *(arrow(name, comparison.metrics) for name in names), "time per clip, ms", "energy per clip, J"]
+    head = ["model", *(arrow(name, comparison.metrics) for name in names), "frames/s", "energy per frame, J"]
     rows = [
         [
-            entry.label,
+            entry.title,
             *(with_interval(entry.values[name]) for name in names),
-            quantity(entry.cost.latency_s * 1e3 if entry.cost else None),
-            quantity(entry.cost.energy.joules_per_call if entry.cost else None),
+            quantity(_frames_per_s(entry.cost) if entry.cost else None),
+            quantity(entry.cost.video.joules if entry.cost else None),
         ]
         for entry in comparison.entries
     ]
-    return Table("At a glance", head, rows, lead="Time and energy are measured.")
+    return Table("At a glance", head, rows, lead="Time and energy are measured on a whole video.")
 
 
 def _results(comparison: Comparison) -> Table:
     names = comparison.main
     seeds = max(len(entry.seeds) for entry in comparison.entries)
     rows = [
-        [entry.label, str(len(entry.seeds)), *(with_interval(entry.values[name]) for name in names)]
+        [entry.title, str(len(entry.seeds)), *(with_interval(entry.values[name]) for name in names)]
         for entry in comparison.entries
     ]
     for baseline, values in comparison.baselines.items():
@@ -141,7 +143,8 @@ def _remarks(about: Mapping[str, Mapping[str, None]], comparison: Comparison) ->
 
 
 def _differences(comparison: Comparison) -> Table:
-    first, *others = comparison.entries
+    first = comparison.reference
+    others = [entry for entry in comparison.entries if entry.differences]
     rows, about = [], dict[str, dict[str, None]]()
     for name in comparison.main:
         for entry in others:
@@ -168,10 +171,45 @@ def _difference_cells(found: Difference) -> list[str]:
     ]
 
 
+def _training(comparison: Comparison) -> Table:
+    """Return how long each row was trained, and how it differs from its method. What all share is said once."""
+    rows = []
+    for entry in comparison.entries:
+        own = entry.training
+        clip = " x ".join(map(str, own.clip))
+        rows.append([entry.title, own.method or UNDEFINED, clip, quantity(own.steps), quantity(own.minutes)])
+    listed = {entry.label: entry.training.differences for entry in comparison.entries if entry.training.method}
+    shared = [line for line in next(iter(listed.values()), ()) if all(line in lines for lines in listed.values())]
+    apart = {label: [line for line in lines if line not in shared] for label, lines in listed.items()}
+    said = [
+        f"Differences from the method, in {where}: {'; '.join(line.rstrip('.') for line in lines)}."
+        for where, lines in (("every row that has one", shared), *apart.items())
+        if lines
+    ]
+    return Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, after=" ".join(said))
+
+
+def _frames_per_s(cost: Cost) -> float | None:
+    return 1 / cost.video.seconds if cost.video.seconds else None
+
+
+def _scale(value: float | None, factor: float) -> float | None:
+    return None if value is None else value * factor
+
+
+OF_VIDEO: Mapping[str, Callable[[Cost], float | None]] = {
+    "frames of the video": lambda cost: cost.video.frames,
+    "frames/s": _frames_per_s,
+    "preprocessing per frame, ms": lambda cost: _scale(cost.video.preparing_s, 1e3),
+    "GFLOP per frame": lambda cost: cost.gflop_per_frame,
+    "peak memory, MiB": lambda cost: cost.memory.whole_video,
+    "energy per frame, J": lambda cost: cost.video.joules,
+}
+"""Columns with counts and measurements of a whole video."""
+
 MEASURED: Mapping[str, Callable[[Cost], float | None]] = {
     "parameters, M": lambda cost: cost.parameters / 1e6,
     "GFLOP per clip": lambda cost: cost.gflop_per_clip,
-    "GFLOP per frame": lambda cost: cost.gflop_per_frame,
     "time per clip, ms": lambda cost: cost.latency_s * 1e3,
     "fastest, ms": lambda cost: cost.latency_min_s * 1e3,
     "95th percentile, ms": lambda cost: cost.latency_p95_s * 1e3,
@@ -181,13 +219,14 @@ MEASURED: Mapping[str, Callable[[Cost], float | None]] = {
     "energy per clip, J": lambda cost: cost.energy.joules_per_call,
     "above idle, J": lambda cost: cost.energy.joules_per_call_minus_idle,
 }
-"""Columns with counts and measurements."""
+"""Columns with counts and measurements of the network alone."""
 
 ESTIMATED: Mapping[str, Callable[[Cost], float | None]] = {
     "mean spike rate, %": lambda cost: _mean_rate(cost),
     "MAC per clip, M": lambda cost: cost.estimate.macs / 1e6,
     "AC per clip, M": lambda cost: cost.estimate.acs / 1e6,
     "estimated energy per clip, µJ": lambda cost: cost.estimate.energy_j * 1e6,
+    "estimated energy per frame of a video, µJ": lambda cost: _scale(cost.video.estimated_joules, 1e6),
 }
 """Columns with estimates."""
 
@@ -204,8 +243,17 @@ def _cost_rows(
     rows = []
     for entry in entries:
         values = [of(entry.cost) if entry.cost is not None else None for of in columns.values()]
-        rows.append([entry.label, *(absent if value is None else quantity(value) for value in values)])
+        rows.append([entry.title, *(absent if value is None else quantity(value) for value in values)])
     return rows
+
+
+def _whole_video(comparison: Comparison) -> Table:
+    lead = (
+        "One test video as prediction takes it, with empty caches: decoding, preprocessing, frozen encoders, every "
+        "window, and any temporal stage or decoder. GFLOP and the estimated energy count only PyTorch's networks, "
+        "and so leave out decoding and classical methods, such as DIS flow. Time and memory include these."
+    )
+    return Table("Cost of a video", ["model", *OF_VIDEO], _cost_rows(comparison.entries, OF_VIDEO, NOT_AVAILABLE), lead)
 
 
 def _measured(comparison: Comparison) -> Table:
@@ -214,7 +262,7 @@ def _measured(comparison: Comparison) -> Table:
         "Cost, measured",
         ["model", *MEASURED],
         rows,
-        lead="On one clip in memory, alone except for clips/s. FLOP: a multiplication with an addition counts as two.",
+        lead="The network alone, on one clip in memory, or several for clips/s. A multiply-add counts as two FLOP.",
         after=" ".join(_circumstances(comparison)),
     )
 
@@ -308,6 +356,11 @@ def _flat(entry: Entry) -> dict[str, Any]:
         "version": entry.version,
         "preset": entry.preset,
         "seeds": " ".join(map(str, entry.seeds)),
+        "no result": entry.no_result,
+        "method": entry.training.method,
+        "differences from the method": "; ".join(entry.training.differences),
+        "steps": entry.training.steps,
+        "minutes": entry.training.minutes,
     }
     for name, value in entry.values.items():
         row |= {name: value.value, f"{name}:low": value.low, f"{name}:high": value.high}
@@ -317,7 +370,7 @@ def _flat(entry: Entry) -> dict[str, Any]:
         row |= {f"{name}:difference": found.difference, f"{name}:difference_low": found.low}
         row |= {f"{name}:difference_high": found.high, f"{name}:p": found.p_value, f"{name}:p_holm": found.p_holm}
     if entry.cost is not None:
-        row |= {name: of(entry.cost) for name, of in MEASURED.items()}
+        row |= {name: of(entry.cost) for name, of in {**OF_VIDEO, **MEASURED}.items()}
         row |= {"energy source": entry.cost.energy.source}
         row |= {f"(estimated) {name}": of(entry.cost) for name, of in ESTIMATED.items()}
     return row

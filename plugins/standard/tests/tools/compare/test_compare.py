@@ -20,6 +20,7 @@ from medvid_core.inference.answers import case_columns
 from medvid_core.io import checkpoint
 from medvid_core.metrics.base import CaseMetric, ScoredCase
 from medvid_core.models.info import ModelInfo
+from medvid_core.runs import StoredRun
 from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_standard.analysis.contrast import RunsCase, values_of
 from medvid_standard.analysis.finished import grouped, read_finished
@@ -28,7 +29,7 @@ from medvid_standard.stats.intervals import bootstrap, by_group, difference, mea
 from medvid_standard.stats.permutation import swap_test
 from medvid_standard.tools.compare import command as cli
 from medvid_standard.tools.compare.compare import compare, read_scored
-from medvid_standard.tools.compare.cost import Cost, Estimate, Memory
+from medvid_standard.tools.compare.cost import Cost, Estimate, Memory, VideoCost
 from medvid_standard.tools.compare.energy import Energy
 from medvid_standard.tools.compare.operations import ENERGY_CAVEAT
 from medvid_standard.tools.compare.page import page
@@ -531,6 +532,7 @@ def a_cost(joules=None, rates=None, acs=0):
         scan="",
         versions={"python": "3", "torch": "2"},
         load_average=4.2,
+        video=VideoCost(20, 0.004, 0.001, None if joules is None else joules / 4, 2e-3),
     )
 
 
@@ -549,6 +551,7 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
         "At a glance",
         "Results",
         "Differences from cnn",
+        "Cost of a video",
         "Cost, measured",
         "Energy, estimated",
         "Spike rates of cnn-mamba",
@@ -556,13 +559,16 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     measured, estimated = by_title["Cost, measured"], by_title["Energy, estimated"]
     assert not any("estimate" in name or "MAC" in name for name in measured.head)
     assert [row[-2:] for row in measured.rows] == [["0.8", "0.4"], ["n/a", "n/a"]]
-    assert [row[9] for row in measured.rows] == ["n/a", "n/a"]  # memory, whose reason is said below
+    assert [row[8] for row in measured.rows] == ["n/a", "n/a"]  # memory, whose reason is said below
     assert "cnn: no memory, it was killed." in measured.after
     assert "Energy: n/a on this machine: no counter." in measured.after
     assert measured.after.count("The machine was not idle when the command started (load average 4.2).") == 1
-    assert [row[1:] for row in estimated.rows] == [["–", "1,250", "0", "5,750"], ["9", "1,250", "7.8", "5,750"]]
+    assert [row[1:] for row in estimated.rows] == [
+        ["–", "1,250", "0", "5,750", "2,000"],
+        ["9", "1,250", "7.8", "5,750", "2,000"],
+    ]
     assert estimated.after == f"cnn-mamba: 1 layer never received a spike. {ENERGY_CAVEAT}"
-    assert [row[-1] for row in by_title["At a glance"].rows] == ["0.8", "n/a"]
+    assert [row[-2:] for row in by_title["At a glance"].rows] == [["250", "0.2"], ["250", "n/a"]]
     assert by_title["Spike rates of cnn-mamba"].rows == [["lif1", "18"], ["lif2", "0"]]
     write_comparison(with_cost, tmp_path / "out")
     assert "| lif1 | 18 |" in (tmp_path / "out" / "comparison.md").read_text("utf-8")
@@ -614,10 +620,37 @@ def test_the_load_of_the_machine_is_read_before_our_own(pair, tmp_path, monkeypa
 
 @pytest.mark.slow
 def test_time_is_drawn_only_where_it_was_measured(with_cost, pair, tmp_path):
-    assert "Accuracy of every model against the time of a clip" in page(with_cost)
+    assert "Accuracy of every model against the time of a frame" in page(with_cost)
     without = compare(pair, tmp_path / "out", resamples=RESAMPLES)
-    assert "against the time of a clip" not in page(without)
+    assert "against the time of a frame" not in page(without)
     assert "Accuracy of every model with 95 % interval" in page(without)
+
+
+def test_a_row_that_learnt_nothing_is_no_result_and_is_compared_with_nothing(tmp_path):
+    runs = [
+        finish(tmp_path / name, cases(share, seed=n), f"lab/{name}", record={"results": {"accuracy": share}})
+        for n, (name, share) in enumerate({"blind": 0.3, "fair": 0.6, "good": 0.9, "lucky": 0.36}.items())
+    ]
+    found = compare(runs, tmp_path / "out", resamples=RESAMPLES)
+    assert found.reference.label == "fair"
+    assert [bool(entry.differences) for entry in found.entries] == [False, False, True, True]
+    assert found.notes[1].startswith("lucky may be no better than a trivial baseline")
+    for kind in ("md", "tex", "html"):
+        assert "blind (no result)" in (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")
+    for kind in ("csv", "json"):
+        assert "does not beat the constant prediction" in (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")
+
+
+def test_methods_are_named_with_their_differences_and_the_length_of_each_row(tmp_path):
+    runs = []
+    for name, own in {"cnn": [], "gru": ["it has no flow."]}.items():
+        method = {"name": "paper", "source": "the lab's paper", "differences": ["frames are smaller.", *own]}
+        runs.append(finish(tmp_path / name, cases(0.6), f"lab/{name}", record={"method": method, "seconds": 90}))
+        (runs[-1] / StoredRun.LOG).write_text(json.dumps({"kind": "result", "step": 120}))
+    table = next(each for each in tables(compare(runs, tmp_path / "out", resamples=100)) if each.title == "Training")
+    assert table.rows[1] == ["gru", "paper (the lab's paper)", "4 x 32 x 32", "120", "1.5"]
+    assert table.after.count("frames are smaller") == 1
+    assert table.after.endswith("in gru: it has no flow.")
 
 
 def test_names_cannot_break_the_tables(tmp_path):

@@ -8,10 +8,13 @@ import pytest
 import torch
 from torch import nn
 
+from medvid.prediction import Predictor
 from medvid_core import load_model
+from medvid_core.data import collate
 from medvid_core.errors import ConfigError
 from medvid_scan import MambaMixer
 from medvid_standard.tools.compare import cost
+from medvid_standard.tools.compare._whole_video import WholeVideo
 from medvid_standard.tools.compare.cost import (
     CostSettings,
     measure_cost,
@@ -20,7 +23,7 @@ from medvid_standard.tools.compare.cost import (
     throughput,
     timed,
 )
-from medvid_standard.tools.compare.operations import operations
+from medvid_standard.tools.compare.operations import count_operations, operations
 
 QUICK = CostSettings(warmup=1, runs=2, seconds=0.05, idle_seconds=0.0, batch_sizes=(1, 2))
 CPU = torch.device("cpu")
@@ -158,7 +161,10 @@ def test_cost_of_a_run_on_its_own_data(tiny_run):
     assert (found.frames, found.size) == (3, (32, 32))
     batch = {"video": torch.zeros(1, 3, 3, 32, 32)}
     assert found.gflop_per_clip * 1e9 == pytest.approx(operations(model, batch).executed)
-    assert found.gflop_per_frame == pytest.approx(found.gflop_per_clip / 3)
+    windows = math.ceil(found.video.frames / 3)
+    assert found.gflop_per_frame * found.video.frames >= 0.999 * windows * found.gflop_per_clip
+    assert found.video.seconds > 0
+    assert found.memory.whole_video >= found.memory.model_and_clip
     assert 0 < found.latency_min_s <= found.latency_s <= found.latency_p95_s
     assert found.best_batch in QUICK.batch_sizes
     assert found.clips_per_s > 0
@@ -167,6 +173,29 @@ def test_cost_of_a_run_on_its_own_data(tiny_run):
     assert found.load_average == 0.3
     assert found.memory.process > found.memory.model_and_clip
     assert (found.energy.joules_per_call is None) == found.energy.source.startswith("n/a on this machine: ")
+
+
+def count_whole_video(medvid, out, *words):
+    """Return the operations of a frame of a whole video and of a clip, and the video."""
+    medvid(*words, "preset=tiny", "train.max_steps=1", "evaluate.overlays=0", "--out", out)
+    predictor = Predictor.load(out, device=CPU)
+    whole = WholeVideo(predictor, out)
+    counts = [count_operations(predictor.model, whole).executed for _ in range(2)]
+    assert counts[0] == counts[1], "the second pass has found something in a cache"
+    return counts[0] / whole.frames, operations(predictor.model, collate([own_sample(out)])).executed, whole
+
+
+@pytest.mark.slow
+def test_a_frame_costs_a_whole_window_if_only_the_centre_is_used(medvid, tmp_path):
+    words = ("--model", "vivim", "clip.blend=centre", "dataset.cases=6", "dataset.size=[32,32]")
+    of_frame, of_clip, _ = count_whole_video(medvid, tmp_path / "run", *words)
+    assert of_frame == pytest.approx(of_clip, rel=0.01)
+
+
+@pytest.mark.slow
+def test_preprocessing_is_timed(medvid, tmp_path):
+    words = ("--model", "two-stream", "dataset.patients=8", "preprocess.size=32")
+    assert count_whole_video(medvid, tmp_path / "run", *words)[2].preparing_s > 0.01
 
 
 def test_a_process_that_fails_leaves_no_figure(tmp_path, monkeypatch):

@@ -1,0 +1,147 @@
+"""Named rows: those of a plugin's table and the user's own, on their own test and on other data."""
+
+import json
+from concurrent.futures import Future
+from concurrent.futures.process import BrokenProcessPool
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from medvid.settings import accepts_settings, parse_overrides
+from medvid.training import Outset, TrainingRequest
+from medvid_core import plugins
+from medvid_core.io import read_json, read_rows, write_json
+from medvid_core.plan import Choice, Plan
+from medvid_core.specs import ModelSpec, Row, Table
+from medvid_standard.tools.compare import _untrained
+from medvid_standard.tools.compare._rows import find_table, list_contenders, parse_row, plan_contenders
+
+PHANTOM = ("preset=tiny", "dataset.cases=8", "dataset.frames=4", "dataset.size=[32,32]")
+QUICK = (*PHANTOM, "train.max_steps=1", "evaluate.overlays=0", "metrics=[dice]", "--no-cost", "--resamples", "100")
+
+
+@pytest.fixture
+def offer(monkeypatch):
+    """Give the U-Net a table ``lab``, as a third party's plugin would declare it."""
+    return lambda table: monkeypatch.setitem(plugins.registry().get(ModelSpec, "unet").tables, "lab", table)
+
+
+@pytest.mark.parametrize(
+    ("model", "name"),
+    [
+        *(("vivim", name) for name in ("ablation", "memory", "ovarian")),
+        ("medivista-sam", "hospitals"),
+        ("two-stream", "ablation"),
+        ("cnn-mamba", "efficiency"),
+    ],
+)
+def test_the_rows_of_the_papers_tables_are_valid_and_differ(model, name):
+    rows = list_contenders(find_table([model], name), [model], [])
+    assert len({(row.model, *row.settings) for row in rows}) == len(rows) > 2
+    for row in rows:
+        assert accepts_settings(plugins.registry().get(ModelSpec, row.model), parse_overrides(row.settings))
+
+
+def test_a_row_is_read_without_inner_quotes():
+    assert parse_row("no flow: model.inputs=[rgb, mask]  optimizer.lr=0.1 model=two-stream") == Row(
+        "no flow", parse_overrides(["model.inputs=[rgb,mask]", "optimizer.lr=0.1"]), "two-stream"
+    )
+
+
+def test_settings_of_a_model_stay_with_its_rows():
+    words = ["model.variant=mit_b0", "clip.numerosity=equispaced"]
+    _, random, unet = (
+        parse_overrides(row.settings) for row in list_contenders(find_table(["vivim"], "ovarian"), ["vivim"], words)
+    )
+    assert random == {"train.method": "ovarian", "model.variant": "mit_b0", "clip.numerosity": "random"}
+    assert unet == {"clip.numerosity": "equispaced"}
+
+
+def test_rows_of_one_model_get_the_first_plans_clips_and_the_weights(monkeypatch, tmp_path):
+    asked = []
+
+    def plan(request, earlier, searches):
+        asked.append(request)
+        return Outset(plan=Plan((Choice("size", "", {"clip.size": (32 * len(asked),) * 2, "train.epochs": 3}),)))
+
+    monkeypatch.setattr(TrainingRequest, "outset", plan)
+    table = Table(summary="", rows=(Row("a"), Row("b", model="unet"), Row("c", {"model.state_size": 4})))
+    request = TrainingRequest(data="echo-phantom", settings=["train.minutes=2"])
+    plan_contenders(table, ["vivim"], replace(request, weights=Path("random")), tmp_path)
+    assert [each.weights for each in asked] == [Path("random"), None, Path("random")]
+    assert [each.given.get("clip.size") and tuple(each.given["clip.size"]) for each in asked] == [None, None, (32, 32)]
+    assert all(each.wants_plan() and each.given["train.minutes"] == 2 for each in asked)
+    plan_contenders(table, ["vivim"], request, tmp_path)
+    assert asked[-1].wants_plan(), "a row's own network has cost it the plan"
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (("--models", "vivim", "--table", "ablaton"), "Did you mean 'ablation'?"),
+        (("--models", "unet", "--table", "ablation"), "Give your own rows with --row"),
+        (("--models", "vivim,unet", "--table", "ablation"), "Name the one model"),
+        (("--models", "vivim", "--table", "memory"), "only measures costs"),
+        (("--row", "a: model=unet"), "need --models"),
+        (("--models", "unet", "--row", "optimizer.lr=1"), 'Write a row as --row "NAME: key=value'),
+        (("--models", "unet", "--row", "a: fast"), "Write a setting as key=value"),
+        (("--models", "unet", "--row", "a: split.seed=1"), "sets split.seed, which all rows share"),
+        (("--models", "unet", "--row", "a b:", "--row", "A/B:"), "much the same name"),
+        (("--models", "unet", "--row", "a: model=unett"), "No model is called 'unett'"),
+        (("--models", "unet", "--row", "a: optimizer.rl=1"), "Unknown key 'optimizer.rl'"),
+        (("--models", "unet", "--test-setting", "metrics=[dice]"), "Give both"),
+        (("--models", "unet", "--test-data", "echo-phantom", "--test-setting", "clip.frames=2"), "was fixed when"),
+        (("--models", "unet", "--test-data", "echo-phantom", "--test-setting", "evaluate.map=[x:y]"), "rule x:y"),
+    ],
+)
+def test_bad_rows_are_refused_before_the_first_run(refused, tmp_path, words, message):
+    assert message in refused("compare", *words, *QUICK, "--out", tmp_path / "out")
+    assert not list(tmp_path.rglob("run.json"))
+
+
+@pytest.mark.slow
+def test_a_third_partys_table_is_trained_tested_elsewhere_and_resumed(medvid, offer, tmp_path):
+    offer(Table(summary="rates", rows=(Row("as usual"), Row("slow", {"optimizer.lr": 1e-5}))))
+    words = ("compare", "--models", "unet", "--table", "lab", "--row", "with time: model=vivim", *QUICK)
+    words += ("--test-data", "echo-phantom", "--test-setting", "dataset.cases=5", "--out", tmp_path)
+    medvid(*words)
+    runs = [tmp_path / name / "seed0" for name in ("as-usual", "slow", "with-time")]
+    assert len({(run / "splits.json").read_text("utf-8") for run in runs}) == 1
+    assert read_json(tmp_path / "comparison.json")["entries"][1]["training"]["steps"] == 1
+    elsewhere = list(read_rows(tmp_path / "test-data" / "comparison.csv"))
+    assert [row["model"] for row in elsewhere[:3]] == ["as usual", "slow", "with time"]
+    assert "temporal-consistency" in elsewhere[0]
+    kept = [runs[0] / "model.safetensors", *tmp_path.glob("test-data/as-usual-*/cases.csv")]
+    before = [file.stat().st_mtime_ns for file in kept]
+    write_json(runs[1] / "run.json", read_json(runs[1] / "run.json") | {"status": "stopped"})
+    medvid(*words)
+    assert [file.stat().st_mtime_ns for file in kept] == before
+    assert read_json(runs[1] / "run.json")["status"] == "done"
+    assert len(list(tmp_path.glob("test-data/as-usual-*"))) == 1
+
+
+@pytest.mark.slow
+def test_a_table_of_costs_trains_nothing_and_keeps_its_rows(medvid, offer, monkeypatch, tmp_path):
+    offer(Table(summary="memory", rows=(Row("short"),), costs_only=True))
+    words = ("compare", "--models", "unet", "--table", "lab", *PHANTOM, "--out", tmp_path)
+    medvid(*words)
+    monkeypatch.setattr(_untrained, "_measure_apart", pytest.fail)
+    medvid(*words)
+    (row,) = read_rows(tmp_path / "comparison.csv")
+    assert float(row["training, MiB"]) > float(row["inference, MiB"]) > 0
+    assert not list(tmp_path.rglob("run.json"))
+
+
+@pytest.mark.parametrize("error", [BrokenProcessPool(), RuntimeError("CUDA out of memory"), MemoryError()])
+def test_a_row_that_runs_out_of_memory_does_not_end_the_table(medvid, offer, monkeypatch, tmp_path, error):
+    def submit(pool, measure, row, data, file):
+        file.write_text(json.dumps({"inference, ms": 2.0, "inference, MiB": 5.0}))
+        future = Future()
+        future.set_exception(error)
+        return future
+
+    monkeypatch.setattr(_untrained.ProcessPoolExecutor, "submit", submit)
+    offer(Table(summary="memory", rows=(Row("long", {"clip.frames": 9}), Row("short")), costs_only=True))
+    medvid("compare", "--models", "unet", "--table", "lab", *PHANTOM, "--out", tmp_path)
+    assert (tmp_path / "comparison.md").read_text("utf-8").count("| 2 | 5 | out of memory |") == 2
