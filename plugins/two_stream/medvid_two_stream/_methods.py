@@ -20,16 +20,21 @@ _NETWORK = Candidate(
 _SHORT = replace(
     _NETWORK,
     settings={
-        "preprocess.size": 64,
+        "preprocess.size": 128,  # the flow of smaller frames blurs the limbs
+        "augment.translate": 0.05,
+        "augment.scale": 0.1,
         "optimizer.name": "muon",
-        "optimizer.lr": 1e-3,
+        "optimizer.lr": 2e-3,
+        "optimizer.weight_decay": 0.01,
+        "optimizer.decay": "weights",
         "schedule.name": "cosine",
         "schedule.warmup": 0.05,
+        "train.batch_size": 12,
         "train.patience": 0,
     },
-    sides=(64,),
-    frames=9,
-    least_steps=400,
+    sides=(64, 96, 128),
+    frames=5,
+    least_steps=600,
 )
 
 METHODS = (

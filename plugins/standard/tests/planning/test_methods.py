@@ -117,7 +117,6 @@ def test_a_short_run_lists_every_value_that_is_not_the_papers(model, method, wei
     assert changed - listed <= {"loss.class_weights"}
     assert not {key for key in listed if key.startswith("model.")} - {
         "model.variant",
-        "model.adapter_start",
         "model.start",
     }
 
