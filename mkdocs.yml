@@ -37,6 +37,12 @@ nav:
       - Install: install.md
       - "Which model?": results.md
       - Troubleshooting: troubleshooting.md
+  - Systems:
+      - Vivim: systems/vivim.md
+      - Vivim for ovarian ultrasound: systems/ovarian.md
+      - MediViSTA-SAM: systems/medivista-sam.md
+      - Two-stream: systems/two-stream.md
+      - CNN-Mamba: systems/cnn-mamba.md
   - Data:
       - Your own data: how-to/own-data.md
       - Train on the files of an annotation tool: how-to/annotations.md

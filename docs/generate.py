@@ -24,7 +24,7 @@ from medvid_core import errors, hookspecs, plugins
 from medvid_core.config import format_value
 from medvid_core.config.settings import SECTIONS
 from medvid_core.plan import Plan
-from medvid_core.specs import ModelSpec, Spec, resolve
+from medvid_core.specs import ModelSpec, Settings, Spec, resolve
 
 ROOT = Path(__file__).parents[1]
 PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
@@ -317,25 +317,30 @@ def card(kind: str, name: str) -> str:
     return _ADDRESS.sub(r"<\g<0>>", "\n".join([about.summary, "", *lines]))
 
 
-def method(model: str, name: str) -> str:
-    """Return the settings of a published method, and how runs differ from it."""
-    composed = compose(plugins.registry(), model, overrides=[f"train.method={name}"], plan=Plan())
-    declared = composed.method
-    assert declared is not None
-    published = {"--weights": declared.network.weights, **declared.settings}
-    usual = {**composed.settings, "loss": composed.config.loss.name, **published}
-    short = {"--weights": declared.short.weights, **declared.short.settings}
-    changes = [(code(key), code(usual[key]), code(value)) for key, value in short.items() if value != usual[key]]
-    typed = ", ".join(f"`{key}={format_value(value)}`" for key, value in declared.settings.items())
-    return "\n\n".join(
-        [
-            f"`train.method={name}` follows {declared.source}. It starts from `{declared.network.weights}`, and sets "
-            f"{typed}. In every run:",
-            "\n".join(f"- {each[0].upper()}{each[1:]}." for each in declared.departures),
-            "A short run also fits the frames, the clips, the batch and the epochs to the time, and changes these:",
-            table(("setting", "published", "short run"), changes),
+def methods(model: str, *names: str) -> str:
+    """Return the settings of published methods, and how runs differ from them."""
+    parts, previous = [], ""
+    for name in names:
+        composed = compose(plugins.registry(), model, overrides=[f"train.method={name}"], plan=Plan())
+        method = composed.method
+        assert method is not None
+        published = {**composed.settings, **method.settings, "weights": method.network.weights}
+        short = {"weights": method.short.weights, **method.short.settings}
+        changes = _spell({key: value for key, value in short.items() if value != published[key]})
+        changes = changes.replace("`weights=", "`--weights ")
+        parts += [
+            f"`train.method={name}` starts from `{method.network.weights}`, and sets {_spell(method.settings)}. "
+            f"Runs differ from {method.source} in these ways:",
+            "\n".join(f"- {each[0].upper()}{each[1:]}." for each in method.departures)
+            + "\n- A short run fits the clips, the batch, the epochs and the precision to the machine. It also sets "
+            + ("what is listed above." if changes == previous else f"{changes}."),
         ]
-    )
+        previous = changes
+    return "\n\n".join(parts)
+
+
+def _spell(settings: Settings) -> str:
+    return ", ".join(f"`{key}={format_value(value)}`" for key, value in settings.items())
 
 
 def presets(name: str, listed: dict[tuple[str, str], str]) -> str:
@@ -347,7 +352,7 @@ def presets(name: str, listed: dict[tuple[str, str], str]) -> str:
     assert isinstance(spec, ModelSpec)
     lines = []
     for title, values in {"recipe": spec.recipe, **spec.presets}.items():
-        typed = ", ".join(f"`{key}={format_value(value)}`" for key, value in values.items())
+        typed = _spell(values)
         if title in ("tiny", "small") or not typed:
             continue
         if (first := listed.setdefault((title, typed), name)) != name:
@@ -400,7 +405,7 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "dataset-settings": dataset_settings,
     "plugin-api": plugin_api,
     "card": card,
-    "method": method,
+    "methods": methods,
     "python-api": python_api,
     "model-settings": model_settings,
     "weights": all_weights,

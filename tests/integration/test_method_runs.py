@@ -4,6 +4,9 @@ import json
 import re
 import runpy
 import shlex
+import socket
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,7 +25,7 @@ from medvid_core.specs import Candidate, PublishedMethod
 ROOT = Path(__file__).parents[2]
 BRIEF = ("train.max_steps=3", "train.batch_size=2", "train.save_every_s=0", "evaluate.overlays=0")
 UNCHECKED = ("evaluate.changed_cases=0", "evaluate.frames_alone=0", "train.measure=false")
-HEARTS = ("dataset.cases=5", "dataset.frames=6", "dataset.size=[32,32]", "clip.size=[32,32]", "clip.patch=[]")
+HEARTS = ("dataset.cases=5", "dataset.frames=6", "dataset.size=[32,32]", "clip.size=[32,32]")
 SMALL = {
     "vivim": (
         *("model.depths=[1,1,1,1]", "model.widths=[4,4,8,8]", "model.heads=[1,1,2,2]", "model.decoder_width=8"),
@@ -62,6 +65,23 @@ def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medv
         walkers["write"](videos, walkers["scene"]())
     medvid("predict", run, videos, "--no-video", "--out", tmp_path / "predicted")
     assert len((tmp_path / "predicted" / "predictions.csv").read_text("utf-8").splitlines()) > 1
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.skipif(sys.platform != "linux", reason="PyTorch starts several processes this way only on Linux")
+def test_the_readme_launches_two_processes_with_accelerate(vtus, tmp_path):
+    line = re.search(r"^accelerate launch (.*)$", (ROOT / "README.md").read_text("utf-8"), re.MULTILINE)[1]
+    vtus().rename(tmp_path / "my_data")
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    launcher = [sys.executable, "-m", "accelerate.commands.launch", "--main_process_port", str(port)]
+    small = [word for word in SMALL["vivim"] if not word.startswith("dataset.")]
+    words = [*shlex.split(line), "--weights", "random", *small, *BRIEF, *UNCHECKED]
+    subprocess.run([*launcher, *words], cwd=tmp_path, check=True, timeout=600)
+    record = json.loads((tmp_path / "runs" / "paper" / "run.json").read_text("utf-8"))
+    assert (record["status"], record["hardware"]["processes"], record["method"]["name"]) == ("finished", 2, "paper")
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, LossSpec, Settings, resolve
 from medvid_standard.planning import rules
-from medvid_standard.planning._options import Option, choose_from_videos, omit_fixed
+from medvid_standard.planning._options import Option, choose_from_videos, omit_fixed, stops_early
 from medvid_standard.planning._patients import HANDFUL
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
@@ -42,7 +42,6 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
     is_solved = schedule.has_decoder and not schedule.steps  # no loss is ever computed
     has_planned_patch = candidate.allows_patches and schedule.patch
     method = request.draft.method
-    patience = schedule.fixed.get("train.patience", request.draft.config.train.patience)
     choices = [
         choose_from_videos(candidate, data.training, schedule.fixed, fetch=request.fetch),
         chosen.validation,
@@ -51,7 +50,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         rules.exploit_stillness(data, candidate),
         _describe_augmentation(chosen, request.given),
         None if is_solved else _balance_classes(request, schedule),
-        _describe_steps(schedule, patient=bool(int(patience))),
+        _describe_steps(schedule, patient=stops_early(request, schedule.fixed)),
         _describe_stage(schedule) if schedule.has_temporal_stage else None,
         _describe_decoder(schedule) if schedule.has_decoder else None,
         _describe_shrinking(schedule) if rules.has_numbers(data) else None,

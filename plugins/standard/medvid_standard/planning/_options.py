@@ -158,7 +158,7 @@ def _fit_candidate(
         draft = replace(draft, patch=clip.patch, tests_all=request.searches or request.folds > 1)
         return Option(*fitted(draft, request.draft.model.clip.multiple), validation)
 
-    is_needed = data.val_fixed or _needs_validation(request, data)
+    is_needed = data.val_fixed or _needs_validation(request, data, fixed)
     shrinks = bool(fixed.get("train.shrink", rules.has_numbers(data))) and fixed.get("train.max_steps") != 0
     sets_alarms = any(task_of(output).alarms for output in data.outputs)  # a candidate may have another way
     calibrates = str(fixed.get("train.calibrate")).lower() == "true"
@@ -200,14 +200,20 @@ def _make_outline(request: PlanRequest, option: Option) -> Outline:
     return Outline(data=schedule.data, patients=option.patients, settings=settings, fixed=frozenset(schedule.fixed))
 
 
-def _needs_validation(request: PlanRequest, data: Survey) -> bool:
+def stops_early(request: PlanRequest, fixed: Settings) -> bool:
+    """Whether training stops early. A short run may turn off what its paper asks for, but not what the user does."""
+    is_off = "train.patience" not in request.given and fixed.get("train.patience") == 0
+    return request.draft.config.train.patience > 0 and not is_off
+
+
+def _needs_validation(request: PlanRequest, data: Survey, fixed: Settings) -> bool:
     """Whether the user, a search, a fitted pooling or the lack of test cases call for validation.
 
     A single patient cannot stand in for a test, and is worth more in training.
     """
     config = request.draft.config
     fits = config.study.pool not in ("auto", "none") and bool(registry().get(PoolingSpec, config.study.pool).fit)
-    asked = "split.val" in request.given or config.train.patience > 0 or request.searches
+    asked = "split.val" in request.given or stops_early(request, fixed) or request.searches
     replaces_test = not data.test and round(data.val * data.patients) > 1
     return asked or fits or replaces_test
 
