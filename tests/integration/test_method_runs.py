@@ -54,7 +54,7 @@ def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medv
     assert not (run / "model.safetensors").exists()
     forked.run_two("-m", "medvid", "--resume", "run", cwd=tmp_path)
     record = json.loads((run / "run.json").read_text("utf-8"))
-    assert (record["status"], record["hardware"]["processes"], record["method"]) == ("finished", 2, begun["method"])
+    assert (record["status"], record["hardware"]["processes"], record["method"]) == ("done", 2, begun["method"])
     assert record["method"]["differences"][0].startswith("the initial weights are random instead of ")
     assert "train.max_steps=3 instead of null (command line)" in (run / "report.html").read_text("utf-8")
     assert all(torch.isfinite(each).all() for each in load_file(run / "model.safetensors").values())
@@ -81,7 +81,7 @@ def test_the_readme_launches_two_processes_with_accelerate(vtus, tmp_path):
     words = [*shlex.split(line), "--weights", "random", *small, *BRIEF, *UNCHECKED]
     subprocess.run([*launcher, *words], cwd=tmp_path, check=True, timeout=600)
     record = json.loads((tmp_path / "runs" / "paper" / "run.json").read_text("utf-8"))
-    assert (record["status"], record["hardware"]["processes"], record["method"]["name"]) == ("finished", 2, "paper")
+    assert (record["status"], record["hardware"]["processes"], record["method"]["name"]) == ("done", 2, "paper")
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ def offline(monkeypatch, tmp_path):
 
 
 def compose_walks(*words, weights=None):
-    settings = ["dataset.cases=6", "train.measure=false", *words]
+    settings = ["dataset.patients=6", "train.measure=false", *words]
     return TrainingRequest(model="two-stream", data="motion-phantom", settings=settings, weights=weights)._composed()[0]
 
 
