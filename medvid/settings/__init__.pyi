@@ -2,6 +2,7 @@
 
 from ._adapt import parse_adapt as parse_adapt
 from ._defaults import default_settings as default_settings
+from ._method import explain_settings as explain_settings
 from ._words import as_word as as_word
 from ._yaml import parse_yaml_nodes as parse_yaml_nodes
 from .composition import DEFAULT_DATASET as DEFAULT_DATASET

@@ -80,8 +80,16 @@ def method_lines(method: Mapping[str, Any] | None) -> list[str]:
     return [f"follows  {summarise_method(method)}", *(f"differs  {each}" for each in method["differences"])]
 
 
+def explain_settings(composed: ResolvedConfig) -> str:
+    """Return what ``--print-config`` shows: the differences from a method, the plan, and every value."""
+    lines = [f"# {line}" for line in (*method_lines(describe_method(composed)), *warn_of_namesake(composed))]
+    return "\n".join([*lines, composed.explain()])
+
+
 def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
     own = composed.weights.name if composed.weights else getattr(composed.weights_file, "name", RANDOM)
+    if composed.weights and not composed.weights.source:  # a model file bears the name of what it has started from
+        own = "those of a trained model"
     if own != (published := method.network.weights or RANDOM):
         yield f"the initial weights are {own} instead of {published}"
 
@@ -111,7 +119,8 @@ def _list_published_values(composed: ResolvedConfig, published: Layers) -> Itera
                 continue
             config = config.config
         for field, value in dataclasses.asdict(typed_section(type(config), section, values)).items():
-            if f"{section}.{field}" not in _WITHOUT_EFFECT and (section != "train" or field in _OF_TRAINING):
+            matters = section != "train" or field in _OF_TRAINING or field in values
+            if matters and f"{section}.{field}" not in _WITHOUT_EFFECT:
                 yield f"{section}.{field}", value
     if composed.config.train.unlabelled or composed.config.train.unlabelled_data:
         yield "train.unlabelled", published.get("train.unlabelled")

@@ -28,7 +28,7 @@ def add_clips(of_network: Settings, trained: ModelInfo, given: Settings) -> Sett
 
 
 def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str]:
-    """Return, as words, how a run has read and divided its data, and the loss, metrics and augmentation typed for it.
+    """Return, as words, how a run has read and divided its data, and its method, loss, metrics and augmentation.
 
     Nothing is returned if the user names other data. ``run`` may also be a model file in a run's folder.
     """
@@ -40,6 +40,8 @@ def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str
         return []
     kept = [key for key in stored if key.startswith(("dataset.", "split.", "study.", "outputs")) and key not in given]
     kept += [key for key in ("train.unlabelled_data", "train.partial_classes") if stored.get(key) and key not in given]
+    if stored.get("train.method") and not given.keys() & {"preset", "train.method"}:
+        kept.append("train.method")
     origins, chosen = earlier.record.get("origins") or {}, {key.partition(".")[0] for key in given}
     if origins.get("train.lesions") == "command line" and "train.lesions" not in given:
         kept.append("train.lesions")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+from collections.abc import Container
 from typing import Any
 
 import torch
@@ -17,13 +18,19 @@ from medvid_core.training._method import has_stages
 
 
 def build_optimizer(
-    config: OptimizerConfig, model: nn.Module, loss: nn.Module | None = None, *, is_selection: bool = False
+    config: OptimizerConfig,
+    model: nn.Module,
+    loss: nn.Module | None = None,
+    *,
+    is_selection: bool = False,
+    optional: Container[str] = (),
 ) -> torch.optim.Optimizer:
     """Build the optimiser over the trained parameters, grouped by decay and learning-rate factor.
 
     A group's ``lr_scale`` is its factor; the training loop multiplies the rate of each step with it. The
     parameters of a ``loss`` form a group that does not decay. If either trains in stages, its frozen parameters
     are included too. If the trained parameters are a selection by ``train.trainable``, a factor may name the others.
+    The ``optional`` patterns of factors need not fit any parameter.
 
     Raises:
         ConfigError: ``optimizer.lr_scale`` names parameters that do not exist or are not trained; or the optimiser's
@@ -35,7 +42,9 @@ def build_optimizer(
     frozen = {name: parameter for name, parameter in model.named_parameters() if name not in trained}
     late = frozen if has_stages(model) else {}
     for pattern in config.lr_scale:
-        if not any(_fits(name, pattern) for name in (*trained, *(frozen if is_selection else late))):
+        if pattern not in optional and not any(
+            _fits(name, pattern) for name in (*trained, *(frozen if is_selection else late))
+        ):
             roots = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained))
             raise ConfigError(
                 f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter."

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.cohort.reuse import indexed_once
-from medvid.settings._method import describe_method, method_lines, warn_of_namesake
+from medvid.settings._method import explain_settings
 from medvid.settings._words import as_word
 from medvid.settings.composition import accepts_settings, can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
@@ -114,9 +114,7 @@ class TrainingRequest:
     def run(self) -> None:
         """Do what the command does: train, or only print the settings."""
         if self.print_config:
-            composed = self._composed()[0]
-            lines = [f"# {line}" for line in (*method_lines(describe_method(composed)), *warn_of_namesake(composed))]
-            print(printable("\n".join([*lines, composed.explain()])))
+            print(printable(explain_settings(self._composed()[0])))
         else:
             self.train()
 

@@ -285,6 +285,9 @@ def _build(
     if is_trial and isinstance(loss, FunctionLoss):
         loss = loss.copy()
     loss_module = place_loss(loss, accelerator, config, is_shared=not is_trial)
+    # the factors of a short run may name layers that the user has left out
+    optional = composed.method.short.settings.get("optimizer.lr_scale", ()) if composed.method else ()
+    is_selection = config.train.trainable != "all"
     return _Built(
         network=model,
         info=info,
@@ -293,7 +296,7 @@ def _build(
         base=base_of(start, model, begun),
         backend=devices.choose_backends(model, accelerator.device, config.train.precision),
         average=copy.deepcopy(model).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
-        optimizer=build_optimizer(config.optimizer, model, loss_module, is_selection=config.train.trainable != "all"),
+        optimizer=build_optimizer(config.optimizer, model, loss_module, is_selection=is_selection, optional=optional),
         loss=loss,
         loss_module=loss_module,
         scorer=Scorer(

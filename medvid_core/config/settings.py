@@ -452,8 +452,10 @@ class TrainConfig:
         unlabelled: whether a model of masks also learns from videos without any. null: ``preset=auto`` decides, and
             other presets do so only with ``unlabelled_data``.
         unlabelled_data: a further folder or manifest of such videos. Any labels in it are ignored.
-        method: the published method to follow, such as ``paper``; empty: medvid's variant. The plan then only fits
-            sizes and steps to the machine, and the run lists each difference from the paper.
+        method: the published method to follow, such as ``paper``; empty: medvid's variant. The run lists each
+            difference from the paper.
+        short_run: whether ``method`` takes its recipe for a short run in place of the paper's. null: it does, unless
+            there is time for a quarter of the paper's epochs.
         published_network: whether to follow the model's first published method. If a download fails, its substitute is
             then taken with a note, whereas ``method`` stops and names it.
         partial_classes: the classes of the masks that were outlined in only some videos. In a video whose masks lack
@@ -505,6 +507,7 @@ class TrainConfig:
     max_test_cases: int = 0
     max_clips_per_case: int = 0
     method: str = ""
+    short_run: bool | None = None
 
     def __post_init__(self) -> None:
         check_setting(self.minutes is None or 0 < self.minutes < math.inf, "train.minutes", self.minutes, "above 0")

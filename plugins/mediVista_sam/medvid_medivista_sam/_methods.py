@@ -42,7 +42,8 @@ _SHORT_RUN: Settings = {
     "optimizer.decay": "weights",
     "optimizer.clip_norm": 1.0,
     "schedule.name": "cosine",
-    "schedule.warmup_steps": 20,
+    "schedule.warmup": 0.05,
+    "schedule.warmup_steps": 0,
 }
 
 _FIRST_SHORT = Candidate(
@@ -114,7 +115,7 @@ METHODS = (
         departures=(
             _UNREAD,
             "the blocks are stacked and attend across frames as in its figure, whereas its code uses only the last one",
-            "the learning rate stays constant, since the steps of its decay are not published",
+            "its learning rate is taken to be constant, since the steps of the decay are not published",
             _AUGMENTATION,
         ),
     ),

@@ -177,7 +177,7 @@ SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
         "temporal": ("paper", "fusion", "sam"),
         "cross_frame": ("paper",),
         "adapter": ("paper",),
-        "start": ("paper", "fusion"),
+        "start": ("released", "paper", "fusion"),
         "mlp_residual": ("paper",),
         "sam_positions": ("paper",),
         "up_path": ("paper",),

@@ -129,7 +129,9 @@ METHODS = (
         short=_SHORT_ON_ALL_FRAMES,
         departures=(
             "the boundary loss lacks its affine term, unless loss.regressor names the file of InverseForm's regressor",
-            "the scan, the structure loss, the centre frame's role and the augmentation follow the released code",
+            "the scan and the structure loss are computed as in the released code",
+            "the paper names no augmentation and no supervised frames: clips are mirrored and changed in brightness, "
+            "and its recipe teaches the centre frame",
         ),
     ),
     PublishedMethod(

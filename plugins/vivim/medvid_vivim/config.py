@@ -165,7 +165,7 @@ class VivimConfig:
                 )
         if self.encoder and self.edge:
             raise ConfigError(
-                f"model.encoder={self.encoder} has no edge branch. Leave out model.edge and loss.edge. Or, for the "
+                f"model.encoder={self.encoder} has no edge branch. Set model.edge=false loss=dice-ce. Or, for the "
                 f"published network, {TO_SEGFORMER}."
             )
         if self.encoder and self.details:

@@ -26,7 +26,11 @@ _SIZES = ("clip.size", "clip.frames", "clip.per_case", "train.epochs", "train.ba
 
 
 def fit_method(
-    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, fit: Callable[[Candidate, Settings], Option]
+    request: PlanRequest,
+    candidates: Sequence[Candidate],
+    data: Survey,
+    processes: int,
+    fit: Callable[[Candidate, Settings], Option],
 ) -> Option:
     """Return the paper's own recipe if there is time for enough of it, and else the short run.
 
@@ -34,32 +38,51 @@ def fit_method(
         request: its draft has the paper's settings.
         candidates: the method's ``network`` and ``short``.
         data: the survey.
+        processes: those that share each batch.
         fit: fits a candidate to the machine, given the paper's settings that must stay.
     """
-    network, short = candidates
-    method, settings = request.draft.method, request.draft.settings
+    method, settings, train = request.draft.method, request.draft.settings, request.draft.config.train
     assert method is not None
-    kept = {key: value for key, value in settings.items() if key.startswith("clip.") or key in _SIZES}
-    network = _add_settings(network, {"clip.frames": min(settings["clip.frames"], max(data.longest, data.length))})
+    network, short = candidates
+    kept = {key: settings[key] for key in settings if key.startswith("clip.") or key in _SIZES}
+    frames = min(settings["clip.frames"], max(data.longest, data.length))
+    network = _add_settings(network, {"clip.frames": frames, "train.batch_size": train.batch_size})
+    network = _divide_batch(network, processes * train.accumulate)
     published = fit(network, kept)
     schedule = published.schedule
-    epochs = method.settings.get("train.epochs", settings["train.epochs"])
+    epochs = method.settings.get("train.epochs", train.epochs)
     all_steps = epochs * schedule.epoch_steps
-    enough_steps = max(LEAST_SHARE * all_steps, min(network.least_steps, all_steps))
-    if request.given.keys() & LENGTHS:
-        if schedule.steps >= enough_steps:
-            return published
-    elif schedule.fits_memory and schedule.affordable_steps >= enough_steps:
-        affordable = min(epochs, schedule.affordable_steps // schedule.epoch_steps)
-        return fit(_add_settings(network, {"train.epochs": max(1, affordable)}), kept)
-    option = fit(short, {key: value for key, value in kept.items() if key not in _SIZES})
-    hours = (schedule.other_s + all_steps * schedule.step_s) / 3600
-    reason = (
-        f"a short run, with a recipe of its own. That of {method.source} would take about {hours:,.1f} hours here. "
-        f"To follow it, set train.epochs={epochs}"
-        + (" and leave train.max_steps out" * ("train.max_steps" in request.given))
-    )
-    return replace(option, own=(Choice("recipe", reason), *option.own))
+    has_length = bool(request.given.keys() & LENGTHS)
+    steps = schedule.steps if has_length else schedule.affordable_steps * schedule.fits_memory
+    is_short = steps < max(LEAST_SHARE * all_steps, min(network.least_steps, all_steps))
+    if is_short if train.short_run is None else train.short_run:
+        short = _divide_batch(_yield_optimizer(short, request.given), processes * train.accumulate)
+        option = fit(short, {key: value for key, value in kept.items() if key not in _SIZES})
+        hours = (schedule.other_s + all_steps * schedule.step_s) / 3600
+        reason = (
+            f"a short run, with a recipe of its own. That of {method.source} would take about {hours:,.1f} hours here. "
+            f"To follow it, set train.short_run=false train.epochs={epochs}"
+        )
+        return replace(option, own=(Choice("recipe", reason, {"train.short_run": True}), *option.own))
+    if not has_length:
+        affordable = max(1, min(epochs, schedule.affordable_steps // schedule.epoch_steps))
+        published = fit(_add_settings(network, {"train.epochs": affordable}), kept)
+    recipe = Choice("recipe", f"that of {method.source}", {"train.short_run": False})
+    return replace(published, own=(recipe, *published.own))
+
+
+def _divide_batch(candidate: Candidate, parts: int) -> Candidate:
+    """Round a candidate's batch up, so that it can be divided into so many parts."""
+    size = candidate.settings.get("train.batch_size")
+    return _add_settings(candidate, {"train.batch_size": size + -size % parts}) if isinstance(size, int) else candidate
+
+
+def _yield_optimizer(short: Candidate, given: Settings) -> Candidate:
+    """Leave the paper's rates in force if the user names another optimiser than the one that a short run's suit."""
+    if given.get("optimizer.name") in (None, short.settings.get("optimizer.name")):
+        return short
+    settings = {key: value for key, value in short.settings.items() if not key.startswith("optimizer.")}
+    return replace(short, settings=settings)
 
 
 def obtain_parts(request: PlanRequest, candidates: Sequence[Candidate]) -> tuple[Sequence[Candidate], list[str]]:
@@ -79,7 +102,7 @@ def obtain_parts(request: PlanRequest, candidates: Sequence[Candidate]) -> tuple
     if request.obtain and first.weights and all(each.weights == first.weights for each in candidates):
         downloads["weights"] = partial(request.obtain, first.weights)
     for key, part in method.parts.items():
-        if request.fetch and settings[key] == method.settings[key]:
+        if request.fetch and settings.get(key) == method.settings[key]:
             downloads[key] = partial(request.fetch, part)
     failures, substitutes = [], {}
     for key, download in downloads.items():

@@ -71,7 +71,7 @@ def list_options(
     """Return the options for detail if the usual ones lose that, else the usual ones; and the best of the latter."""
     fit = partial(_fit_rate, request, data, machine)
     if request.draft.method:
-        option = fit_method(request, candidates, data, fit)
+        option = fit_method(request, candidates, data, machine.processes, fit)
         return [option], option.schedule
     options = [fit(candidate, {}) for candidate in candidates]
     options = [each for each in options if not any(_sees_more_cases(other, each) for other in options)]

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from medvid_core.errors import counted
 from medvid_standard.render.text import as_float, document, duration, esc, metric_name, section, side_by_side, tag
@@ -47,7 +47,7 @@ def write_report(run: RunData, evidence: Evidence) -> Path:
     from medvid_core.io import write_text
 
     path = run.directory / "report.html"
-    more = _list_differences(run), render_next_round(run.record), curves_section(run)
+    more = list_differences(run.record.get("method", {})), render_next_round(run.record), curves_section(run)
     parts = [*list_sections(run, evidence, *more), fold(environment_section(run))]
     write_text(path, _make_document(run, parts))
     return path
@@ -135,9 +135,8 @@ def subtitle(run: RunData) -> str:
     return " · ".join([*parts, model["variant"]] if model.get("variant") else parts)
 
 
-def _list_differences(run: RunData) -> str:
-    """Return how a run differs from the published method that it follows; empty if it follows none."""
-    method = run.record.get("method") or {}
+def list_differences(method: Mapping[str, Any]) -> str:
+    """Return the section on how a run differs from the published method in its record; empty if it follows none."""
     items = "".join(tag("li", esc(each)) for each in method.get("differences", ()))
     lead = "State these if you cite the result. Brackets say where a setting comes from."
     return section(f"Differences from {method.get('source')}", items and tag("ul", items), lead=lead)

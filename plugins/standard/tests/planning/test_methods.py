@@ -124,8 +124,8 @@ def test_a_short_run_lists_every_value_that_is_not_the_papers(model, method, wei
 def test_the_advice_of_a_short_run_leads_to_the_recipe_of_the_paper():
     short = plan("vivim", "train.method=paper")
     reason = next(choice.reason for choice in short.plan.choices if choice.topic == "recipe")
-    word = re.search(r"To follow it, set (\S+)", reason)[1]
-    assert list_changes(plan("vivim", "train.method=paper", word, machine=replace(LAPTOP, memory_gb=64))) == []
+    words = re.search(r"To follow it, set (.*)", reason)[1].split()
+    assert list_changes(plan("vivim", "train.method=paper", *words, machine=replace(LAPTOP, memory_gb=64))) == []
 
 
 def test_part_of_the_time_shortens_only_the_schedule():
@@ -143,6 +143,26 @@ def test_the_settings_of_the_user_are_differences_too():
         "loss.name=dice instead of focal-tversky (command line)",
         "train.ema=0.9 instead of 0.0 (command line)",
     ]
+
+
+@pytest.mark.parametrize(("model", "method", "weights"), PAPERS)
+@pytest.mark.parametrize("is_short", [True, False])
+def test_a_batch_can_be_divided_among_the_processes(model, method, weights, is_short):
+    composed = plan(
+        model, f"train.method={method}", f"train.short_run={is_short}", machine=replace(SERVER, processes=8)
+    )
+    assert composed.config.train.batch_size % 8 == 0
+    assert (composed.config.optimizer.name == "muon") == is_short
+
+
+def test_another_optimiser_does_not_get_the_rates_of_muon():
+    optimizer = plan("medivista-sam", "train.method=paper", "optimizer.name=madgrad").config.optimizer
+    assert (optimizer.lr, optimizer.lr_scale) == (1e-4, {})
+
+
+@pytest.mark.parametrize("word", ["model.wiring=released", "schedule.warmup=0.1", "schedule.warmup_steps=9"])
+def test_a_short_run_gives_way_to_the_user(word):
+    assert any(each.startswith(word) for each in list_changes(plan("medivista-sam", "train.method=paper", word)))
 
 
 def test_videos_of_two_frames_shorten_the_clips():

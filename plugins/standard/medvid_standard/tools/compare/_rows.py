@@ -24,7 +24,10 @@ _OF_ALL_ROWS = (
 )
 """Settings in which rows must not differ."""
 
-_OF_CLIPS = ("clip.size", "clip.frames", "clip.stride", "clip.rate", "clip.patch", "model.temporal_stage")
+_INHERITED = (
+    *("clip.size", "clip.frames", "clip.stride", "clip.rate", "clip.patch"),
+    *("model.temporal_stage", "train.short_run"),
+)
 """What the rows of one model and method take from the plan of the first of them. A stage stands in for long clips."""
 
 
@@ -55,6 +58,8 @@ def parse_row(text: str) -> Row:
 def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]) -> list[Contender]:
     """Return the rows with all their settings: the table's, then the user's, then the row's own."""
     named = [_name_model(model) for model in models]
+    if "train.method" in parse_overrides(settings):  # a baseline has no method
+        named = [model for model in named if registry().get(ModelSpec, model).methods] or named
     shared = [*_spell(table.settings), *settings]
     general = [word for word in shared if not any(key.startswith(_OF_A_MODEL) for key in parse_overrides([word]))]
     found = []
@@ -86,7 +91,7 @@ def plan_contenders(table: Table, models: Sequence[str], request: TrainingReques
         settings = [*preset, *clips.get(kind, ()), *row.settings]
         outset = replace(own, settings=settings).outset(earlier, searches=True)
         choices = outset.plan.choices if outset.plan else ()
-        chosen = {key: value for choice in choices for key, value in choice.settings.items() if key in _OF_CLIPS}
+        chosen = {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED}
         clips.setdefault(kind, _spell(chosen))
         planned.append(replace(row, settings=settings, outset=outset))
     return planned

@@ -8,6 +8,7 @@ A model that does not beat the trivial baselines has no result, and is compared 
 from __future__ import annotations
 
 import dataclasses
+import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -133,7 +134,7 @@ def _describe_training(run: FinishedRun) -> Training:
     method = run.record.get("method") or {}
     return Training(
         method=f"{method['name']} ({method['source']})" if method else "",
-        differences=tuple(method.get("differences", ())),
+        differences=tuple(re.sub(r" \([^(]*\)$", "", each) for each in method.get("differences", ())),  # no origins
         steps=_count_steps(run),
         minutes=run.record["seconds"] / 60 if "seconds" in run.record else None,
         clip=(run.info.frames, *run.info.size),

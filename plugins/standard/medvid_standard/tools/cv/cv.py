@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from medvid.settings import as_word, compose, read_config_file
+from medvid.settings import as_word, compose, explain_settings, read_config_file
 from medvid.system import create_accelerator, reserved
 from medvid.training import Outset, check_data
 from medvid_core import plugins
@@ -203,7 +203,7 @@ def explain(
     bases = [compose(plugins, model, data, [*same, *point.words], config_file, listed, plan) for point in points]
     check_alike(points, bases)
     heads = [f"# {point.name}\n" if point.name else "" for point in points]
-    return "\n".join(head + composed.explain() for head, composed in zip(heads, bases, strict=True))
+    return "\n".join(head + explain_settings(composed) for head, composed in zip(heads, bases, strict=True))
 
 
 def _check_options(options: CvOptions, composed: ResolvedConfig) -> None:

@@ -16,6 +16,7 @@ from medvid_standard import limits
 FIXED = {
     "dataset": "the points would not be scored on the same cases",
     "split": "the points would not be scored on the same cases",
+    "train.method": "each method needs a plan of its own, as the rows of compare get",
     "metrics": "the points would not be scored alike",
     "outputs": "the points would not predict the same",
     "evaluate": "the points would not be scored alike",

@@ -11,6 +11,7 @@ from medvid_core.tasks import task_of
 from medvid_standard.render.plots import ACCENT, INK, plot
 from medvid_standard.render.tables import table_section
 from medvid_standard.render.text import arrow, document, esc, facts, metric_name, section, side_by_side, tag
+from medvid_standard.report.html import list_differences
 from medvid_standard.report.measurements import measurement_tables
 from medvid_standard.tools.cv.tables import confusion_picture, tables, title, warnings_of
 
@@ -40,6 +41,7 @@ def page(found: CrossValidation) -> str:
         ),
         section("Predictions", *_predictions(found), lead="Pooled over folds."),
         *sections[results:],
+        list_differences(found.method),
         section("Runs", facts([*((f"fold {fold.fold}", fold.run) for fold in found.folds), *_about(found)])),
     ]
     return document(

@@ -154,6 +154,7 @@ class CrossValidation:
         shortcuts: the columns that predict a label.
         rivals: the strongest of them as baselines.
         variant: how the network differs from the published one of its name.
+        method: the published method of the first fold with its differences, as the run records them; empty for none.
     """
 
     model: str
@@ -183,6 +184,7 @@ class CrossValidation:
     shortcuts: tuple[Shortcut, ...] = ()
     rivals: tuple[Rival, ...] = ()
     variant: str = ""
+    method: Mapping[str, Any] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -239,6 +241,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
         model=first.info.name,
         version=first.info.version,
         variant=first.record.get("model", {}).get("variant", ""),
+        method=first.record.get("method", {}),
         preset=str(first.settings.get("preset", "")),
         weights=combine_initial_weights([run.stored.initial_weights(run.info.weights) for run in runs])["name"],
         data={
