@@ -332,7 +332,8 @@ def methods(model: str, *names: str) -> str:
             f"`train.method={name}` starts from `{method.network.weights}`, and sets {_spell(method.settings)}. "
             f"Runs differ from {method.source} in these ways:",
             "\n".join(f"- {each[0].upper()}{each[1:]}." for each in method.departures)
-            + "\n- The plan fits the epochs and the precision to the machine. A short run also has other clips, and sets "
+            + "\n- The plan fits the epochs and the precision to the machine. "
+            + "A short run also has other clips, and sets "
             + ("what is listed above." if changes == previous else f"{changes}."),
         ]
         previous = changes

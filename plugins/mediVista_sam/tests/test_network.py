@@ -473,7 +473,7 @@ def with_gradients(output, *inputs):
     return output, *torch.autograd.grad(output, inputs, weights)
 
 
-@pytest.mark.parametrize("grid", [(3, 3), (6, 3), (4, 7), (2, 2)])
+@pytest.mark.parametrize("grid", [(3, 3), (6, 3), (4, 7), (2, 2), (1, 3), (3, 2)])
 def test_windows_equal_those_of_padded_tokens(grid):
     attention = FrameAttention(16, 2, use_rel_pos=True, input_size=(3, 3)).double()
     for parameter in attention.parameters():
@@ -514,3 +514,24 @@ def test_temporal_fusion_of_many_tokens_uses_layers_that_were_replaced():
     before = attention(x, kernel)
     attention.proj.__class__ = Doubled
     torch.testing.assert_close(attention(x, kernel), 2 * before)
+
+
+def build_quick(wiring):
+    output = OutputSpec(name="mask", task="segmentation", classes=("a",))
+    return build(MediViSTAConfig(wiring=wiring, variant="tiny", start="quick"), (output,))
+
+
+def test_a_quick_block_passes_an_eighth_of_its_channels_on():
+    block = build_quick("paper").image_encoder.blocks[0]
+    for layer in (block.attn.proj, block.mlp.fc2):  # SAM's own parts
+        nn.init.zeros_(layer.weight)
+        nn.init.zeros_(layer.bias)
+    tokens = torch.randn(4, 2, 2, 32)
+    passed = block(tokens, Clip(2, 2))
+    torch.testing.assert_close(passed[..., :4], tokens[..., :4])
+    assert not passed[..., 4:].any()
+
+
+def test_the_quick_upscaling_repeats_each_pixel():
+    pixels = build_quick("fusion").mask_decoder.output_upscaling(torch.randn(1, 256, 2, 2))
+    torch.testing.assert_close(pixels, pixels[..., ::4, ::4].repeat_interleave(4, 2).repeat_interleave(4, 3))

@@ -8,7 +8,6 @@ import pytest
 import torch
 
 from medvid.testing.parity import load_module, rows_of
-from medvid_core.errors import ConfigError
 from medvid_two_stream.config import TwoStreamConfig
 from medvid_two_stream.network import build_two_stream
 
@@ -49,12 +48,12 @@ def narrow(frames, size):
 
 
 @pytest.mark.parametrize(("frames", "size"), [(4, 224), (7, 224), (8, 192)])
-def test_too_small_for_the_original(frames, size):
-    """Where the original fails, we do, and say what to do."""
+def test_the_head_takes_the_mean_of_a_clip_that_is_too_small_for_the_original(frames, size):
     assert f"T={frames}" in golden.read_json("slow_r50_streams")["errors"] or size == 192
     net, batch = narrow(frames, size)
-    with pytest.raises(ConfigError, match=r"pools features over 8 frames and 7x7 places.*at least 193 pixels"):
-        net(batch)
+    answer = net(batch)["asd"]
+    net.stream("rgb").classifier.window = None
+    torch.testing.assert_close(answer, net(batch)["asd"])
 
 
 @pytest.mark.parametrize("size", [193, 200, 256])

@@ -3,6 +3,7 @@
 import pytest
 import torch
 
+from medvid_core import OutputSpec, create_model
 from medvid_core.errors import ConfigError
 from medvid_scan import SpatioTemporalMixer
 from medvid_vivim.config import SCANS, VivimConfig
@@ -31,3 +32,16 @@ def test_the_three_scans_are_the_mean_of_each_alone():
 def test_unknown_mixers_are_refused(settings):
     with pytest.raises(ConfigError, match=r"model\.(scans|mixer)="):
         VivimConfig(**settings)
+
+
+@pytest.mark.parametrize("classes", [("a",), ("background", "a", "b")])
+def test_a_quick_start_has_silent_blocks_and_marks_nothing(classes):
+    torch.manual_seed(0)
+    output = OutputSpec(name="mask", task="segmentation", classes=classes)
+    model = create_model("vivim", outputs=[output], preset="tiny", start="quick").eval()
+    maps = torch.randn(1, 4, 3, 8, 8)
+    assert torch.equal(model.encoder.stages[0](maps), maps)
+    tokens = torch.randn(1, 64, 4)
+    assert torch.equal(model.encoder.downsample_layers.block[0][0](tokens, 8, 8), tokens)
+    logits = model({"video": torch.randn(1, 3, 3, 32, 32)})["mask"]
+    assert not (logits > 0 if len(classes) == 1 else logits.argmax(2)).any()

@@ -48,6 +48,8 @@ def fit_method(
     frames = min(settings["clip.frames"], max(data.longest, data.length))
     network = _add_settings(network, {"clip.frames": frames, "train.batch_size": train.batch_size})
     network = _divide_batch(network, processes * train.accumulate)
+    if "train.evaluate_every" in method.settings:
+        network = _add_settings(network, {"train.evaluate_every": train.evaluate_every})
     published = fit(network, kept)
     schedule = published.schedule
     epochs = method.settings.get("train.epochs", train.epochs)
