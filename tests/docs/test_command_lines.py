@@ -82,15 +82,17 @@ def check_settings(model: str | None, data: str | None, weights: str, settings: 
         assert listed or weights == "random", f"{model} lists no weights {weights}"
     if not settings:
         return
-    if model and data is None:
+    is_built_in = data in registry.names("dataset")
+    if model and (data is None or is_built_in):
         layouts = [[]]
     else:
         layouts = [[f"dataset={each.name}"] for each in fitting("dataset", given) if each.can_read or not model]
     plan = Plan() if given.get("preset") == "auto" else None
+    place = data if is_built_in else data and "FOLDER"
     refusals = []
     for layout in layouts:
         try:
-            config = compose(registry, spec.name, data and "FOLDER", [*layout, *settings], None, listed, plan).config
+            config = compose(registry, spec.name, place, [*layout, *settings], None, listed, plan).config
         except MedvidError as error:
             refusals.append(error)
         else:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from medvid_cnn_mamba._tables import TABLES
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
 from medvid_standard.pretrained import TIMM
@@ -141,6 +140,8 @@ def medvid_models() -> list[ModelSpec]:
 
 
 def _models() -> list[ModelSpec]:
+    from medvid_cnn_mamba._tables import TABLES
+
     network, config = "medvid_cnn_mamba.network", "medvid_cnn_mamba.config"
     return [
         ModelSpec(

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
-from medvid_medivista_sam._methods import METHODS
-from medvid_medivista_sam._tables import TABLES
 
 MEDVID_PLUGIN_API = (2, 9)
 
@@ -267,6 +265,8 @@ SAM2_WEIGHTS = (
 def medvid_models() -> list[ModelSpec]:
     """MediViSTA-SAM, and the video models of SAM 2 and 3 beside it."""
     from medvid_medivista_sam._candidates import CANDIDATES
+    from medvid_medivista_sam._methods import METHODS
+    from medvid_medivista_sam._tables import TABLES
 
     importer = "medvid_medivista_sam.importer"
     return [

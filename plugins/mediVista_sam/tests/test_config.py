@@ -35,7 +35,7 @@ def test_refused(settings, text):
 
 @pytest.mark.parametrize("wiring", WIRINGS)
 def test_every_wiring_takes_its_own_switches(wiring):
-    changed = {"low_rank": 4, "up_path": "sam", "mlp_residual": True}
+    changed = {"low_rank": 4, "up_path": "sam", "mlp_residual": True, "start": "quick"}
     own = {name: changed.get(name, False) for name, wirings in SWITCHES.items() if wiring in wirings}
     config = MediViSTAConfig(wiring=wiring, **own)
     assert {name: getattr(config, name) for name in own} == own

@@ -7,7 +7,6 @@ from dataclasses import replace
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
 from medvid_standard.pretrained import RESNET18, RESNET50
-from medvid_two_stream._tables import TABLES
 
 MEDVID_PLUGIN_API = (2, 9)
 
@@ -161,6 +160,7 @@ def medvid_models() -> list[ModelSpec]:
     """The two-stream network and its baselines."""
     from medvid_two_stream._methods import METHODS
     from medvid_two_stream._parts import KINETICS
+    from medvid_two_stream._tables import TABLES
 
     network, config = "medvid_two_stream.network", "medvid_two_stream.config"
     return [

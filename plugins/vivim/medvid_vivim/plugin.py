@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec
-from medvid_vivim._methods import METHODS, PRESETS, RECIPE
-from medvid_vivim._tables import TABLES
 
 MEDVID_PLUGIN_API = (2, 9)
 
@@ -60,6 +58,8 @@ _NEW_LAYERS = ("stages.", "maxima.", "statistics.", "motion.", "encoder.finest."
 def medvid_models() -> list[ModelSpec]:
     """Vivim."""
     from medvid_standard.pretrained import TIMM
+    from medvid_vivim._methods import METHODS, PRESETS, RECIPE
+    from medvid_vivim._tables import TABLES
     from medvid_vivim.candidates import CANDIDATES, WEIGHTS
 
     return [

@@ -5,18 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from medvid_core.errors import CheckpointError
 from medvid_core.plan import Choice, PlanRequest
 from medvid_core.specs import RANDOM, Candidate, Settings
-from medvid_standard.planning.survey import Survey
-
-if TYPE_CHECKING:
-    from medvid_standard.planning._options import Option
-
-LENGTHS = {"train.epochs", "train.max_steps"}
-"""If the user gives one of these settings, the budget does not decide when training ends."""
+from medvid_standard.planning._options import LENGTHS, Option, fit_option
+from medvid_standard.planning.survey import Machine, Survey
 
 LEAST_SHARE = 0.25
 """With less than this share of its steps, a paper's recipe gives way to that of a short run."""
@@ -25,29 +19,19 @@ _SIZES = ("clip.size", "clip.frames", "clip.per_case", "train.epochs", "train.ba
 """The settings of a method that the plan of a short run chooses anew."""
 
 
-def fit_method(
-    request: PlanRequest,
-    candidates: Sequence[Candidate],
-    data: Survey,
-    processes: int,
-    fit: Callable[[Candidate, Settings], Option],
-) -> Option:
+def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Option:
     """Return the paper's own recipe if there is time for enough of it, and else the short run.
 
-    Args:
-        request: its draft has the paper's settings.
-        candidates: the method's ``network`` and ``short``.
-        data: the survey.
-        processes: those that share each batch.
-        fit: fits a candidate to the machine, given the paper's settings that must stay.
+    The candidates are the method's ``network`` and ``short``, and the request's draft has the paper's settings.
     """
+    fit = partial(fit_option, request, data, machine)
     method, settings, train = request.draft.method, request.draft.settings, request.draft.config.train
     assert method is not None
     network, short = candidates
     kept = {key: settings[key] for key in settings if key.startswith("clip.") or key in _SIZES}
     frames = min(settings["clip.frames"], max(data.longest, data.length))
     network = _add_settings(network, {"clip.frames": frames, "train.batch_size": train.batch_size})
-    network = _divide_batch(network, processes * train.accumulate)
+    network = _divide_batch(network, machine.processes * train.accumulate)
     if "train.evaluate_every" in method.settings:
         network = _add_settings(network, {"train.evaluate_every": train.evaluate_every})
     published = fit(network, kept)
@@ -58,7 +42,7 @@ def fit_method(
     steps = schedule.steps if has_length else schedule.affordable_steps * schedule.fits_memory
     is_short = steps < max(LEAST_SHARE * all_steps, min(network.least_steps, all_steps))
     if is_short if train.short_run is None else train.short_run:
-        short = _divide_batch(_yield_optimizer(short, request.given), processes * train.accumulate)
+        short = _divide_batch(_yield_optimizer(short, request.given), machine.processes * train.accumulate)
         option = fit(short, {key: value for key, value in kept.items() if key not in _SIZES})
         hours = (schedule.other_s + all_steps * schedule.step_s) / 3600
         reason = (

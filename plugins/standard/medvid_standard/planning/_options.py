@@ -14,7 +14,6 @@ from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import _reading, rules
-from medvid_standard.planning._method import LENGTHS, fit_method
 from medvid_standard.planning._outline import Outline
 from medvid_standard.planning._rate import WIDEST_MOTION_S, describe_rate, list_rates
 from medvid_standard.planning._sizes import AMPLE_CEILING, LEAST_CEILING, fitted
@@ -22,6 +21,9 @@ from medvid_standard.planning._unlabelled import choose_unlabelled
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import find_foreign_settings, find_given_backbone
 from medvid_standard.planning.survey import Machine, Survey
+
+LENGTHS = {"train.epochs", "train.max_steps"}
+"""If the user gives one of these settings, the budget does not decide when training ends."""
 
 MOST_OVERRUN = 3
 """A pretrained network gives way to a quicker, random one if it needs more than this many times the budget."""
@@ -69,11 +71,7 @@ def list_options(
     request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
 ) -> tuple[list[Option], Schedule]:
     """Return the options for detail if the usual ones lose that, else the usual ones; and the best of the latter."""
-    fit = partial(_fit_rate, request, data, machine)
-    if request.draft.method:
-        option = fit_method(request, candidates, data, machine.processes, fit)
-        return [option], option.schedule
-    options = [fit(candidate, {}) for candidate in candidates]
+    options = [fit_option(request, data, machine, candidate, {}) for candidate in candidates]
     options = [each for each in options if not any(_sees_more_cases(other, each) for other in options)]
     on_frames = [each for each in options if not rules.is_for_detail(each.schedule.candidate)] or options
     coarse = rank_options(on_frames)[0].schedule
@@ -89,7 +87,7 @@ def _sees_more_cases(one: Option, other: Option) -> bool:
     return is_same and 0 < dense.encoder_stride < sparse.encoder_stride and has_more and one.schedule.affordable
 
 
-def _fit_rate(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, kept: Settings) -> Option:
+def fit_option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, kept: Settings) -> Option:
     """Fit a candidate at the highest rate of analysis that the budget pays for, or else at the lowest.
 
     ``kept`` holds the settings of a published method that the plan must leave alone.

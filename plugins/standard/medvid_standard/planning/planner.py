@@ -17,8 +17,8 @@ from medvid_core.runtime import Progress
 from medvid_core.specs import Candidate
 from medvid_standard.planning._choices import write_down
 from medvid_standard.planning._measuring import measure_machine
-from medvid_standard.planning._method import LENGTHS, obtain_parts
-from medvid_standard.planning._options import Option, list_options, rank_options
+from medvid_standard.planning._method import fit_method, obtain_parts
+from medvid_standard.planning._options import LENGTHS, Option, list_options, rank_options
 from medvid_standard.planning._sizes import LEAST_CEILING
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.suitable import list_suitable
@@ -61,7 +61,7 @@ def draft_plan(
     """Return the best schedule and its settings for a rehearsal: quickly, and without getting any weights."""
     given = {key: value for key, value in request.given.items() if (key, value) != ("train.batch_size", "auto")}
     request = replace(request, given=given)
-    options, coarse = list_options(request, candidates, replace(data, training=data.typical[:1]), machine)
+    options, coarse = _fit_all(request, candidates, replace(data, training=data.typical[:1]), machine)
     chosen = rank_options(options)[0]
     plan = write_down(request, chosen, coarse, "")
     if machine.device == "cpu":  # a rehearsal in float32 times both precisions
@@ -69,8 +69,18 @@ def draft_plan(
     return chosen.schedule, plan
 
 
+def _fit_all(
+    request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
+) -> tuple[list[Option], Schedule]:
+    """Return what `list_options` does. A published method has a single option."""
+    if request.draft.method is None:
+        return list_options(request, candidates, data, machine)
+    option = fit_method(request, candidates, data, machine)
+    return [option], option.schedule
+
+
 def _plan_among(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Plan:
-    options, coarse = list_options(request, candidates, data, machine)
+    options, coarse = _fit_all(request, candidates, data, machine)
     chosen, notes = _find_available(request, rank_options(options))
     has_outlook = not notes and not request.draft.method
     outlook, advice = _describe_outlook(request, candidates, chosen, options) if has_outlook else ("", ())
