@@ -82,7 +82,7 @@ def check_settings(model: str | None, data: str | None, weights: str, settings: 
         assert listed or weights == "random", f"{model} lists no weights {weights}"
     if not settings:
         return
-    is_built_in = data in registry.names("dataset")
+    is_built_in = str(data).endswith("-phantom")
     if model and (data is None or is_built_in):
         layouts = [[]]
     else:
