@@ -68,6 +68,25 @@ def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medv
 
 
 @pytest.mark.slow
+def test_a_row_may_leave_layers_out_and_further_training_keeps_the_method(medvid, tmp_path):
+    rows = ("--row", "no Mamba: model.mamba_depths=[0,0,0,0]")
+    words = ("train.method=ovarian", "--weights", "random", *SMALL["vivim"], *BRIEF, *UNCHECKED)
+    medvid("compare", "--models", "vivim,unet", *rows, *words, "--no-cost", "--out", tmp_path)
+    runs = {path.parent.name: api.StoredRun(path) for path in tmp_path.glob("*/seed0")}
+    assert {name: "method" in run.record for name, run in runs.items()} == {
+        "vivim": True,
+        "unet": False,
+        "no-Mamba": True,
+    }
+    assert runs["no-Mamba"].record["origins"]["train.short_run"] == "command line"  # that of the first row
+    assert "model.start=quick instead of published" in (tmp_path / "comparison.md").read_text("utf-8")
+    further = TrainingRequest(weights=runs["vivim"].path, settings=["train.epochs=1"], print_config=True)
+    method = describe_method(further._composed()[0])
+    assert method["name"] == "ovarian"
+    assert method["differences"][0] == "the initial weights are those of a trained model instead of segformer-b3"
+
+
+@pytest.mark.slow
 @pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="PyTorch starts several processes this way only on Linux")
 def test_the_readme_launches_two_processes_with_accelerate(vtus, tmp_path):
