@@ -69,7 +69,7 @@ ADDED_TO_SAM = (
 EFFECTS: Mapping[str, str] = {
     "paper": (
         "drops SAM's neck and mask head and, unless model.mlp_residual is set, a skip connection of every block: "
-        "next to nothing of the image gets through SAM's encoder, and prompts must be learned anew"
+        "without model.start=quick, next to nothing of the image gets through, and prompts must be learned anew"
     ),
     "released": (
         "keeps only the last block of SAM's encoder, which it feeds from a new stem, and drops SAM's mask head: "
