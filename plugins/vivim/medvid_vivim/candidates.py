@@ -114,7 +114,7 @@ _ON_SEGFORMER = replace(
 )
 """The published network with a recipe of ours, for those who name its weights."""
 
-CANDIDATES = (*map(_extend_unet, (_FOR_LESIONS, *UNET_CANDIDATES)), _ON_SEGFORMER)
+CANDIDATES = (_extend_unet(_FOR_LESIONS), _ON_SEGFORMER, *map(_extend_unet, UNET_CANDIDATES))
 
 _PUBLISHED_SIZES = {
     **dict(zip(("depths", "widths", "decoder_width"), VARIANTS[VivimConfig.variant], strict=True)),
