@@ -55,5 +55,5 @@ def test_a_causal_variant_gets_its_stage():
 
 def test_edges_lead_to_the_published_network():
     words = ("loss=structure", "loss.edge=paper", "model.edge=true", "model.edge_head=paper")
-    assert f"set {PUBLISHED} in place of any preset" in refuse("preset=auto", *words)
-    assert build(PUBLISHED, *words).edge_channels == 2
+    assert "set train.method=paper in place of any preset" in refuse("preset=auto", *words)
+    assert build("train.method=paper", *words).edge_channels == 2
