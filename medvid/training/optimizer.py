@@ -41,10 +41,9 @@ def build_optimizer(
         raise ConfigError("The network has nothing to train. Call .requires_grad_(True) on the part that should learn.")
     frozen = {name: parameter for name, parameter in model.named_parameters() if name not in trained}
     late = frozen if has_stages(model) else {}
+    names = (*trained, *(frozen if is_selection else late))
     for pattern in config.lr_scale:
-        if pattern not in optional and not any(
-            _fits(name, pattern) for name in (*trained, *(frozen if is_selection else late))
-        ):
+        if pattern not in optional and not any(_fits(name, pattern) for name in names):
             roots = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained))
             raise ConfigError(
                 f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter."

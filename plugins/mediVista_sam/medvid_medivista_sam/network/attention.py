@@ -224,7 +224,8 @@ class FrameAttention(Attention):  # type: ignore[misc]  # timm is not annotated 
             return cast(Tensor, self.proj(self._attend(q, k, v)))
         if height % window or width % window:
             blanks = self.qkv(x.new_zeros(1, x.shape[3])).chunk(3, -1)
-            k, v = _filled(k, blanks[1], window), _filled(v, blanks[2], window)
+            k = _filled(k, blanks[1], window)
+            v = _filled(v, blanks[2], window)
             if max(height, width) <= window:  # in a single window, the padding needs no queries
                 return cast(Tensor, self.proj(self._attend(q, k, v)))
             q = _filled(q, blanks[0], window)

@@ -25,8 +25,10 @@ def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Surv
     The candidates are the method's ``network`` and ``short``, and the request's draft has the paper's settings.
     """
     fit = partial(fit_option, request, data, machine)
-    method, settings, train = request.draft.method, request.draft.settings, request.draft.config.train
+    method = request.draft.method
     assert method is not None
+    settings = request.draft.settings
+    train = request.draft.config.train
     network, short = candidates
     kept = {key: settings[key] for key in settings if key.startswith("clip.") or key in _SIZES}
     frames = min(settings["clip.frames"], max(data.longest, data.length))
@@ -41,8 +43,10 @@ def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Surv
     has_length = bool(request.given.keys() & LENGTHS)
     steps = schedule.steps if has_length else schedule.affordable_steps * schedule.fits_memory
     is_short = steps < max(LEAST_SHARE * all_steps, min(network.least_steps, all_steps))
-    if is_short if train.short_run is None else train.short_run:
-        short = _divide_batch(_yield_optimizer(short, request.given), machine.processes * train.accumulate)
+    if train.short_run is not None:
+        is_short = train.short_run
+    if is_short:
+        short = _divide_batch(_drop_unsuited_rates(short, request.given), machine.processes * train.accumulate)
         option = fit(short, {key: value for key, value in kept.items() if key not in _SIZES})
         hours = (schedule.other_s + all_steps * schedule.step_s) / 3600
         reason = (
@@ -63,8 +67,8 @@ def _divide_batch(candidate: Candidate, parts: int) -> Candidate:
     return _add_settings(candidate, {"train.batch_size": size + -size % parts}) if isinstance(size, int) else candidate
 
 
-def _yield_optimizer(short: Candidate, given: Settings) -> Candidate:
-    """Leave the paper's rates in force if the user names another optimiser than the one that a short run's suit."""
+def _drop_unsuited_rates(short: Candidate, given: Settings) -> Candidate:
+    """Keep the paper's rates if the user names another optimiser. Those of a short run suit only its own."""
     if given.get("optimizer.name") in (None, short.settings.get("optimizer.name")):
         return short
     settings = {key: value for key, value in short.settings.items() if not key.startswith("optimizer.")}
@@ -80,9 +84,10 @@ def obtain_parts(request: PlanRequest, candidates: Sequence[Candidate]) -> tuple
     Raises:
         CheckpointError: something cannot be had, and the user has named the method.
     """
-    method, first = request.draft.method, candidates[0]
+    method = request.draft.method
     if method is None:
         return candidates, []
+    first = candidates[0]
     settings = {**request.draft.settings, **first.settings}
     downloads: dict[str, Callable[[], object]] = {}
     if request.obtain and first.weights and all(each.weights == first.weights for each in candidates):
@@ -90,7 +95,8 @@ def obtain_parts(request: PlanRequest, candidates: Sequence[Candidate]) -> tuple
     for key, part in method.parts.items():
         if request.fetch and settings.get(key) == method.settings[key]:
             downloads[key] = partial(request.fetch, part)
-    failures, substitutes = [], {}
+    failures = []
+    substitutes = {}
     for key, download in downloads.items():
         try:
             download()
