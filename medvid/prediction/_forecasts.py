@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from torch import nn
 
 from medvid_core.data.cases import Case
-from medvid_core.inference.ensemble import Ensemble
-from medvid_core.inference.windows import INTERVAL
+from medvid_core.inference.windows import INTERVAL, list_members
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.models.build import describe
 
@@ -49,7 +48,7 @@ def read_forecasts(case: Case, scored: ScoredCase) -> dict[str, Forecast]:
 
 def warn_of_constants(model: nn.Module) -> Iterator[str]:
     """Yield a caution for each number that is the same for every video."""
-    members = list(model) if isinstance(model, Ensemble) else [model]
+    members = list_members(model)
     for output in describe(model).outputs:
         fits = [describe(member).shrinkage.get(output.name) for member in members]
         for column, label in enumerate(output.classes):

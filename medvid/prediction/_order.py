@@ -13,7 +13,7 @@ from torch import nn
 
 from medvid_core.data.cases import Case
 from medvid_core.errors import CheckpointError
-from medvid_core.inference.ensemble import Ensemble
+from medvid_core.inference.windows import list_members
 from medvid_core.models.build import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -77,7 +77,7 @@ def read_orders(model: nn.Module) -> dict[str, ClassOrder]:
     """
     orders: dict[str, ClassOrder] = {}
     try:
-        for member in model if isinstance(model, Ensemble) else [model]:
+        for member in list_members(model):
             for name, entry in describe(member).pictures.get(_KEY, {}).items():
                 known = orders.get(name, ClassOrder())
                 transitions = {*known.transitions, *((before, after) for before, after in entry["transitions"])}

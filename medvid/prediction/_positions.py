@@ -13,13 +13,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid.prediction._ensemble import Ensemble
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Case
 from medvid_core.data.sampling import list_labelled_frames
 from medvid_core.errors import DataError
 from medvid_core.inference._seam import choose_adaptation, thin_video
 from medvid_core.inference.cutting import Windows
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.prompted import tracks
 from medvid_core.inference.windows import get_temporal_stage, keeps_state
 from medvid_core.metrics import to_classes

@@ -20,6 +20,7 @@ from medvid.hub.runs import warn_if_unfinished
 from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction._alarm_rule import describe_alarms
+from medvid.prediction._ensemble import Ensemble
 from medvid.prediction._forecasts import warn_of_constants, warn_of_horizon
 from medvid.prediction._order import read_orders
 from medvid.prediction._segments import make_timelines
@@ -57,10 +58,9 @@ from medvid_core.inference._blocks import TrackedBlocks
 from medvid_core.inference._seam import choose_adaptation, thin_video
 from medvid_core.inference.answers import unread_clips, with_truth
 from medvid_core.inference.calibration import Decision, calibrated, uncalibrated
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.inference.prompted import Pointing, Prompts
-from medvid_core.inference.windows import FrameBlock, Windows, predict_case, segment_case, stream_step
+from medvid_core.inference.windows import FrameBlock, Windows, list_members, predict_case, segment_case, stream_step
 from medvid_core.metrics.base import Integers
 from medvid_core.models.build import describe
 from medvid_core.models.info import POSITION_CAUTION, SYNTHETIC, ModelInfo, answers_for
@@ -235,7 +235,7 @@ class Predictor:
     @property
     def members(self) -> tuple[nn.Module, ...]:
         """The models whose answers are averaged, or the one model."""
-        return tuple(self.model) if isinstance(self.model, Ensemble) else (self.model,)
+        return tuple(list_members(self.model))
 
     @property
     def stored(self) -> Loaded:

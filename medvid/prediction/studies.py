@@ -9,12 +9,12 @@ from typing import Any
 
 from torch import nn
 
+from medvid.prediction._ensemble import Ensemble
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.sections import build_section
 from medvid_core.config.settings import StudyConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, did_you_mean, few
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import DEFAULT_POOLING, Pooling, get_pooling_spec, group_by_study
 from medvid_core.models.build import describe
 from medvid_core.plugins import registry

@@ -32,7 +32,6 @@ from medvid_core.inference.cutting import Chunk
 from medvid_core.inference.cutting import WindowBatch as WindowBatch
 from medvid_core.inference.cutting import Windows as Windows
 from medvid_core.inference.cutting import blend_weights as blend_weights
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.pooling import DEFAULT_POOLING, get_pooling_spec
 from medvid_core.inference.prompted import Prompts, tracked, tracks
 from medvid_core.metrics.base import PLACE
@@ -95,7 +94,7 @@ class Blend:
 def segment_case(
     model: nn.Module, output: OutputSpec, case: Case, windows: Windows, prompts: Prompts | None = None
 ) -> Iterator[FrameBlock]:
-    """Yield the class probabilities of every frame of a case, in order; for an `Ensemble`, the mean over its models.
+    """Yield the class probabilities of every frame of a case, in order; for an ensemble, the mean over its models.
 
     A streaming model keeps its state from window to window, and a temporal stage follows the whole video.
     Memory does not grow with the length of the video. Only if prompts are carried from window to window, it grows with
@@ -110,7 +109,7 @@ def segment_case(
     if prompts is None and get_temporal_stage(model, windows):  # the network itself sees each frame alone
         windows = replace(windows, clips=replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)))
     preview = Preview(partial(_segment_stretch, model, output, case, prompts), case, windows)
-    needs_all_windows = prompts is not None or tracks(model[0] if isinstance(model, Ensemble) else model, None)
+    needs_all_windows = prompts is not None or tracks(list_members(model)[0], None)
     adaptation = choose_adaptation(model, case, windows, None if needs_all_windows else preview)
     adaptation = replace(adaptation, stretches=()) if needs_all_windows or windows.only else adaptation
     blocks = preview.segment_all(adaptation)
@@ -121,9 +120,14 @@ def segment_case(
         yield restore_block(block, adaptation)
 
 
+def list_members(model: nn.Module) -> list[nn.Module]:
+    """Return the models that an ensemble averages, or else the one model."""
+    return getattr(model, "averaged_models", [model])
+
+
 def get_temporal_stage(model: nn.Module, windows: Windows) -> Any:
     """Return the network's ``temporal_stage`` (see `ModelSpec`) if it is to follow the whole video; otherwise None."""
-    stage = getattr(model[0] if isinstance(model, Ensemble) else model, "temporal_stage", None)
+    stage = getattr(list_members(model)[0], "temporal_stage", None)
     return stage if hasattr(stage, "follow_video") and windows.clip.blend == "mean" and not windows.only else None
 
 
@@ -139,14 +143,15 @@ def _segment_stretch(
 def _segment_by_all(
     model: nn.Module, output: OutputSpec, case: Case, prompts: Prompts | None, windows: Windows
 ) -> Iterator[FrameBlock]:
-    """Yield the blocks of one model, or their mean over an `Ensemble`."""
-    if not isinstance(model, Ensemble):
+    """Yield the blocks of one model, or their mean over an ensemble."""
+    members = list_members(model)
+    if members == [model]:
         yield from _segment(model, output, case, windows, prompts)
         return
-    alike = prompts is None and all(windows.clips.adapt_to(one) == windows.clips for one in model)
-    alike &= get_temporal_stage(model, windows) is not None or not keeps_state(model[0], windows)
-    reads = _shared(windows.batches(case), len(model)) if alike else [None] * len(model)
-    each = (_segment(one, output, case, windows, prompts, chunks) for one, chunks in zip(model, reads, strict=True))
+    alike = prompts is None and all(windows.clips.adapt_to(one) == windows.clips for one in members)
+    alike &= get_temporal_stage(model, windows) is not None or not keeps_state(members[0], windows)
+    reads = _shared(windows.batches(case), len(members)) if alike else [None] * len(members)
+    each = (_segment(one, output, case, windows, prompts, chunks) for one, chunks in zip(members, reads, strict=True))
     for blocks in zip(*each, strict=True):
         yield replace(blocks[0], probabilities=torch.stack([block.probabilities for block in blocks]).mean(0))
 
@@ -216,7 +221,7 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     Clip values are averaged over the windows, at most ``clip.windows`` (with ``clip.overlap`` one less than
     ``clip.frames``: over every clip of the video, as EchoNet-Dynamic does). Frame values of a causal model come from
     one pass through the whole video, as in a stream; for other models, or if ``clip.overlap`` or ``clip.blend`` asks
-    for it, they are blended over the windows. For an `Ensemble`, all values are means over its models. For a study, see
+    for it, they are blended over the windows. For an ensemble, all values are means over its models. For a study, see
     `PoolingSpec`. Each model applies its `Calibration`. With ``clip.rate``, the values of frames that are not analysed
     are interpolated.
 
@@ -225,7 +230,7 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     """
     if isinstance(model, Answers):
         return model.answer(case)
-    members = list(model) if isinstance(model, Ensemble) else [model]
+    members = list_members(model)
     if case.clips:
         return _average([_calibrate(each, _predict_study(each, outputs, case, windows)) for each in members])
     parts = []

@@ -7,12 +7,12 @@ import torch
 from torch import nn
 
 from medvid import open_dataset
+from medvid.prediction._ensemble import Ensemble
 from medvid.prediction.loading import load
 from medvid_core import create_model, save_model
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import CheckpointError
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.inference.windows import Windows, predict_case, segment_case
 from medvid_core.io.json import write_json
 from medvid_core.models.info import ModelInfo

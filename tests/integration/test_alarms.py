@@ -11,9 +11,9 @@ from PIL import Image
 
 import medvid as api
 from medvid.prediction import AlarmRule, Timeline, make_timelines
+from medvid.prediction._ensemble import Ensemble
 from medvid_core.config.settings import TrainConfig
 from medvid_core.errors import CheckpointError, ConfigError
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.io import read_rows
 from medvid_core.metrics.base import ScoredCase, build_metric
 from medvid_core.models import ModelInfo

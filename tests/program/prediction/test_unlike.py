@@ -12,12 +12,12 @@ from PIL import Image
 
 from medvid import open_dataset, predict
 from medvid.cli.main import main
+from medvid.prediction._ensemble import Ensemble
 from medvid.prediction.cautions import unlike_training
 from medvid.prediction.loading import unused_calibrations
 from medvid_core import create_model, load_model, save_model
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import CheckpointError
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.io import checkpoint
 from medvid_core.io.json import write_json
 from medvid_core.io.tables import read_rows, write_rows

@@ -11,10 +11,10 @@ import torch
 from PIL import Image
 
 import medvid as api
+from medvid.prediction._ensemble import Ensemble
 from medvid.prediction.arrays import as_case
 from medvid_core.data import Source, read_stream
 from medvid_core.errors import CheckpointError
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.specs import OutputSpec
 from medvid_standard._adapting.appearance import measure_frames
 from medvid_standard._adapting.form import QualityFit, summarise_form

@@ -10,8 +10,8 @@ import torch
 from PIL import Image
 
 import medvid as api
+from medvid.prediction._ensemble import Ensemble
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.inference.ensemble import Ensemble
 from medvid_core.specs import OutputSpec
 from medvid_standard.tools import Streamer
 from medvid_standard.tools.stream.live import LiveFrame
