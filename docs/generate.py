@@ -57,8 +57,9 @@ PLUGIN_TYPES = {
     "medvid_core.runs.record": "Run",
     "medvid_core.evaluation.scored": "Scored",
     "medvid_core.data": "ChosenClip",
+    "medvid_core._measurements": "Measurements Value Event",
     "medvid_core.inference": "Quality",
-    "medvid_core.inference.results": "Predicted Request Writer",
+    "medvid_core.inference.results": "PredictedMasks Predicted Request Writer",
     "medvid_core.inference.windows": "Answers",
     "medvid_core.training": "TrainingMethod Completion",
     "medvid.system.devices": "Placeable",
@@ -85,13 +86,14 @@ INTERNAL_MEMBERS = {
     "DatasetSpec": "loose urls origin sidecars",
     "FrameByFrame": "forward",
     "ImportReport": "problems check",
+    "Measurements": "columns tables sentences",
     "ModelInfo": "padding fan_crop blend black_out windows overlap pooling preprocess pictures form alarms shrinkage "
     "alarm_curves depends_on_position blends_passes locates_peaks clip_settings assumed_fps thin_videos cautions "
     "clip_config as_weights to_dict to_header from_header from_dict",
     "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
-    "Prediction": "stills unused timelines shown_timelines add_measurements",
+    "Prediction": "stills unused timelines shown_timelines add_measurements event_tables",
     "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
     "adapt conclude",
     "Quality": "caution columns",

@@ -1,5 +1,8 @@
 """The public names: ``__init__.py`` imports each of them from here when it is first used."""
 
+from ._measurements import Event as Event
+from ._measurements import Measurements as Measurements
+from ._measurements import Value as Value
 from .data.cases import Batch as Batch
 from .data.cases import Case as Case
 from .data.cases import Index as Index
@@ -11,6 +14,7 @@ from .errors import DataError as DataError
 from .errors import MedvidError as MedvidError
 from .errors import PluginError as PluginError
 from .hookspecs import hookimpl as hookimpl
+from .inference.results import PredictedMasks as PredictedMasks
 from .inference.windows import Answers as Answers
 from .losses.base import Loss as Loss
 from .metrics.base import CaseMetric as CaseMetric

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
     from torch import nn
 
+    from medvid_core._measurements import Measurements
     from medvid_core.arrays import Array
     from medvid_core.config.resolved import ResolvedConfig
     from medvid_core.config.settings import AugmentConfig, ClipConfig, RunConfig
@@ -53,7 +54,7 @@ if TYPE_CHECKING:
     from medvid_core.evaluation.matching import Matching
     from medvid_core.evaluation.scored import Scored
     from medvid_core.inference._seam import Judge, Preview
-    from medvid_core.inference.results import Predicted
+    from medvid_core.inference.results import Predicted, PredictedMasks
     from medvid_core.metrics.base import ScoredCase
     from medvid_core.models.info import Calibration, ModelInfo
     from medvid_core.plan import Plan, PlanRequest
@@ -298,14 +299,12 @@ def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> Sequence[str
 
 @hookspec
 def medvid_measure(
-    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
-) -> dict[str, Any]:
-    """Measure the predicted masks of a video, and return columns for its row. The answers of all plugins are joined.
+    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str, masks: PredictedMasks
+) -> Measurements | dict[str, Any]:
+    """Measure the predicted ``masks`` of a video. The answers of all plugins are joined.
 
-    ``read_mask`` returns the class of each pixel in a frame, [H,W]. Give no clinical value unless ``unlike`` is false.
-    It is `Quality.doubt` if the masks are doubtful, and true if the video is cautioned as unlike the training pictures.
-    If ``read_mask`` has an attribute ``quality``, that may narrow the doubt down to some frames and classes.
-    Two columns have a meaning: ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
+    The other arguments are those of plugin API 2.8, and repeat parts of ``masks``. Such a plugin answers with columns
+    for the video's row, of which ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
     """
     raise NotImplementedError
 

@@ -1,28 +1,13 @@
-"""Hand the estimates for the frames of a video to the measurements, and to ``frames.csv``."""
+"""Hand the estimates for the frames of a video to ``frames.csv``."""
 
 from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from typing import Any
 
-from medvid_core.arrays import Array
-from medvid_core.inference._blocks import Quality, TrackedBlocks
-
-
-@dataclass(frozen=True)
-class JudgedMasks:
-    """The ``read_mask`` of the hook ``medvid_measure``: a function that also knows its masks' quality and lesions."""
-
-    read: Callable[[int], Array]
-    quality: Quality | None
-    blocks: TrackedBlocks | None = None
-
-    def __call__(self, frame: int) -> Array:
-        """Return the class of each pixel of a frame, [H,W]."""
-        return self.read(frame)
+from medvid_core.inference._blocks import Quality
 
 
 def tabulate_quality(quality: Quality | None, names: Sequence[str]) -> dict[str, list[Any]]:

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
+from medvid_core._measurements import Event
 from medvid_core.specs import OutputSpec
 
 _PLAIN_COLUMNS = ("start_s", "end_s", "start_frame", "end_frame", "confidence", "best_frame")
@@ -17,7 +18,7 @@ _SIZE_COLUMNS = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Lesion:
+class Lesion(Event):
     """A tumour, a polyp or the like, followed through a recording. Its times are None if the frame rate is unknown.
 
     Attributes:

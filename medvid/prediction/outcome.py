@@ -14,11 +14,13 @@ import numpy as np
 from PIL import Image
 
 from medvid.prediction._agreement import Agreement, warn_of_measurements
-from medvid.prediction._doubts import JudgedMasks, tabulate_quality
+from medvid.prediction._doubts import tabulate_quality
 from medvid.prediction._forecasts import Forecast, read_forecasts
 from medvid.prediction._lesions import Lesion
+from medvid.prediction._measuring import UNLIKE, ask_plugins
 from medvid.prediction._segments import Segment, Timeline, make_lesion_timeline
 from medvid.prediction.colours import palette
+from medvid_core._measurements import Event, Measurements, Value
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Array, Case
 from medvid_core.data.geometry import to_source
@@ -26,11 +28,11 @@ from medvid_core.data.readers import read_images
 from medvid_core.inference._blocks import Quality, TrackedBlocks
 from medvid_core.inference.answers import case_columns, frame_columns
 from medvid_core.inference.calibration import Decision
+from medvid_core.inference.results import PredictedMasks
 from medvid_core.inference.threads import map_behind, while_wanted
 from medvid_core.inference.windows import CONFIDENCE, FrameBlock
 from medvid_core.metrics.base import Floats, Integers, ScoredCase
 from medvid_core.metrics.pixels import count_values
-from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
@@ -69,6 +71,8 @@ class Prediction:
         timelines: what pages draw of the `segments`.
         agreement: how the model's measurements have agreed with drawn masks; see `ModelInfo.agreement`.
         lesions: each `Lesion` that the masks show, the surest first; none for a model of organs.
+        values: each `Value` behind `measurements`, with its unit; also those that are withheld, with their reasons.
+        events: each `Event` that was measured, such as a beat or a lesion.
     """
 
     case: Case
@@ -89,6 +93,14 @@ class Prediction:
     timelines: Sequence[Timeline] = ()
     agreement: Agreement = field(default_factory=dict)
     lesions: tuple[Lesion, ...] = ()
+    values: tuple[Value, ...] = ()
+    events: tuple[Event, ...] = ()
+
+    @property
+    def event_tables(self) -> dict[str, list[dict[str, Any]]]:
+        """The rows of each table of `events` and of a preprocessor, by the name of its file."""
+        of_preprocessor = self.case.assessment.tables if self.case.assessment else {}
+        return {**of_preprocessor, **Measurements(events=self.events).tables}
 
     @property
     def shown_timelines(self) -> list[Timeline]:
@@ -126,22 +138,29 @@ class Prediction:
     def add_measurements(
         self, read_mask: Callable[[int], Array], unlike: bool, blocks: TrackedBlocks | None = None
     ) -> Prediction:
-        """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``.
-
-        The hook finds the tracks in ``read_mask.blocks``, and returns their lesions under the key `Lesion.TABLE`.
-        """
+        """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
+        output = masks_of(self.outputs)
+        assert output is not None
         doubt = self.quality.doubt if self.quality else ""
-        answers = registry().manager.hook.medvid_measure(
+        masks = PredictedMasks(
             case=self.case,
-            output=masks_of(self.outputs),
-            read_mask=JudgedMasks(read_mask, self.quality, blocks),
-            unlike=doubt or unlike,
+            output=output,
+            read=read_mask,
+            doubt=doubt or (UNLIKE if unlike else ""),
+            quality=self.quality,
+            adaptation=blocks.adaptation if blocks else None,
+            tracks=blocks.tracks if blocks else None,
         )
-        columns = {name: value for answer in answers for name, value in answer.items() if name != "findings"}
-        findings = tuple(answer["findings"] for answer in answers if "findings" in answer)
-        lesions = tuple(columns.pop(Lesion.TABLE, ()))
+        answers = ask_plugins(masks, blocks)
+        values = [value for answer in answers for value in answer.values]
+        events = tuple(event for answer in answers for event in answer.events)
         return replace(
-            self, measurements={**self.measurements, **columns}, findings=self.findings + findings, lesions=lesions
+            self,
+            values=(*self.values, *values),
+            events=events,
+            measurements={**self.measurements, **Measurements(values).columns},
+            findings=(*self.findings, *(" ".join(answer.sentences) for answer in answers if answer.sentences)),
+            lesions=tuple(event for event in events if isinstance(event, Lesion)),
         )
 
     def plot(self) -> Figure:

@@ -440,7 +440,9 @@ class Predictor:
             agreement=self.info.agreement,
         )
         findings = tuple(dict.fromkeys(sentence for each in assessed for sentence in each.findings))
-        found = replace(found, measurements=case.assessment.measurements if case.assessment else {}, findings=findings)
+        found = replace(found, findings=findings)
+        if case.assessment:
+            found = replace(found, measurements=case.assessment.measurements, values=case.assessment.values)
         return found.add_measurements(read_mask, unlike=bool(cautions), blocks=blocks) if read_mask else found
 
 

@@ -214,8 +214,11 @@ class _Job:
             write_json(folder / MADE, {"adaptation": found.adaptation.to_dict()})
         if segments := [row for timeline in found.timelines for row in timeline.list_rows()]:
             write_rows(folder / "segments.csv", segments)
+        tables = found.event_tables
         if masks and masks.lesions:
-            write_rows(folder / Lesion.TABLE, [lesion.row for lesion in found.lesions], Lesion.list_columns(masks))
+            write_rows(folder / Lesion.TABLE, tables.pop(Lesion.TABLE, []), Lesion.list_columns(masks))
+        for name, rows in tables.items():
+            write_rows(folder / name, rows)
         if masks is None and found.scored:
             write_frame_table(folder / StoredRun.FRAMES, [found.scored], info.outputs)
         elif frames := found.frame_rows:

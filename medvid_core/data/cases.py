@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
 import numpy as np
 
+from medvid_core._measurements import Value
 from medvid_core._moved import released_names
 from medvid_core.arrays import Array as Array
 from medvid_core.arrays import Floats, Integers
@@ -182,6 +183,8 @@ class Assessment:
         cautions: sentences that say why an answer may be wrong.
         refusal: the reason why no model may answer for it; empty if one may.
         display: the file that says what a page shows of it; empty if there is none.
+        values: the measurements that pages and ``serve`` show, also the withheld ones.
+        tables: the rows of each table of events, by the name of its file.
     """
 
     recording: Case
@@ -190,6 +193,8 @@ class Assessment:
     cautions: tuple[str, ...]
     refusal: str
     display: str
+    values: tuple[Value, ...] = ()
+    tables: Mapping[str, list[dict[str, Any]]] = field(default_factory=dict)
 
     @property
     def row(self) -> dict[str, Any]:

@@ -147,7 +147,7 @@ def test_the_answer_takes_the_prediction_that_predict_made(served, clip, monkeyp
 
     monkeypatch.setattr(measurements, "get_prediction", compare)
     served(made.finder())(clip.read_bytes())
-    ((carried, taken, read),) = seen
+    carried, taken, read = seen[0]
     assert taken is carried
     assert np.array_equal(taken.pixels, read.pixels)
     assert taken.row == read.row

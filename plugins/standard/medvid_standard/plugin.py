@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
     from torch import nn
 
-    from medvid_core.arrays import Array
+    from medvid_core import Measurements, PredictedMasks
     from medvid_core.config import AugmentConfig, ClipConfig, ResolvedConfig, RunConfig
     from medvid_core.data import Adaptation, Assessment, Case, FrameCache, Index
     from medvid_core.evaluation import Matching, Scored
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from medvid_core.runs import Run
     from medvid_core.training import Completion, Session, Strategy, TrainingMethod
 
-MEDVID_PLUGIN_API = (2, 8)
+MEDVID_PLUGIN_API = (2, 9)
 MEDVID_FORMERLY = ("medvid-core",)
 
 
@@ -338,14 +338,12 @@ def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> list[str]:
     return [*list_cautions(model, video, adapts), *warn_of_length(model, video)]
 
 
-@hookimpl
-def medvid_measure(
-    case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str
-) -> dict[str, Any]:
-    """Measure the scale of predicted masks, and the left ventricle."""
-    from medvid_standard.measuring.predicted import measure_masks
+@hookimpl(specname="medvid_measure")  # the name itself is kept for the function with the arguments of API 2.8
+def medvid_measure_masks(masks: PredictedMasks) -> Measurements:
+    """Measure the scale of predicted masks, their lesions and the left ventricle."""
+    from medvid_standard.measuring.predicted import measure_all
 
-    return measure_masks(case, output, read_mask, unlike, getattr(read_mask, "quality", None))
+    return measure_all(masks)
 
 
 @hookimpl(trylast=True)

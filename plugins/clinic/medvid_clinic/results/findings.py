@@ -8,14 +8,15 @@ from dataclasses import dataclass, field
 import numpy as np
 from PIL import Image
 
+from medvid import Prediction
 from medvid.prediction import foreground, read_mask
 from medvid_clinic.results.cines import Cine
 from medvid_core.arrays import Floats
+from medvid_core.data import Case
 from medvid_core.inference import Decision, Predicted
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
-from medvid_standard.measuring import gate
-from medvid_standard.vocabulary import term
+from medvid_standard.measuring import Heartbeat, Reason, gate
 
 APICAL = ("a4c", "a2c")
 
@@ -75,20 +76,27 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
         pixels = np.array([Image.fromarray(read_mask(path)).histogram() for path in predicted.masks])
         shown = np.count_nonzero(pixels, 0)
         found.comments += [f"{name}: in {shown[n]} of {len(predicted.masks)} frames." for n, name in classes.items()]
-        ventricle = [number for number, name in classes.items() if term(name) == term("lv")]
-        if len(ventricle) == 1:
-            distrust = predicted.doubt or predicted.unlike
-            measured = gate.measure_cavity(
-                cines[0].declared,
-                lambda n: read_mask(predicted.masks[n]),
-                ventricle[0],
-                distrust,
-                predicted.quality,
-                coded=True,
-            )
-            found.beat, found.unmeasured = measured.beat.discs.tolist(), str(measured.beat.obstacle)
-            found.beat_frames, found.in_pixels = [frame + 1 for frame in measured.beat.frames], not measured.in_mm
+        _add_ventricle(found, predicted, cines[0].declared)
     return found
+
+
+def _add_ventricle(found: Findings, predicted: Predicted, declared: Case) -> None:
+    """Take over what was measured of the left ventricle, if the cine's header allows standard codes for it."""
+    prediction = predicted.prediction
+    if prediction is None:  # the masks come from elsewhere
+        prediction = Prediction(case=declared, outputs=predicted.outputs, quality=predicted.quality)
+        prediction = prediction.add_measurements(lambda frame: read_mask(predicted.masks[frame]), predicted.unlike)
+    ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)
+    if ef is None:
+        return
+    has_estimates = bool(predicted.quality and predicted.quality.classes)  # these have chosen the trusted frames
+    distrust = (predicted.doubt or Reason.UNLIKE) if predicted.unlike and not has_estimates else ""
+    found.unmeasured = str(gate.code_obstacle(declared) or ef.withheld or distrust)
+    if not found.unmeasured:
+        beat = next(event for event in prediction.events if isinstance(event, Heartbeat))
+        found.beat = beat.discs.tolist()
+        found.beat_frames = [beat.start_frame + 1, beat.end_frame + 1]
+        found.in_pixels = not beat.in_mm
 
 
 def list_notes(predicted: Predicted) -> list[str]:

@@ -14,8 +14,9 @@ from PIL import Image
 
 from medvid import Prediction
 from medvid.prediction import foreground, has_segments, make_timelines, palette, read_mask, to_hex, warn_of_measurements
+from medvid_core import Measurements, Value
 from medvid_core.arrays import Array, Floats
-from medvid_core.data import Case
+from medvid_core.data import Assessment, Case
 from medvid_core.inference import Predicted, frame_columns
 from medvid_core.io import read_json
 from medvid_core.metrics import ScoredCase
@@ -41,16 +42,15 @@ def blocks(predicted: Predicted) -> Iterator[str]:
         parts = _answer(output, predicted.scored, predicted.doubt or predicted.unlike)
         parts += _course(output, predicted.scored, predicted.case)
         yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
-    if assessment := predicted.case.assessment:
-        numbers = read_json(Path(assessment.display))["numbers"] if assessment.display else ()
-        tiles = "".join(tag("div", tag("b", esc(value)) + esc(name)) for name, value in numbers)
-        if tiles or assessment.findings:
-            yield _card("Measurements", tag("div", tiles, class_="tiles") + _quiet(" ".join(assessment.findings)))
+    found = get_prediction(predicted)
+    titled = {value.name: value for value in found.values if value.title}
+    of_ventricle = [titled.pop(name) for name in ("ejection_fraction", "edv", "esv") if name in titled]
+    if titled or predicted.case.assessment:
+        yield from _show_values(list(titled.values()), predicted.case.assessment)
     if masks := masks_of(predicted.outputs):
-        found = get_prediction(predicted)
-        if (measured := ventricle(predicted, masks)) is not None:
+        if of_ventricle:
             unproven = warn_of_measurements(found.agreement, found.measurements)
-            yield _card("Left ventricle", _ventricle(predicted.case, measured, unproven))
+            yield _card("Left ventricle", _ventricle(of_ventricle, unproven))
         if (quality := predicted.quality) and (quality.doubt or found.measurements.get("lesion_count") != 0):
             estimate = f"Estimated Dice {quality.dice:.2f}{', doubtful' if quality.doubt else ''}"
             caveat = _quiet("A Dice of 1 is a perfect outline. This estimate comes from the masks alone: check them.")
@@ -91,12 +91,14 @@ def get_prediction(predicted: Predicted) -> Prediction:
 
 def pixel_area(predicted: Predicted) -> tuple[float | None, str]:
     """Return the cm² of a pixel at the place of the masks; or None, and the reason."""
-    spacing, unscaled = gate.scale_of(predicted.case, (read_mask(path) > 0 for path in predicted.masks))
-    return spacing[0] * spacing[1] / 100 if spacing else None, unscaled
+    found = get_prediction(predicted)
+    if mm2 := found.measurements.get("pixel_mm2"):
+        return mm2 / 100, ""
+    return None, next((value.withheld for value in found.values if value.name == "pixel"), Reason.NO_SCALE)
 
 
 def ventricle(predicted: Predicted, masks: OutputSpec) -> Any:
-    """Return what `gate.ventricle` measures; None unless exactly one class is the left ventricle."""
+    """Measure the ventricle anew, for a program that needs more than `Prediction.values`; None if there is none."""
     values = [value for value, name in foreground(masks.classes).items() if term(name) == term("lv")]
     if len(values) != 1:
         return None
@@ -174,19 +176,32 @@ def _areas(predicted: Predicted, masks: OutputSpec) -> str:
     return (_over_time(found, case, f"area, {unit}", legend=False) if found else "") + table(head, rows) + why
 
 
-def _ventricle(case: Case, measured: Any, warnings: Sequence[str]) -> str:
+def _show_values(values: Sequence[Value], assessment: Assessment | None) -> Iterator[str]:
+    """Yield the card of the measurements that have none of their own, if there is anything to show."""
+    numbers = [(value.title, value.describe()) for value in values if not value.withheld]
+    if assessment and assessment.display:
+        numbers += read_json(Path(assessment.display))["numbers"]
+    tiles = "".join(tag("div", tag("b", esc(number)) + esc(title)) for title, number in numbers)
+    cautions = list(dict.fromkeys(value.caution for value in values if value.caution))
+    said = Measurements(values, findings=assessment.findings if assessment else ()).sentences
+    sentences = [sentence for sentence in said if sentence not in cautions]
+    if tiles or sentences:
+        yield _card("Measurements", tag("div", tiles, class_="tiles") + _strong(cautions) + _quiet(" ".join(sentences)))
+
+
+def _ventricle(values: Sequence[Value], warnings: Sequence[str]) -> str:
     """Return the ejection fraction, and the volumes if the scale is known."""
-    (ef, *volumes), frames = measured.function, measured.beat.frames
-    if ef.reason:
-        return _quiet(f"No ejection fraction: {ef.reason}.")
-    tiles = [tag("div", tag("b", f"{ef.value:.0f} %") + "ejection fraction")]
-    for name, frame, volume in zip(("end diastole", "end systole"), frames, volumes, strict=True):
+    ef, *volumes = values
+    if ef.withheld:
+        return _quiet(f"No ejection fraction: {ef.withheld}.")
+    tiles = [tag("div", tag("b", esc(ef.describe())) + "ejection fraction")]
+    for name, frame, volume in zip(("end diastole", "end systole"), ef.frames, volumes, strict=True):
         shown = f"frame {frame}"
-        size, where = (shown, name) if volume.reason else (f"{volume.value:.0f} {volume.unit}", f"{name}, {shown}")
-        tiles.append(tag("button", tag("b", size) + where, data_seek=frame, title="Show this frame"))
-    said = caveats(case, measured)
-    warning = _strong([said.pop(0), *warnings] if measured.may_be_partial(case) else warnings)
-    return tag("div", "".join(tiles), class_="tiles") + warning + _quiet(" ".join(said))
+        size, where = (shown, name) if volume.withheld else (volume.describe(), f"{name}, {shown}")
+        tiles.append(tag("button", tag("b", esc(size)) + where, data_seek=frame, title="Show this frame"))
+    limits = " ".join(caveat for caveat in ef.caveats if caveat != ef.caution)
+    warning = _strong([ef.caution, *warnings] if ef.caution else warnings)
+    return tag("div", "".join(tiles), class_="tiles") + warning + _quiet(limits)
 
 
 def _over_time(curves: Curves, case: Case, label: str, levels: Sequence[str] = (), legend: bool = True) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import cv2
@@ -11,9 +11,10 @@ from scipy import ndimage
 from scipy.spatial.distance import cdist
 
 from medvid.prediction import FrameClock, Lesion
+from medvid_core import Measurements, PredictedMasks, Value
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data import Adaptation, Case
-from medvid_core.inference import Quality
+from medvid_core.errors import counted
 from medvid_core.specs import OutputSpec
 from medvid_standard._lesions.blocks import list_lesion_values
 from medvid_standard._lesions.following import Track
@@ -25,19 +26,33 @@ _SIDES = np.array([(-0.5, 0), (0.5, 0), (0, -0.5), (0, 0.5)])
 _CHANGED = "the picture has changed, so the pixel spacing may no longer hold"
 
 
-def list_lesions(
-    case: Case,
-    output: OutputSpec,
-    read_mask: Callable[[int], Array],
-    tracks: Sequence[Track],
-    quality: Quality | None,
-    adaptation: Adaptation,
-) -> list[Lesion]:
+def measure_lesions(masks: PredictedMasks, known: Measurements) -> Measurements:
+    """List the lesions, and give their number with the size of the surest."""
+    if not masks.output.lesions or masks.tracks is None:
+        return Measurements()
+    lesions = _list_lesions(masks, masks.tracks)
+    values = [Value("lesion_count", len(lesions))]
+    if not lesions:
+        return Measurements(values, findings=["No lesion was found. That does not rule one out."])
+    surest = lesions[0]
+    values += [Value("lesion_confidence", surest.confidence), Value("lesion_diameter", surest.diameter, surest.unit)]
+    subject = "It" if len(lesions) == 1 else "The surest"
+    findings = [f"The model found {counted(len(lesions), 'lesion')}.", f"{subject} measures {surest.describe_size()}."]
+    if any(lesion.unit == "pixels" for lesion in lesions):
+        findings += ["Pixels do not tell the true size: a closer camera or a higher zoom makes a lesion look larger."]
+    return Measurements(values, lesions, findings)
+
+
+def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion]:
     """Return the lesions of a video, the surest first."""
-    clock, lesions = FrameClock.from_case(case), list[Lesion]()
+    output = masks.output
+    quality = masks.quality
+    adaptation = masks.adaptation or Adaptation()
+    clock = FrameClock.from_case(masks.case)
+    lesions: list[Lesion] = []
     for track in tracks:
         stretch = next((each for each in adaptation.stretches if track.best in each.frames), adaptation)
-        lesion = measure_lesion(len(lesions) + 1, track, read_mask(track.best), output, case, stretch.outline)
+        lesion = measure_lesion(len(lesions) + 1, track, masks.read(track.best), output, masks.case, stretch.outline)
         if lesion is None:
             continue
         if quality and quality.classes:

@@ -29,7 +29,17 @@ from medvid_standard.measuring.ventricle import ejected, elongation, largest_pie
 from medvid_standard.quantities import QUANTITIES, quantity, split_unit
 from medvid_standard.vocabulary import term
 
-__all__ = ["judged", "learnt", "measure_cavity", "of_discs", "scale_of", "ventricle", "view_of", "words"]
+__all__ = [
+    "code_obstacle",
+    "judged",
+    "learnt",
+    "measure_cavity",
+    "of_discs",
+    "scale_of",
+    "ventricle",
+    "view_of",
+    "words",
+]
 
 Mask = npt.NDArray[np.bool_]
 
@@ -47,7 +57,7 @@ _NOT_APICAL = re.compile(
 )
 """Words of views to which the method of discs does not apply; one focused on the right ventricle cuts the left."""
 
-_PART_OF_A_BEAT = (
+PART_OF_A_BEAT = (
     "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless it "
     "runs exactly between end diastole and end systole, the value is too low."
 )
@@ -155,7 +165,7 @@ class Ventricle:
         spread = " to ".join(dict.fromkeys(f"{extreme(fractions or [0]):.0f}" for extreme in (min, max)))
         sentences = [
             f"This is a typical one of {len(fractions)} beats, which give {spread} %." if len(fractions) > 1 else "",
-            _PART_OF_A_BEAT if self.may_be_partial(case) else "",
+            PART_OF_A_BEAT if self.may_be_partial(case) else "",
             "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
             "right: check them.",
             "" if view_of(case) else "The file does not name its view.",
@@ -184,7 +194,7 @@ def ventricle(
     doubts, cuts = (estimate.doubts, estimate.cuts) if estimate else ((), ())
     view, named = view_of(case), named_frames(case)
     distrust = unlike if isinstance(unlike, str) else Reason.UNLIKE if unlike else ""
-    reason = view_obstacle(case) or (_code_obstacle(case) if coded else "") or distrust
+    reason = view_obstacle(case) or (code_obstacle(case) if coded else "") or distrust
     places = [_place(mask, named or range(case.frames))] if case.regions and not reason else []
     spacing, unscaled = scale_of(case, places)
     if reason or unscaled == Reason.REGIONS:
@@ -248,9 +258,12 @@ def _unmeasured(reason: str) -> Ventricle:
     return Ventricle(withheld(reason), Beat((), np.empty(0), reason))
 
 
-def _code_obstacle(case: Case) -> str:
+def code_obstacle(case: Case) -> str:
+    """Say why values get no standard codes, which state that this is an A4C or A2C view by ultrasound."""
     if case.modality != "US":
         return Reason.MODALITY
+    if obstacle := view_obstacle(case):
+        return obstacle
     return {"": Reason.NO_VIEW, "a3c": Reason.NO_CODE}.get(view_of(case), "")
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypedDict
 
@@ -16,6 +16,7 @@ import numpy as np
 import torch
 
 from medvid.system import hash_of, plain
+from medvid_core import Measurements, Value
 from medvid_core.arrays import Array
 from medvid_core.data import Assessment, Case, Source, read_images, read_stream
 from medvid_core.errors import ConfigError, DataError
@@ -31,7 +32,7 @@ _READING = {"frames": 2, "dicom": 3}
 """Version of each file reader: increase it whenever the same file gives different pixels."""
 
 _DISPLAY = "display.json"
-_REPORTED = ("details", "note", "measurements", "findings", "cautions", "refusal")
+_REPORTED = ("details", "note", "cautions", "refusal")
 
 
 class Display(TypedDict):
@@ -60,6 +61,7 @@ class Made:
         cautions: whole sentences that say why an answer for this video may be wrong.
         refusal: the reason why no model may answer for it. Later stages are then skipped, and training leaves it out.
         display: what the page shows of the recording; `Display` in this module lists the keys.
+        measured: values with their units, events and findings. They reach the tables, the page and ``serve``.
     """
 
     frames: tuple[int, ...] | None = None
@@ -70,6 +72,7 @@ class Made:
     cautions: Sequence[str] = ()
     refusal: str = ""
     display: Display | None = None
+    measured: Measurements = field(default_factory=Measurements)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -276,9 +279,11 @@ def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment 
     refusal = next((each["refusal"] for each in contents if each.get("refusal")), "")
     cautions = [*filter(None, [refusal]), *(sentence for each in contents for sentence in each.get("cautions", ()))]
     display = next((str(entry.folder / _DISPLAY) for entry in entries if (entry.folder / _DISPLAY).is_file()), "")
-    if not (measurements or findings or cautions or display):
+    values = tuple(Value(**value) for each in contents for value in each.get("values", ()))
+    tables = {name: rows for each in contents for name, rows in each.get("tables", {}).items()}
+    if not (measurements or findings or cautions or display or tables):
         return None
-    return Assessment(recording, measurements, tuple(findings), tuple(cautions), refusal, display)
+    return Assessment(recording, measurements, tuple(findings), tuple(cautions), refusal, display, values, tables)
 
 
 def identity(case: Case, streams: Sequence[str], cache: Cache) -> Any:
@@ -322,6 +327,10 @@ def _maker(
             "frames": made.frames,
             "times_s": [times[frame] for frame in made.frames or ()],
             **{name: getattr(made, name) for name in _REPORTED},
+            "measurements": {**made.measurements, **made.measured.columns},
+            "findings": [*made.findings, *made.measured.sentences],
+            "values": [asdict(value) for value in made.measured.values],
+            "tables": made.measured.tables,
         }
 
     return make

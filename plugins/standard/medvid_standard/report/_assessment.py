@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,7 @@ from matplotlib.figure import Figure
 from PIL import Image
 
 from medvid.prediction import FrameClock, Segment, Timeline, palette, to_hex
+from medvid_core import Value
 from medvid_core.data import Assessment, Case, image_size, read_images
 from medvid_core.io import read_json, write_json, write_rows
 from medvid_standard.render.draw import fitted_size, resize_image
@@ -24,13 +25,18 @@ from medvid_standard.report._playback import render_playback, write_playback
 
 EVENTS = "times.csv"
 _NUMBERS, _TIMELINE, _CURVES = "measured.json", "measured-timeline.json", "measured.svg"
+_VALUES = "values.json"
 _VIDEO, _POSTER = "measured.webm", "measured.jpg"
 _SHORTEST, _LONGEST = 360, 640  # the sides of the video
 
 
 def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -> None:
     """Write the files that `render_assessment` shows, and `EVENTS`. DataError: the recording cannot be read."""
-    (folder / _NUMBERS).unlink(missing_ok=True)  # those of an earlier video with this name
+    for name in (_NUMBERS, _VALUES):  # those of an earlier video with this name
+        (folder / name).unlink(missing_ok=True)
+    write_values(assessment.values, folder)
+    for name, rows in assessment.tables.items():
+        write_rows(folder / name, rows)
     if not assessment.display:
         return
     folder.mkdir(parents=True, exist_ok=True)
@@ -54,6 +60,17 @@ def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -
         played_s = _write_video(case, display, colours, times_s, folder)
         played = {"file": _VIDEO, "times": (positions.round(3).tolist(), played_s), "is_time_lapse": False}
     write_playback(folder / _TIMELINE, case, timelines, played)
+
+
+def write_values(values: Sequence[Value], folder: Path) -> None:
+    """Keep those values for the page that have a title."""
+    if shown := [asdict(value) for value in values if value.title]:
+        write_json(folder / _VALUES, {"values": shown})
+
+
+def read_values(folder: Path) -> list[Value]:
+    """Return what `write_values` has kept."""
+    return [Value(**each) for each in read_json(folder / _VALUES).get("values", ())]
 
 
 def render_assessment(folder: Path, locate: Callable[[str], str], plays: bool) -> tuple[list[tuple[str, str]], str]:

@@ -9,12 +9,11 @@ from urllib.parse import quote
 
 from PIL import Image
 
-from medvid.prediction import Lesion
 from medvid_core.errors import counted
 from medvid_core.io import read_json, write_text
 from medvid_standard.measuring.reasons import IMPLAUSIBLE
 from medvid_standard.render.text import as_float, document, esc, facts, section, tag
-from medvid_standard.report._assessment import EVENTS, render_assessment
+from medvid_standard.report._assessment import read_values, render_assessment
 from medvid_standard.report._playback import TIMELINE, render_playback
 from medvid_standard.report.embed import list_colours, player
 from medvid_standard.report.names import name_structure
@@ -24,9 +23,6 @@ _MOST_PLAYERS = 60
 """Browsers limit the players in a page. Further videos get a picture that leads to them."""
 
 _NUMBERS = {
-    "ejection_fraction_percent": ("Ejection fraction", "{:.0f} %"),
-    "edv_ml": ("End-diastolic volume", "{:.0f} ml"),
-    "esv_ml": ("End-systolic volume", "{:.0f} ml"),
     "estimated_dice": ("Estimated Dice", "{:.2f}"),
     "doubtful_frames": ("Doubtful frames", "{:.0f}"),
 }
@@ -70,7 +66,8 @@ def write_gallery(
 
 def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, names_model: bool) -> str:
     files = {"segments.csv": "table of segments", "frames.csv": "values of each frame", VIDEO: "video in full size"}
-    files = {Lesion.TABLE: "table of lesions", EVENTS: "table of times", **files}
+    tables = sorted(path for path in folder.glob("*.csv") if path.name not in (*files, "prediction.csv"))
+    files = {path.name: f"table of {path.stem}" for path in tables} | files
     links = [tag("a", words, href=_link(folder, name)) for name, words in files.items() if (folder / name).is_file()]
     playback = render_playback(folder / TIMELINE, lambda name: _link(folder, name), _link(folder, POSTER), plays)
     is_still = row.get("frames") == "1" and bool(row.get("lesion_count"))
@@ -78,11 +75,13 @@ def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, 
     has_overlay = is_still or not (playback or assessment)
     overlay = _show_overlay(folder, row["case_id"], plays and not is_still) if has_overlay else ""
     numbers = _list_numbers(row, shows_areas=not row.get("lesion_count") or (folder / "areas.svg").is_file())
+    values = [(value.title, value.describe()) for value in read_values(folder)]
+    origin = [("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]
     words = [
         tag("h3", esc(row["case_id"])),
         tag("p", esc(row["findings"]), class_="answer") if row.get("lesion_count") else "",
         caution and tag("p", esc(caution), class_="bad"),
-        facts([*numbers, *measured, ("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]),
+        facts([*values, *numbers, *measured, *origin]),
         tag("p", tag("strong", esc(row["caveats"]))) if row.get("caveats") else "",
         tag("p", esc(row["findings"])) if row.get("findings") and not row.get("lesion_count") else "",
         playback,

@@ -13,6 +13,7 @@ import numpy as np
 
 from medvid import Prediction
 from medvid.prediction import foreground, warn_of_measurements
+from medvid_core import Value
 from medvid_core.data import clip_suffixes, image_size
 from medvid_core.inference import Predicted
 from medvid_core.models import ModelInfo
@@ -103,7 +104,7 @@ def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> sche
         per_frame={name: values.tolist() for name, values in found.per_frame.items()},
         points={name: values.tolist() for name, values in found.points.items()},
         decisions=[schema.Decision(**asdict(each), positive=each.positive) for each in predicted.decisions],
-        measurements=[*_learnt(predicted), *(_of_ventricle(info, predicted, masks) if masks else ())],
+        measurements=list(_list_measurements(info, predicted, found)),
         areas=_areas(predicted, masks, found) if masks else None,
         row=_nameless(found.row),
         frame_rows=[_nameless(row) for row in found.frame_rows],
@@ -111,6 +112,7 @@ def _answer(info: ModelInfo, predicted: Predicted, notes: Sequence[str]) -> sche
         adapted=list(found.adaptation.steps) if found.adaptation else [],
         segments={name: [schema.Segment(**asdict(each)) for each in own] for name, own in found.segments.items()},
         lesions=list(found.lesions) if masks and masks.lesions else None,
+        events={Path(name).stem: rows for name, rows in found.event_tables.items()},
         masks=None,
     )
 
@@ -127,35 +129,27 @@ def _areas(predicted: Predicted, masks: OutputSpec, found: Prediction) -> schema
     return schema.Areas(unit="cm²" if cm2 else "pixels", unscaled=unscaled or None, values=values, caveats=caveats)
 
 
-def _learnt(predicted: Predicted) -> Iterator[schema.Measurement]:
+def _list_measurements(info: ModelInfo, predicted: Predicted, found: Prediction) -> Iterator[schema.Measurement]:
     for output in predicted.outputs:
         if output.task == "regression" and predicted.scored:
             for number, value in enumerate(predicted.scored.predicted[output.name]):
                 reading = gate.learnt(output, number, value, predicted.doubt or predicted.unlike)
-                yield _measurement(output, output.classes[number], reading)
+                learnt = Value(output.classes[number], reading.value, reading.unit, withheld=reading.reason)
+                yield _describe_value(output, learnt)
+    source = masks_of(predicted.outputs) or predicted.outputs[0]
+    for value in found.values:
+        if value.title:
+            yield _describe_value(source, value, warn_of_measurements(info.agreement, [value.column]))
 
 
-def _of_ventricle(info: ModelInfo, predicted: Predicted, masks: OutputSpec) -> Iterator[schema.Measurement]:
-    if (measured := measurements.ventricle(predicted, masks)) is not None:
-        (ef, edv, esv), frames = measured.function, measured.beat.frames
-        caveats = [] if ef.reason else measurements.caveats(predicted.case, measured)
-        for name, column, reading, shown in (
-            ("ejection_fraction", "ejection_fraction_percent", ef, frames),
-            ("edv", "edv_ml", edv, frames[:1]),
-            ("esv", "esv_ml", esv, frames[1:]),
-        ):
-            yield _measurement(masks, name, reading, shown, [*caveats, *warn_of_measurements(info.agreement, [column])])
-
-
-def _measurement(
-    output: OutputSpec, name: str, reading: Any, frames: Sequence[int] = (), caveats: Sequence[str] = ()
-) -> schema.Measurement:
+def _describe_value(output: OutputSpec, value: Value, unproven: Sequence[str] = ()) -> schema.Measurement:
+    caveats = dict.fromkeys(filter(None, [*value.caveats, value.caution, *unproven]))
     return schema.Measurement(
         output=output.name,
-        name=name,
-        value=reading.value,
-        unit=reading.unit or None,
-        withheld=reading.reason or None,
-        frames=list(frames),
-        caveats=[] if reading.reason else list(caveats),
+        name=value.name,
+        value=value.value,
+        unit=None if value.withheld else value.unit or None,
+        withheld=value.withheld or None,
+        frames=list(value.frames),
+        caveats=[] if value.withheld else list(caveats),
     )

@@ -65,7 +65,7 @@ class Measurement(Struct, kw_only=True):
     """A number that has passed the checks of view, scale, beat and plausibility, or the reason why it is withheld."""
 
     output: str
-    name: Annotated[str, _is("`ejection_fraction`, `edv` or `esv` of a left ventricle, or a predicted number.")]
+    name: Annotated[str, _is("What is measured, such as `ejection_fraction` or `edv`, or a predicted number.")]
     value: Number
     unit: Annotated[str | None, _is("Null if it is unknown.")]
     withheld: Annotated[str | None, _is("Why there is no value.")]
@@ -138,6 +138,7 @@ class Answer(Struct, kw_only=True):
     adapted: Annotated[list[str], _is("What was done to the clip for the model.")] = field(default_factory=list)
     segments: Annotated[dict[str, list[Segment]], _is("What happens when.")] = field(default_factory=dict)
     lesions: Annotated[list[Lesion] | None, _is("The surest first, or null for organs; see `areas.caveats`.")] = None
+    events: Annotated[dict[str, list[Row]], _is("The rows of `beats.csv` and the like.")] = field(default_factory=dict)
     masks: Annotated[list[Mask] | None, _is("In order of frames, without empty ones; null unless RLE was made.")]
 
 

@@ -1,0 +1,110 @@
+"""What is measured in a video. Tables, pages and ``serve`` all show these records."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, ClassVar
+
+_UNITS_IN_COLUMNS = str.maketrans({"%": "percent", "°": "deg", "²": "2"})
+
+
+@dataclass(frozen=True)
+class Value:
+    """A number that was measured in a video, or the reason why it is withheld.
+
+    Attributes:
+        name: such as ``edv``.
+        value: NaN if it is withheld.
+        unit: such as ``ml``, ``%`` or ``mm²``; empty for a count or a ratio.
+        title: its name for readers. Without one, it appears only in the tables.
+        decimals: how many of them a page shows.
+        withheld: why there is no value, in words that continue "because …".
+        remark: a few words that pages show beside it, such as the spread and the number behind a mean.
+        frames: those in which it was measured; empty for the whole video.
+        caution: a sentence that says why it may be wrong.
+        caveats: sentences on the limits of its method.
+    """
+
+    name: str
+    value: float = math.nan
+    unit: str = ""
+    title: str = ""
+    decimals: int = 1
+    withheld: str = ""
+    remark: str = ""
+    frames: Sequence[int] = ()
+    caution: str = ""
+    caveats: Sequence[str] = ()
+
+    @property
+    def column(self) -> str:
+        """Its name in the tables, which ends with the unit, as in ``edv_ml``."""
+        return "_".join([self.name, *re.findall(r"\w+", self.unit.translate(_UNITS_IN_COLUMNS))])
+
+    def describe(self) -> str:
+        """Return it as a page shows it."""
+        if self.withheld:
+            return f"withheld, because {self.withheld}"
+        words = (f"{self.value:z.{self.decimals}f}", self.unit, self.remark)
+        return " ".join(filter(None, words)).replace(" °", "°")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Event:
+    """Something that happens in a video, such as a beat. A subclass may add fields, and name its own `TABLE`.
+
+    Attributes:
+        label: what it is.
+        start_frame: its first frame, counted from 0.
+        end_frame: its last frame.
+    """
+
+    TABLE: ClassVar[str] = "events.csv"
+
+    label: str
+    start_frame: int
+    end_frame: int
+
+    @property
+    def row(self) -> dict[str, Any]:
+        """Its row of the table."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class Measurements:
+    """What a plugin has measured in a video.
+
+    Attributes:
+        values: each is a column of the video's row, unless it is withheld.
+        events: each is a row of a table in the video's folder.
+        findings: whole sentences that say what was seen.
+    """
+
+    values: Sequence[Value] = ()
+    events: Sequence[Event] = ()
+    findings: Sequence[str] = ()
+
+    @property
+    def columns(self) -> dict[str, Any]:
+        """The cells of the video's row."""
+        return {value.column: value.value for value in self.values if not value.withheld}
+
+    @property
+    def tables(self) -> dict[str, list[dict[str, Any]]]:
+        """The rows of each table of events, by the name of its file."""
+        names = dict.fromkeys(event.TABLE for event in self.events)
+        return {name: [event.row for event in self.events if name == event.TABLE] for name in names}
+
+    @property
+    def sentences(self) -> list[str]:
+        """The findings, and then each reason, caution and caveat of a titled value that they do not mention."""
+        said = list(self.findings)
+        for value in filter(lambda each: each.title, self.values):
+            if value.withheld not in " ".join(said):
+                said.append(f"{value.title}: {value.describe()}.")
+            said += [each for each in (value.caution, *value.caveats) if each not in " ".join(said)]
+        return said

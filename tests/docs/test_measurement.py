@@ -1,0 +1,86 @@
+"""The measurement of the plugin guide reaches the table, the page and ``serve``. So do those of earlier plugins."""
+
+from dataclasses import replace
+from pathlib import Path
+from types import ModuleType
+
+import numpy as np
+import pytest
+
+import medvid
+from medvid.testing.parity import load_module
+from medvid_core import OutputSpec, hookimpl
+from medvid_core.io import read_rows
+from medvid_core.plugins import registry
+from medvid_deploy.serve.clips import Clip
+
+api = load_module(Path(__file__).parents[2] / "plugins/deploy/tests/test_serve_api.py")
+OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("artery",))
+
+
+@pytest.fixture
+def register():
+    plugins = []
+    yield lambda plugin: plugins.append(registry().manager.register(plugin))
+    for name in plugins:
+        registry().manager.unregister(name=name)
+
+
+@pytest.fixture
+def example(docs, register):
+    (source,) = [block for block in docs.text("docs/write-a-plugin.md").blocks("python") if "medvid_artery" in block]
+    assert len(source.splitlines()) <= 25
+    plugin = ModuleType("medvid_artery")
+    exec(source, vars(plugin))
+    register(plugin)
+
+
+def build_model(widths):
+    """Return a model that marks so many columns in the frames of a window."""
+
+    def mark(batch):
+        logits = batch["video"].new_full((*batch["video"].shape[:2], 1, 32, 32), -9.0)
+        for place in range(logits.shape[1]):
+            logits[:, place, ..., : widths[place]] = 9.0
+        return {"mask": logits}
+
+    model = medvid.create_model("unet", outputs=[OUTPUT], preset="tiny").eval()
+    model._forward_hooks.clear()
+    model.medvid = replace(model.medvid, size=(32, 32), frames=len(widths))
+    model.forward = mark
+    return model
+
+
+@pytest.mark.parametrize(
+    ("widths", "cell", "words"),
+    [((16, 24), "50.0", "50.0 %"), ((0, 24), None, "withheld, because the artery is missing in some frames")],
+)
+def test_the_example_reaches_the_table_the_page_and_serve(example, tmp_path, widths, cell, words):
+    (tmp_path / "clip.mkv").write_bytes(api.VIDEO)
+    (folder,) = medvid.predict(build_model(widths), tmp_path / "clip.mkv", tmp_path / "out", progress=False)
+    (row,) = read_rows(tmp_path / "out/predictions.csv")
+    assert row.get("distension_percent") == cell
+    assert (words in row.get("findings", "")) == (cell is None)
+    assert words in (tmp_path / "out/predictions.html").read_text("utf-8")
+
+    served = api.Served(tmp_path / "private", build_model(widths))
+    answer = served().json
+    (distension,) = answer["measurements"]
+    assert (distension["name"], distension["value"]) == ("distension", cell and float(cell))
+    assert words in served.trial.answer(Clip("clip.mkv", api.VIDEO))
+    if cell:
+        assert list(read_rows(folder / "events.csv")) == [{"label": "widest", "start_frame": "1", "end_frame": "1"}]
+        assert answer["events"] == {"events": [{"label": "widest", "start_frame": 1, "end_frame": 1}]}
+
+
+def test_a_plugin_for_api_2_8_gets_its_arguments_and_answers_with_columns(register):
+    class Earlier:
+        @hookimpl
+        def medvid_measure(self, case, output, read_mask, unlike):
+            assert (case.frames, output, unlike, read_mask.quality) == (2, OUTPUT, False, None)
+            return {"width": int(read_mask(1)[0].sum()), "side": "left", "findings": "It is wide."}
+
+    register(Earlier())
+    found = medvid.Predictor.load(build_model((16, 24)))(np.zeros((2, 32, 32), np.uint8))
+    assert found.measurements == {"width": 24, "side": "left"}
+    assert found.findings == ("It is wide.",)
