@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Mapping, Sequence
-from statistics import fmean, median
+from statistics import fmean, mean
 
 from torch import nn
 
@@ -45,8 +45,7 @@ class Ensemble(nn.ModuleList):
                 alarms[name] = {key: fmean(rule[key] for rule in rules) for key in ("threshold", "patients")}
                 # The mean score exceeds the mean threshold only if some model exceeds its own.
                 alarms[name]["false_alarms_per_hour"] = sum(rule["false_alarms_per_hour"] for rule in rules)
-        fitted = {key: [own for each in (first, *others) if (own := each.lesions.get(key))] for key in first.lesions}
-        lesions = {key: median(values or [0]) for key, values in fitted.items()}
+        lesions = _average_lesions([each.lesions for each in (first, *others)])
         first = dataclasses.replace(first, alarms=alarms, alarm_curves={}, lesions=lesions)
         if any(each.depends_on_position for each in others):
             first = dataclasses.replace(first, depends_on_position=True)
@@ -77,6 +76,12 @@ class Ensemble(nn.ModuleList):
         if self.medvid.calibration or not any(fit.thresholds for model in self for fit in describe(model).calibration):
             return []
         return ["each model has its own thresholds, which do not hold for their mean: for decisions, name one run"]
+
+
+def _average_lesions(fits: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Return `ModelInfo.lesions`. If each model's probability passes its own threshold, their mean passes the mean."""
+    values = {key: [fit.get(key, 0.0) for fit in fits] for each in fits for key in each}
+    return {key: max(own) if key == "had_empty_frames" else mean(own) for key, own in values.items()}
 
 
 def _filled(entries: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:

@@ -28,7 +28,8 @@ class Lesion(Event):
         end_frame: the last such frame. It may be hidden in between.
         start_s: when it appears, in seconds.
         end_s: when its last frame ends.
-        confidence: from 0 to 1. It ranks lesions, but is not a calibrated probability.
+        confidence: the mean probability of its pixels. It ranks lesions, but is not calibrated.
+        peak: the highest probability that it has reached twice in a row, to which the model's threshold applies.
         best_frame: the frame with the largest area at or above the threshold. All that follows is measured there.
         box: left, top, width and height, in pixels.
         diameter: the longest distance between two points of its outline.
@@ -50,6 +51,7 @@ class Lesion(Event):
     start_s: float | None = None
     end_s: float | None = None
     confidence: float
+    peak: float | None = None
     best_frame: int
     box: Sequence[int]
     diameter: float
@@ -65,7 +67,7 @@ class Lesion(Event):
     def list_columns(output: OutputSpec) -> list[str]:
         """Return the header of ``lesions.csv``."""
         sizes = (*_SIZE_COLUMNS["mm"], *_SIZE_COLUMNS["pixels"], *(f"share/{name}" for name in output.lesions))
-        return ["lesion", "class", *_PLAIN_COLUMNS, *_BOX_COLUMNS, *sizes, "cut_off", "doubt"]
+        return ["lesion", "class", *_PLAIN_COLUMNS, *_BOX_COLUMNS, *sizes, "cut_off", "doubt", "peak"]
 
     @property
     def name(self) -> str:
@@ -79,7 +81,7 @@ class Lesion(Event):
         row |= zip(_BOX_COLUMNS, self.box, strict=True)
         row |= zip(_SIZE_COLUMNS[self.unit], (self.diameter, self.diameter_across, self.area), strict=True)
         row |= {f"share/{name}": share for name, share in self.shares.items()}
-        return row | {"cut_off": "yes" if self.cut_off else "no", "doubt": self.doubt}
+        return row | {"cut_off": "yes" if self.cut_off else "no", "doubt": self.doubt, "peak": self.peak}
 
     def describe_size(self) -> str:
         """Return both diameters in words, such as ``at least 12.0 × 8.5 mm``."""

@@ -57,7 +57,9 @@ def on_training(session: Session, start: Start) -> list[str]:
         what = "are used for training anyway" if learns else "are not used for training"
         notes.append(f"{len(bare)} training case(s) without annotation {what}: {few(bare)}")
     for output in (each for each in session.info.outputs if each.lesions):
-        notes.append(f"followed and listed as lesions: {', '.join(output.lesions)}. For organs, set train.lesions=[]")
+        others = ", ".join(name for name in output.mask_classes[1:] if name not in output.lesions)
+        remedy = f"Not listed: {others}. To choose, set train.lesions" if others else "For organs, set train.lesions=[]"
+        notes.append(f"followed and listed as lesions: {', '.join(output.lesions)}. {remedy}")
     if restrict_mirroring(session.config.augment, session.info.outputs) != session.config.augment:
         notes.append("clips are not mirrored, because the names of the points tell left from right")
     if isinstance(session.loss, ChecksTraining):

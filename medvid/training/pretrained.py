@@ -56,7 +56,14 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
     if not info.weights and origin not in ("", RANDOM):  # no card describes them
         info = model.medvid = dataclasses.replace(info, weights=weights_named(origin))  # type: ignore[assignment]
     learns = config.train.max_steps != 0 or fits_anew(composed, begun)
-    if not learns and start.weights and (header := checkpoint.peek(start.weights)).get("model"):
+    header = checkpoint.peek(start.weights) if start.weights else {}
+    if learns and start.weights and header.get("model"):
+        theirs = stored_info(start.weights, header)
+        if config.train.lesions is None and (lesions := _rename_lesions(info, theirs)):
+            info = _add_lesions(info, lesions)
+            model.medvid = info  # type: ignore[assignment]
+            begun = dataclasses.replace(begun, lesions=theirs.lesions) if isinstance(begun, Transfer) else begun
+    elif start.weights and header.get("model"):
         theirs = stored_info(start.weights, header)  # the weights stay what their own training made of them
         if theirs.frames > 1 and info.config.get("temporal_stage") and not theirs.config.get("temporal_stage"):
             raise ConfigError(
@@ -68,6 +75,24 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
         lost = tuple(words for name, words in fits.items() if getattr(theirs, name) and not getattr(info, name))
         begun = dataclasses.replace(begun, lost_fits=lost) if isinstance(begun, Transfer) else begun
     return model, info, begun
+
+
+def _rename_lesions(ours: ModelInfo, theirs: ModelInfo) -> tuple[str, ...]:
+    """Return our names for their classes of lesions; nothing if the masks have other classes."""
+    new = masks_of(ours.outputs)
+    old = masks_of(theirs.outputs)
+    if not (new and old and are_alike([new], [old])):
+        return ()
+    return tuple(new.classes[old.classes.index(name)] for name in old.lesions)
+
+
+def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
+    """Keep the lesions of a network that learns on. The few patients of a fine-tuning may not show them as such."""
+    masks = masks_of(info.outputs)
+    assert masks is not None
+    joined = tuple(name for name in masks.classes if name in lesions or name in masks.lesions)
+    marked = dataclasses.replace(masks, lesions=joined)
+    return dataclasses.replace(info, outputs=tuple(marked if each is masks else each for each in info.outputs))
 
 
 def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> ModelInfo:
@@ -82,7 +107,7 @@ def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> Mo
         elif answers_for(ours.pooling) == answers_for(theirs.pooling):
             kept.add("calibration")
     if (new := masks_of(ours.outputs)) and (old := masks_of(theirs.outputs)) and are_alike([new], [old]):
-        renamed = tuple(new.classes[old.classes.index(name)] for name in old.lesions)
+        renamed = _rename_lesions(ours, theirs)
         is_asked = config.train.lesions is not None or (config.train.lesion_threshold and not renamed)
         lesions = new.lesions if is_asked else renamed
         outputs = tuple(dataclasses.replace(o, lesions=lesions) if o.name == new.name else o for o in outputs)

@@ -142,6 +142,8 @@ def open_session(start: Start) -> Session:
 
 def _prepare_completion(session: Session, start: Start) -> None:
     """Record what a new run will fit again after training, and which weights it will keep."""
+    if lesions := getattr(session.begun, "lesions", None):
+        session.run.update(earlier_lesions=lesions)
     if fits_anew(start.composed, session.begun):
         session.run.update(fits_anew=True)
     elif start.weights and session.config.train.max_steps == 0:

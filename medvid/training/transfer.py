@@ -30,6 +30,7 @@ class Transfer(ImportReport):
     summary: str
     is_whole: bool = False
     lost_fits: tuple[str, ...] = ()
+    lesions: Mapping[str, float] | None = None  # their threshold and level, if the network learns on
 
     def text(self) -> str:
         """Return the line of the run's header."""

@@ -463,7 +463,8 @@ class TrainConfig:
         false_alarms_per_hour: how often a model of anomalies may raise an alarm in normal video. If the left-out normal
             video cannot support so low a rate, the model states the rate that it does support.
         lesions: the classes of the masks that are followed, listed and scored as lesions. ``null``: the data decide.
-        lesion_threshold: the confidence that a lesion needs; 0 keeps all. ``null``: validation patients decide.
+        lesion_threshold: the peak probability that a lesion needs; 0 keeps all. ``null``: validation decides.
+        lesion_level: the peak that each piece of such a lesion needs. It is fitted whenever the threshold is.
     """
 
     epochs: int = 100
@@ -501,6 +502,7 @@ class TrainConfig:
     false_alarms_per_hour: float = 1.0
     lesions: tuple[str, ...] | None = None
     lesion_threshold: float | None = 0.0
+    lesion_level: float = 0.0
     feature_precision: str = "no"
     max_train_cases: int = 0
     max_val_cases: int = 0
@@ -527,8 +529,8 @@ class TrainConfig:
         check_setting(self.save_every_s >= 0, "train.save_every_s", self.save_every_s, "0 or more")
         finite = self.cache_gb is None or 0 <= self.cache_gb < math.inf
         check_setting(finite, "train.cache_gb", self.cache_gb, "0 or more")
-        threshold = self.lesion_threshold or 0
-        check_setting(0 <= threshold < 1, "train.lesion_threshold", threshold, "at least 0 and below 1")
+        for name, peak in (("threshold", self.lesion_threshold or 0), ("level", self.lesion_level)):
+            check_setting(0 <= peak < 1, f"train.lesion_{name}", peak, "at least 0 and below 1")
         rate = self.false_alarms_per_hour
         check_setting(0 < rate <= 3600, "train.false_alarms_per_hour", rate, "above 0 and at most 3600")
 

@@ -66,7 +66,7 @@ class FrameBlock:
         source_size: height and width of the source in pixels.
         adaptation: what was done to the video for the network. It is already undone in the probabilities.
         quality: in the last block of a video, the estimate for all its masks; None if there is none.
-        detections: by frame, the confidence [K,h,w] of all lesions, also below the threshold, with its own ``affine``.
+        detections: by frame, the highest threshold [K,h,w] at which each piece of a lesion stays, with an ``affine``.
             It lies in each pixel's likeliest class of lesions, and is -1 in the faint pixels that connect fragments.
         tracks: the lesions that the masks show. They are complete once the last block has come.
     """

@@ -114,8 +114,9 @@ def segment_case(
     adaptation = replace(adaptation, stretches=()) if needs_all_windows or windows.only else adaptation
     blocks = preview.segment_all(adaptation)
     if output.lesions and hasattr(model, "medvid") and not windows.only:
-        threshold = 0.0 if prompts else describe(model).lesions.get("threshold", 0.0)  # what a user points at stays
-        blocks = task_of(output).follow_lesions(output, case, blocks, threshold)
+        fitted = {} if prompts else describe(model).lesions  # what a user points at stays
+        level = [fitted["level"]] if fitted.get("level") else []  # a task for API 2.8 takes none
+        blocks = task_of(output).follow_lesions(output, case, blocks, fitted.get("threshold", 0.0), *level)
     for block in judge_blocks(model, case, windows, blocks):
         yield restore_block(block, adaptation)
 

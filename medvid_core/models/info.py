@@ -139,7 +139,7 @@ class ModelInfo:
         locates_peaks: whether a point is located around the peak of its map. Models up to 0.5.0 use the whole map.
         alarms: the thresholds of its anomalies, as in `ScoredCase.alarms`.
         alarm_curves: by output, falling thresholds, each with the false alarms an hour that it is expected to raise.
-        lesions: the ``threshold`` of its lesions, and whether its training ``had_empty_frames`` (1 or 0).
+        lesions: their ``threshold``, the ``level`` of their pieces, and whether training ``had_empty_frames`` (1 or 0).
         shrinkage: by output, the network's ``shares`` of its numbers, and any ``forecast``; see `Task.shrink`.
         agreement: by measurement in its masks, the number of other ``patients`` on whom it was checked, its ``bias``,
             and the ``margin`` of that at 95 %: in points of an ejection fraction, and otherwise in percent.

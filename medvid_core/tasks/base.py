@@ -107,8 +107,8 @@ class Task:
         """Return the classes that are lesions in these data."""
         return ()
 
-    def follow_lesions(self, output: OutputSpec, case: Case, blocks: Any, threshold: float) -> Any:
-        """Return an iterator over a video's blocks of masks, without the lesions below a confidence."""
+    def follow_lesions(self, output: OutputSpec, case: Case, blocks: Any, threshold: float, level: float = 0) -> Any:
+        """Return an iterator over a video's blocks, without lesions below a threshold and pieces below a level."""
         return blocks
 
     def may_mirror(self, output: OutputSpec) -> bool:

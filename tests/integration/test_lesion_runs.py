@@ -136,9 +136,9 @@ def test_a_threshold_lasts_only_while_its_stage_is_unchanged(strength, kept, mon
 @pytest.mark.slow
 def test_a_refitted_stage_gets_a_new_threshold(data, tmp_path, monkeypatch):
     network = ["model.encoder=test_resnet", "model.coarsest=8", "model.temporal_stage=true"]
-    monkeypatch.setattr(lesions, "_fit_on_validation", lambda session: 0.6)
+    monkeypatch.setattr(lesions, "_fit_on_validation", lambda session: {"threshold": 0.6})
     first = medvid.train("vivim", data, [*FITTED, *network], out=tmp_path / "first")
-    monkeypatch.setattr(lesions, "_fit_on_validation", lambda session: 0.8)
+    monkeypatch.setattr(lesions, "_fit_on_validation", lambda session: {"threshold": 0.8})
     settings = ["train.max_steps=0", "train.temporal_steps=2", "evaluate.overlays=0", "evaluate.changed_cases=0"]
     without_videos = medvid.train(settings=settings, weights=first, out=tmp_path / "same")
     monkeypatch.setattr(stage, "_fit_and_judge", lambda layer, *_: torch.nn.init.ones_(layer.strength))
@@ -174,7 +174,7 @@ def test_two_processes_count_the_same_lesions(data, forked, tmp_path):
     main([*words, "--out", str(tmp_path / "one")])
     forked.run_two("-m", "medvid", *words, "--out", tmp_path / "two")
     one, two = (
-        [note for note in type(first)(tmp_path / name).notes if "needs a confidence" in note] for name in ("one", "two")
+        [note for note in type(first)(tmp_path / name).notes if "needs a peak" in note] for name in ("one", "two")
     )
     assert one == two != []
 

@@ -6,6 +6,7 @@ the user: see `medvid_standard.mapping`.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -18,9 +19,10 @@ __all__ = ["Term", "folded", "term"]
 _SIDE = re.compile(r"(left|right|sinist|dext)\w*|[lr]t?|sin|dex", re.IGNORECASE)
 
 _LESION = re.compile(
-    r"(lesion|tumou?r|mass|polyp|nodule|cyst|ulcer|cancer|metastas[ie]s|[a-z]{3,}oma|benign|malignant)s?"
+    r"(lesion|tumou?r|mass|polyp|nodule|cyst|ulcer|cancer|metastas[ie]s|[a-z]{3,}oma|benign|malign\w*)s?"
+    r"|(neo|hyper|dys)plas\w+"
 )
-_NOT_A_LESION = {"no", "non", "not", "normal", "healthy", "stroma"}
+_NOT_A_LESION = {"no", "not", "normal", "healthy", "stroma"}
 _ORGANS = {"artery", "bladder", "gallbladder", "glottis", "head", "kidney", "liver", "lung", "nerve", "ovary"}
 _ORGANS |= {"pancreas", "placenta", "prostate", "pupil", "spleen", "thyroid", "tongue", "uterus", "vein"}
 
@@ -140,9 +142,16 @@ def names_sides(outputs: Iterable[OutputSpec]) -> bool:
 
 
 def names_lesion(name: str) -> bool:
-    """Whether a class is named as a lesion, as ``Colon_Polyps`` is, but not ``non-tumour``."""
+    """Whether a class is named as a lesion, as ``non_neoplastic_polyp`` is, but not ``non-tumour``."""
     words = re.findall("[a-z]+", name.lower())
-    return _NOT_A_LESION.isdisjoint(words) and any(map(_LESION.fullmatch, words))
+    affirmed = [word for before, word in itertools.pairwise(["", *words]) if before != "non"]
+    return _NOT_A_LESION.isdisjoint(words) and any(map(_LESION.fullmatch, affirmed))
+
+
+def names_no_lesion(name: str) -> bool:
+    """Whether a class is known anatomy, or is named as healthy or by a negation."""
+    words = re.findall("[a-z]+", name.lower())
+    return names_organ(name) or not (names_lesion(name) or {"non", *_NOT_A_LESION}.isdisjoint(words))
 
 
 def names_organ(name: str) -> bool:

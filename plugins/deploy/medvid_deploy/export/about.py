@@ -124,7 +124,7 @@ def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
     has_passes = info.stride > 1 and info.frames > 1
     lesions = [value for value, name in enumerate(output.mask_classes) if name in output.lesions]
-    threshold = info.lesions.get("threshold")
+    rule = {key: info.lesions[key] for key in ("threshold", "level") if info.lesions.get(key)}
     return {
         "name": output.name,
         "task": output.task,
@@ -138,8 +138,8 @@ def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]
         "blends_passes": info.blends_passes and has_passes and task.belongs_to == "frame" and task.exclusive,
         "calibration": fit and {key: getattr(fit, key) for key in ("slope", "intercept", "prior", "thresholds")},
         "decisions": info.thresholds(output),
-        "lesions": {"classes": lesions, "threshold": threshold} if lesions and threshold else None,
-        "alarm": asdict(rule) if (rule := AlarmRule.find(info.alarms, output.name)) else None,
+        "lesions": {"classes": lesions, **rule} if lesions and "threshold" in rule else None,
+        "alarm": asdict(alarm) if (alarm := AlarmRule.find(info.alarms, output.name)) else None,
     }
 
 

@@ -1,43 +1,61 @@
-"""Choose the confidence that a lesion needs to stay in the masks, on the validation patients."""
+"""Choose on the validation patients what a lesion, and each of its pieces, needs to stay in the masks."""
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import numpy as np
+from torch import nn
 
 from medvid.cohort import Content
 from medvid_core.arrays import Floats
+from medvid_core.data import Case
 from medvid_core.errors import DataError, counted
 from medvid_core.evaluation import build_metrics, score_cases
 from medvid_core.metrics import Metric
-from medvid_core.models import NO_HEALTHY_FRAMES
+from medvid_core.models import NO_HEALTHY_FRAMES, describe
 from medvid_core.training import Session
 from medvid_standard._fitting.patients import LeftOut
 from medvid_standard._lesions.classes import has_empty_frames
 from medvid_standard.metrics._lesions import THRESHOLDS
+from medvid_standard.metrics._levels import DiceAtLevels, FalseAtLevels
 
 _KEPT_SHARE = 0.95
 """Of the validation lesions that the network finds, at least this share stays."""
+
+_KEPT_DICE = 0.99
+"""A level for pieces keeps this share of the Dice that the validation videos have without one."""
 
 _FEWEST_LESIONS = 10
 
 
 def fit_lesion_threshold(session: Session, left_out: LeftOut) -> dict[str, Any]:
     """Return `ModelInfo.lesions`."""
-    output, threshold = session.scorer.masks, session.config.train.lesion_threshold
+    output = session.scorer.masks
     if output is None or not output.lesions:
         return {}
-    contents = Content.of_each(session.data.list_used("train"), [output])
-    found = dict(session.info.lesions) or {"had_empty_frames": float(has_empty_frames(output, contents))}
-    if not found["had_empty_frames"]:
+    earlier = session.run.record.get("earlier_lesions", {})
+    had_empty_frames = session.info.lesions.get("had_empty_frames")
+    if had_empty_frames is None:
+        contents = Content.of_each(session.data.list_used("train"), [output])
+        had_empty_frames = earlier.get("had_empty_frames") or float(has_empty_frames(output, contents))
+    if not had_empty_frames:
         session.note(NO_HEALTHY_FRAMES)
-    if threshold is None and session.scorer.pointing:  # what a user points at always stays
-        threshold = 0.0
-    return {"lesions": found | {"threshold": _fit_on_validation(session) if threshold is None else threshold}}
+    train = session.config.train
+    had_threshold = earlier.get("threshold") and session.composed.origins["train.lesion_threshold"] == "default"
+    if train.lesion_threshold is not None and not had_threshold:
+        fitted = {"threshold": train.lesion_threshold}
+    elif session.scorer.pointing:  # what a user points at always stays
+        fitted = {"threshold": 0.0}
+    else:
+        fitted = _fit_on_validation(session)
+    given = {"level": train.lesion_level} if train.lesion_level else {}
+    return {"lesions": {"had_empty_frames": had_empty_frames, **fitted, **given}}
 
 
 def choose_threshold(found: Floats, false: Floats) -> int:
@@ -48,30 +66,62 @@ def choose_threshold(found: Floats, false: Floats) -> int:
     return int(false[found >= _KEPT_SHARE * found[0]].argmin())
 
 
-def _fit_on_validation(session: Session) -> float:
-    found, false = _count_validation_lesions(session)
+def choose_level(dice: Floats, false: Floats) -> int:
+    """Return the place in `THRESHOLDS` in the same way, given the Dice and the false pieces at each level."""
+    return int(np.where(dice >= _KEPT_DICE * dice[0], false, np.inf).argmin())
+
+
+def _fit_on_validation(session: Session) -> dict[str, float]:
+    metrics = build_metrics(session.registry, ("lesions-found", "false-alarms-a-minute"), session.scorer.outputs)
+    found, false = _add_curves(session, metrics, session.list_cases_to_score("val"), session.network)
     if found[0] < _FEWEST_LESIONS:
-        session.note(
-            f"all lesions stay in the masks, however faint: a threshold needs {_FEWEST_LESIONS} found in validation "
-            f"patients, and there are {found[0]:.0f}. Raise split.val, or set train.lesion_threshold"
-        )
-        return 0.0
+        return _keep_earlier(session, found)
     chosen = choose_threshold(found, false)
     session.note(
-        f"a lesion needs a confidence of {THRESHOLDS[chosen]:g}. In validation, that keeps {found[chosen]:.0f} of "
+        f"a lesion needs a peak of {THRESHOLDS[chosen]:g}. In validation, that keeps {found[chosen]:.0f} of "
         f"{found[0]:.0f} found lesions, and {false[chosen]:.0f} of {counted(int(false[0]), 'false alarm')}"
     )
-    return float(THRESHOLDS[chosen])
+    return {"threshold": float(THRESHOLDS[chosen])} | _fit_level(session, float(THRESHOLDS[chosen]))
 
 
-def _count_validation_lesions(session: Session) -> Floats:
-    """Return the lesions found and the false alarms at all `THRESHOLDS`, [2,N]."""
-    metrics = build_metrics(session.registry, ("lesions-found", "false-alarms-a-minute"), session.scorer.outputs)
-    scorer, cases = replace(session.scorer, metrics=metrics), session.list_cases_to_score("val")
-    counts = np.zeros((2, len(THRESHOLDS)))
+def _keep_earlier(session: Session, found: Floats) -> dict[str, float]:
+    """Return the threshold of the weights that have learnt on, if it loses none of the few validation lesions."""
+    earlier = session.run.record.get("earlier_lesions", {})
+    reason = f"needs {_FEWEST_LESIONS} lesions found in validation patients, and there are {found[0]:.0f}"
+    remedy = "Raise split.val, or set train.lesion_threshold"
+    if earlier.get("threshold") and np.interp(earlier["threshold"], THRESHOLDS, found) == found[0]:
+        session.note(f"a lesion still needs a peak of {earlier['threshold']:g}: a new threshold {reason}. {remedy}")
+        return {key: earlier[key] for key in ("threshold", "level") if key in earlier}
+    session.note(f"all lesions stay in the masks, however faint: a threshold {reason}. {remedy}")
+    return {"threshold": 0.0}
+
+
+def _fit_level(session: Session, threshold: float) -> dict[str, float]:
+    """Choose the level for the pieces of the lesions that pass a threshold. Only videos have faint pieces."""
+    videos = [case for case in session.list_cases_to_score("val") if case.frames > 2]
+    if not (threshold and videos):
+        return {}
+    network = copy.copy(session.network)
+    network.medvid = replace(describe(network), lesions={"threshold": threshold})  # type: ignore[assignment]
+    outputs = (session.scorer.masks,) if session.scorer.masks else ()
+    dice, false = _add_curves(session, [DiceAtLevels(outputs), FalseAtLevels(outputs)], videos, network)
+    usable = threshold >= THRESHOLDS
+    if not (chosen := choose_level(dice[usable], false[usable])):
+        return {}
+    session.note(
+        f"each piece of a lesion needs a peak of {THRESHOLDS[chosen]:g}. In {counted(len(videos), 'validation video')}"
+        f", that keeps {dice[chosen] / dice[0]:.1%} of the Dice, and {false[chosen]:.0f} of {false[0]:.0f} false pieces"
+    )
+    return {"level": float(THRESHOLDS[chosen])}
+
+
+def _add_curves(session: Session, metrics: Sequence[Metric], cases: Sequence[Case], network: nn.Module) -> Floats:
+    """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [M,N]."""
+    scorer = replace(session.scorer, metrics=tuple(metrics))
+    counts = np.zeros((len(metrics), len(THRESHOLDS)))
     track = partial(session.progress.track, what="threshold of lesions")
     with suppress(DataError), session.stop.waiting():  # validation has said why no case can be scored
-        for row in score_cases(session.network, cases, scorer, session.accelerator, track):
+        for row in score_cases(network, cases, scorer, session.accelerator, track):
             if row.curves:
                 counts += [row.curves[metric.name + Metric.CURVE] for metric in metrics]
     return counts

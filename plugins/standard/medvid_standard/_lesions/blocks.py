@@ -30,11 +30,11 @@ def find_seconds(video: Case | None, frames: Array) -> Floats:
 
 
 def follow_blocks(
-    output: OutputSpec, video: Case, blocks: Iterable[FrameBlock], threshold: float
+    output: OutputSpec, video: Case, blocks: Iterable[FrameBlock], threshold: float, level: float = 0.0
 ) -> Iterator[FrameBlock]:
     """Yield the blocks without the lesions below a threshold; see `FrameBlock.detections` and `FrameBlock.tracks`."""
     times_s = find_seconds(video, np.arange(video.frames))
-    follower = LesionFollower(list_lesion_values(output), threshold, measure_gap(times_s))
+    follower = LesionFollower(list_lesion_values(output), threshold, measure_gap(times_s), level)
     channels = torch.tensor(follower.classes if len(output.classes) > 1 else [0])
     waiting = deque[FrameBlock]()
 
@@ -47,10 +47,10 @@ def follow_blocks(
     decided = follower.follow(list_frames())
     for first in decided:
         block = waiting.popleft()
-        maps, confidences = zip(first, *itertools.islice(decided, len(block.frames) - 1), strict=True)
+        maps, scores = zip(first, *itertools.islice(decided, len(block.frames) - 1), strict=True)
         likeliest = channels[block.probabilities[:, channels].max(1, keepdim=True).indices]
         by_class = torch.zeros_like(block.probabilities, dtype=torch.float64)
-        by_class.scatter_(1, likeliest, torch.from_numpy(np.stack(confidences))[:, None])
+        by_class.scatter_(1, likeliest, torch.from_numpy(np.stack(scores))[:, None])
         detections = {frame: (own, block.affine.numpy()) for frame, own in zip(block.frames, by_class, strict=True)}
         probabilities = torch.from_numpy(np.stack(maps)) if threshold else block.probabilities
         yield replace(block, probabilities=probabilities, detections=detections, tracks=follower.kept)

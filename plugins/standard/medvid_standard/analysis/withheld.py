@@ -8,7 +8,8 @@ from typing import Any
 
 from medvid_core.errors import counted, few
 from medvid_standard.measuring.reasons import SWAPPED, WITHHELD, Reason
-from medvid_standard.render.text import metric_name
+from medvid_standard.metrics._lesions import SPECKS
+from medvid_standard.render.text import as_float, metric_name
 
 _ORDINARY = (Reason.NO_SCALE, Reason.ONE_FRAME)
 """Sound data often lack these, so only ``cases.csv`` says so."""
@@ -29,7 +30,7 @@ def has_failed(row: Mapping[str, Any], metric: str) -> bool:
 
 
 def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
-    """Return warnings on withheld values and exchanged frames, given the rows of the scored cases in ``cases.csv``."""
+    """Return warnings on withheld values, exchanged frames and specks, given the scored rows of ``cases.csv``."""
     cases = list(rows)
     found: dict[str, Counter[str]] = {}
     for row in cases:
@@ -48,6 +49,11 @@ def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
         lines.append(
             f"In {counted(len(swapped), 'case')} ({few(swapped)}), the annotated ventricle is larger in the frame "
             "named end systole than in the one named end diastole, so the two were exchanged. Check the data."
+        )
+    if specked := [str(row.get("case_id", "")) for row in cases if as_float(row.get(SPECKS)) > 0]:
+        lines.append(
+            f"The drawn masks of {counted(len(specked), 'case')} ({few(specked)}) have specks of a few stray pixels. "
+            f"These are not counted as lesions; the column {SPECKS} gives their number."
         )
     return lines
 

@@ -95,6 +95,7 @@ def measure_lesion(
         start_frame=track.first,
         end_frame=track.last,
         confidence=round(track.confidence, 4),
+        peak=round(track.peak, 6),
         best_frame=track.best,
         box=cv2.boundingRect(rim),
         diameter=diameter,

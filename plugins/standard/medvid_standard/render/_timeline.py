@@ -134,6 +134,8 @@ def format_position(timeline: Timeline, position: float) -> str:
 def _get_background(timeline: Timeline) -> str:
     if timeline.alarm_rule:
         return "normal"
+    if timeline.lesions:
+        return ""
     index = find_background(timeline.classes)
     return list(timeline.classes)[index] if index >= 0 else ""
 
@@ -198,9 +200,13 @@ def _draw_ribbon(timeline: Timeline, segments: Sequence[Segment]) -> str:
     """Draw the events over the background, so wide that the briefest of a long recording can be seen."""
     background = _get_background(timeline)
     narrowest = 2 if timeline.is_instant or timeline.lesions or background else 0
+    spans: dict[str, list[tuple[float, float]]] = {}
+    for segment in segments:
+        spans.setdefault(segment.label, []).append(segment.span)
     paths = {
-        label: _draw_spans(timeline, _list_spans(segments, label), _get_colour(timeline, label), narrowest=narrowest)
+        label: _draw_spans(timeline, spans[label], _get_colour(timeline, label), narrowest=narrowest)
         for label in sorted(timeline.classes, key=lambda label: label != background)
+        if label in spans
     }
     return "".join(tag("g", tag("title", esc(label)) + path) for label, path in paths.items() if path)
 
@@ -234,4 +240,4 @@ def _render_swatch(timeline: Timeline, label: str) -> str:
 def _get_colour(timeline: Timeline, label: str) -> str:
     if label == _get_background(timeline):
         return _BACKGROUND_COLOUR
-    return to_hex(palette(max(timeline.classes.values()) + 2)[timeline.classes[label] + 1])
+    return to_hex(palette(timeline.classes[label] + 2)[-1])

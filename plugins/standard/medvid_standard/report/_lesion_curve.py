@@ -45,4 +45,4 @@ def show_lesion_curve(run: RunData) -> list[str]:
             cells = [[f"{THRESHOLDS[n]:g}", *(number(each[n], 2) for each in (found, false, marked))] for n in places]
             shown.append(side_by_side(plot, text_table(["threshold", "found", unit, "empty frames marked"], cells)))
     advice = "To choose another, run medvid-run calibrate RUN --threshold SCORE, and test it on other cases."
-    return [said(f"A lesion needs a confidence of {threshold:g}.", advice), *shown] if shown else []
+    return [said(f"A lesion needs a peak of {threshold:g}.", advice), *shown] if shown else []

@@ -38,11 +38,11 @@ class Segmentation(Task):
 
         return find_lesion_classes(output, cases)
 
-    def follow_lesions(self, output: OutputSpec, case: Case, blocks: Any, threshold: float) -> Any:
+    def follow_lesions(self, output: OutputSpec, case: Case, blocks: Any, threshold: float, level: float = 0.0) -> Any:
         """Link the pieces of the frames to lesions, and judge each as a whole."""
         from medvid_standard._lesions.blocks import follow_blocks
 
-        return follow_blocks(output, case, blocks, threshold)
+        return follow_blocks(output, case, blocks, threshold, level)
 
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
         """Return the metrics of lesions, if any, and those of hearts if one class is the left ventricle.

@@ -96,8 +96,9 @@ def test_a_still_has_false_alarms_but_no_minutes():
 )
 def test_pieces_match_one_to_one_from_a_tenth_of_overlap(drawn, marked, found, false):
     drawn, marked = (np.array([list(row)]) == "x" for row in (drawn, marked))
-    lesions, candidates = match_pieces(drawn, marked, marked * 0.9)
-    assert (lesions[:, 4].sum(), (candidates[:, 6] == 0).sum()) == (found, false)
+    drawn, marked = (np.repeat(each, 4, axis=0) for each in (drawn, marked))
+    matches = match_pieces(drawn, marked, marked * 0.9)
+    assert (matches.drawn[:, 0].sum(), (matches.candidates[:, 2] == 0).sum()) == (found, false)
 
 
 def test_the_threshold_rises_only_while_it_removes_false_alarms_and_keeps_the_lesions():

@@ -51,7 +51,7 @@ class Aims:
     Attributes:
         sensitivity: that one of the thresholds must reach on the validation cases, above 0 and at most 1.
         prevalence: by class or label (or ``output/class``), its share where the model will be used.
-        threshold: the anomaly score above which it raises alarms, or the confidence that a lesion needs.
+        threshold: the anomaly score above which it raises alarms, or the peak probability that a lesion needs.
         false_alarms: how many of these it may raise in an hour of normal video, if no threshold is given.
     """
 
@@ -119,7 +119,7 @@ def calibrate(
         if aims.threshold is None or not 0 <= aims.threshold < 1:
             raise ConfigError("For lesions, give a --threshold from 0 to below 1. The report shows what each finds.")
         info = replace(predictor.info, lesions={**predictor.info.lesions, "threshold": aims.threshold})
-        lines = [f"A lesion needs a confidence of {aims.threshold:g}."]
+        lines = [f"A lesion needs a peak of {aims.threshold:g}."]
     else:
         info, lines = _move_alarms(predictor.info, aims)
 

@@ -322,8 +322,9 @@ def _final(job: _Job, words: Sequence[str], runs: Sequence[FinishedRun]) -> Fina
     if all(of_videos := [run.record.get("video_shares", ()) for run in runs]):
         means = (f"{statistics.fmean(each):.2f}" for each in zip(*of_videos, strict=True))
         weighing.append(f"train.video_shares=[{','.join(means)}]")
-    if thresholds := [own for run in runs if (own := run.info.lesions.get("threshold"))]:
-        weighing.append(f"train.lesion_threshold={statistics.median(thresholds):g}")
+    for name in ("threshold", "level"):
+        if fitted := [own for run in runs if (own := run.info.lesions.get(name))]:
+            weighing.append(f"train.lesion_{name}={statistics.median(fitted):g}")
     composed = job.compose([*words, "train.patience=0", f"train.epochs={epochs}", *weighing])
     first = job.compose([*words, f"split.fold={runs[0].settings['split.fold']}"])
     try:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
 from typing import IO
@@ -26,10 +26,11 @@ from medvid_standard.tools.stream.live import LiveFrame
 class LiveLesions:
     """The lesions of one stream: ``count`` in all, of which those in ``present`` were seen within the last second."""
 
-    def __init__(self, output: OutputSpec, threshold: float) -> None:
+    def __init__(self, output: OutputSpec, fitted: Mapping[str, float]) -> None:
         self.count, self.present = 0, dict[Track, Lesion]()
         self._output = output
-        self._follower = LesionFollower(list_lesion_values(output), threshold, 1 / USUAL_FPS)
+        values = list_lesion_values(output)
+        self._follower = LesionFollower(values, fitted.get("threshold", 0.0), 1 / USUAL_FPS, fitted.get("level", 0.0))
         self._previous_s: float | None = None
         self._gaps_s = deque[float](maxlen=9)
 
@@ -65,6 +66,7 @@ class LiveLesions:
                 end_frame=frame.number,
                 end_s=end_s,
                 confidence=round(track.confidence, 4),
+                peak=round(track.peak, 6),
             )
 
 

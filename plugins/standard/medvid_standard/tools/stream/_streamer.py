@@ -83,8 +83,8 @@ class Streamer:
         self._held: dict[str, Tensor] = {}
         self._last_high_s: dict[str, float] = {}
         self._frame_numbers = itertools.count()
-        masks, threshold = masks_of(self.info.outputs), self.info.lesions.get("threshold", 0.0)
-        self._lesions = LiveLesions(masks, threshold) if masks and masks.lesions else None
+        masks = masks_of(self.info.outputs)
+        self._lesions = LiveLesions(masks, self.info.lesions) if masks and masks.lesions else None
 
     def _make_state(self) -> Any:
         return None if self._segments_alone else self.model.initial_state(1)
