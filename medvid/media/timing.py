@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
@@ -116,3 +116,18 @@ def _rising(stamps: Sequence[int], tick_s: float, restarts: bool) -> tuple[npt.N
     outside = every - every.clip(numbers[0], numbers[-1])
     ticks = np.interp(every, numbers, known) + usual * outside
     return ticks - ticks[0], bool(jumps.any())
+
+
+def find_slowing(tags: Mapping[str, str], fps: float | None, times_s: Sequence[float]) -> float:
+    """Return by which factor a video plays slower than Android has taken it; 1 if it plays at its true pace.
+
+    Ordinary videos have this tag too. In dim light they fall short of its rate, so their quickest frames count.
+    """
+    try:
+        taken_fps = float(tags.get("com.android.capture.fps", ""))
+    except ValueError:
+        return 1.0
+    if not fps or not 0 < taken_fps < math.inf:
+        return 1.0
+    quickest_s = float(np.quantile(np.diff(times_s), 0.1)) if len(times_s) > 1 else 1 / fps
+    return taken_fps / fps if taken_fps * quickest_s >= 1.5 or taken_fps <= fps / 3 else 1.0

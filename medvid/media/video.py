@@ -38,7 +38,7 @@ from medvid.media.containers import (
 from medvid.media.cursors import close_all, cursor_at
 from medvid.media.damage import State
 from medvid.media.threads import decoding_threads
-from medvid.media.timing import clocked, timing
+from medvid.media.timing import clocked, find_slowing, timing
 from medvid_core.data.cases import Array, Stamps
 from medvid_core.data.readers.frames import TINT, grey_if_equal
 from medvid_core.data.readers.info import BLOCK, BLOCKS, CineInfo, check_range, places_of, signature, stacked
@@ -62,6 +62,10 @@ _UNFINISHED = (
     "end is damaged"
 )
 _BARE = "the video is a bare stream, without a container that would show whether frames are lost"
+_SLOWED = (
+    "a tag marks the video as slow motion or time lapse, so its times are those at which the phone took it. To "
+    "overrule that, give the column fps in a manifest"
+)
 _NO_ASPECT = "the video states an impossible shape for its pixels; they are taken to be square"
 
 
@@ -72,10 +76,12 @@ class VideoInfo(CineInfo):
     Attributes:
         lossy: whether the codec changes what it stores.
         exact: whether every 8-bit grey value is kept: a lossless codec merges some if it stores YUV.
+        slowing: by this factor the file plays slower than it was taken. Its rate and times are the true ones.
     """
 
     lossy: bool = True
     exact: bool = False
+    slowing: float = 1.0
 
 
 def probe(path: str) -> VideoInfo:
@@ -105,6 +111,9 @@ def _probe(path: str, size: int, changed: int) -> VideoInfo:
         kind, tick_s = container.format.name, float(stream.time_base or 0)
         fps, times_s, on_time = timing(clock_of(container, stream, file, count), tick_s, rates, kind)
         notes, aspect = list(on_time), float(stream.sample_aspect_ratio or 1)
+        slowing = find_slowing(container.metadata, fps, times_s)
+        if slowing != 1:
+            notes.append(_SLOWED)
         if kind in BARE:
             notes.append(_BARE)
         if has_several(container):
@@ -118,8 +127,9 @@ def _probe(path: str, size: int, changed: int) -> VideoInfo:
         aspect = 1 / aspect
     return VideoInfo(
         count,
-        fps,
-        times_s=Stamps(times_s, stated),
+        fps and fps * slowing,
+        times_s=Stamps((time_s / slowing for time_s in times_s), stated),
+        slowing=slowing,
         lossy=lossy,
         exact=exact,
         notes=tuple(notes),
@@ -151,7 +161,7 @@ def frame_times(path: str) -> tuple[float, ...]:
             return ()
         if stamps and is_guessed(container, stream):  # each stamp is the time of the next frame
             stamps = tuple(entry.timestamp for entry in stream.index_entries)
-        unit = float(stream.time_base) if stream.time_base else 0.0
+        unit = float(stream.time_base) / info.slowing if stream.time_base else 0.0
     return tuple((stamp - stamps[0]) * unit for stamp in stamps) if unit else ()
 
 

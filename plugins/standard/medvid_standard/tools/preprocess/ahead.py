@@ -18,13 +18,14 @@ from medvid.cohort import (
 from medvid.settings import compose
 from medvid.system import create_accelerator, safe_names
 from medvid.training import TrainingRequest
+from medvid_core.config import ResolvedConfig
 from medvid_core.data import Index
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io import read_rows, write_rows
 from medvid_core.plan import Plan
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
-from medvid_core.specs import PreprocessorSpec
+from medvid_core.specs import PreprocessorSpec, resolve
 from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.planning._options import choose_from_videos
 from medvid_standard.prepare import Staged
@@ -59,7 +60,7 @@ def prepare_dataset(
     progress = Progress(front.is_main_process)
     index = choice = None
     if out is not None and composed.config.prepares_videos and composed.model.candidates and request.wants_plan():
-        index = find_loose_videos(loose) if loose else index_data(composed)
+        index = _list_videos(composed, loose, progress)
         candidate = composed.model.candidates[0]
         if choice := choose_from_videos(candidate, index.cases, request.given, fetch=request.fetch, only_measures=True):
             progress.say(f"plan     {choice.topic}: {choice.reason}")
@@ -77,9 +78,9 @@ def prepare_dataset(
             f"prepare. Preprocessors that can be chosen: {', '.join(able) or 'none is installed'}."
         )
     composed.config.cache = cache or composed.config.cache
-    index = index or (find_loose_videos(loose) if loose else index_data(composed))
+    index = index or _list_videos(composed, loose, progress)
     check_processes_have_same_data(front, index.cases)
-    if loose:
+    if not index.outputs:
         found = preparation.prepare(index.cases, composed.config.cache, front, progress)
         index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped})
     else:
@@ -95,6 +96,22 @@ def prepare_dataset(
     if out is not None and front.is_main_process:
         _write_measurements(found, index.skipped, Path(out), progress)
     return found
+
+
+def _list_videos(composed: ResolvedConfig, loose: Path | None, progress: Progress) -> Index:
+    """Return the videos with their annotations; or without, if these cannot be used, since measuring needs none."""
+    if loose:
+        return find_loose_videos(loose)
+    try:
+        return index_data(composed)
+    except DataError as error:
+        if not (composed.dataset.unlabelled and composed.config.data_root):
+            raise
+        index: Index = resolve(composed.dataset.unlabelled)(
+            Path(composed.config.data_root), composed.config.dataset.config
+        )
+        progress.say(f"note     the videos are read without labels, which only training needs: {error}")
+        return replace(index, outputs=())
 
 
 def _write_measurements(found: PreparedCases, skipped: Mapping[str, str], out: Path, progress: Progress) -> None:
