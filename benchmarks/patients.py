@@ -228,7 +228,8 @@ def disagreements(setting: Setting) -> Iterator[str]:
         leads = statistics.bootstrap(both, statistics.difference(over_clips), setting.resamples, 0)
         slow |= {f"difference of {name}": interval for name, interval in leads.items()}
         for name, interval in by_bootstrap(clips, setting, 0).items():
-            if not np.allclose([interval.low, interval.high], [slow[name].low, slow[name].high], rtol=0, atol=1e-12):
+            ends = [interval.low, interval.high], [slow[name].low, slow[name].high]
+            if not np.allclose(*ends, rtol=0, atol=1e-12, equal_nan=True):
                 yield f"{name}: {interval}, by bootstrap {slow[name]}"
 
 

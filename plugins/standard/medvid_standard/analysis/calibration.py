@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from scipy import stats
 
 from medvid_core.arrays import Bools, Floats
 from medvid_core.evaluation import Scored
@@ -26,7 +25,7 @@ from medvid_standard.metrics.gather import together
 from medvid_standard.pooling.bags import are_shares
 from medvid_standard.stats import decisions
 from medvid_standard.stats.curves import auroc
-from medvid_standard.stats.intervals import bootstrap_places
+from medvid_standard.stats.intervals import bootstrap_places, bound_share, find_wilson_ends
 from medvid_standard.tasks.clips import has_findings
 
 Plain = dict[str, Any]
@@ -104,17 +103,14 @@ def _entry(scored: Scored, output: OutputSpec, finding: Finding, cases: Sequence
     return entry
 
 
-def _measured(finding: Finding, measure: Callable[[Floats, Bools], Mapping[str, float]]) -> Plain:
-    """Return values with their intervals; none where all resamples agree, or where over 5 % have no value."""
+def _measured(finding: Finding, measure: Callable[[Floats, Bools], Mapping[str, float]], **shares: Bools) -> Plain:
+    """Return values with intervals, unless over 5 % of resamples have none. ``shares`` mark the cases that count."""
     found = bootstrap_places(finding.patients, lambda drawn: measure(finding.p[drawn], finding.y[drawn]), RESAMPLES)
+    found |= {name: bound_share(found[name], len(set(finding.patients[among]))) for name, among in shares.items()}
     return {
-        name: [i.value, i.low, i.high] if i.low < i.high and i.undefined <= 0.05 else [i.value, math.nan, math.nan]
+        name: [i.value, i.low, i.high] if i.undefined <= 0.05 else [i.value, math.nan, math.nan]
         for name, i in found.items()
     }
-
-
-def _wilson(count: int, total: int) -> list[float]:
-    return [count / total, *map(float, stats.binomtest(count, total).proportion_ci(method="wilson"))]
 
 
 def reliability(finding: Finding) -> Plain:
@@ -122,7 +118,7 @@ def reliability(finding: Finding) -> Plain:
     bins, found = bins_of(finding.p), []
     for number in np.unique(bins).tolist():
         p, y = finding.p[bins == number], finding.y[bins == number]
-        observed = _wilson(int(y.sum()), len(y))
+        observed = [float(y.mean()), *find_wilson_ends(float(y.mean()), len(y))]
         found.append({"bin": number, "cases": len(p), "predicted": float(p.mean()), "observed": observed})
     measured = _measured(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES})
     return measured | {"ece_by_chance": ece_by_chance(finding.p), "bins": found}
@@ -140,11 +136,9 @@ def operating_points(finding: Finding, thresholds: Mapping[str, float], prevalen
         return found
 
     def carried(rule: str, threshold: float) -> Plain:
-        values = _measured(finding, lambda p, y: at(p, y, threshold))
-        for name, among in (("sensitivity", finding.y), ("specificity", ~finding.y)):
-            if values[name][0] in (0, 1):  # so in every resample, however few patients there are
-                patients = len(set(finding.patients[among]))
-                values[name] = _wilson(int(values[name][0]) * patients, patients)
+        is_called = finding.p >= threshold
+        shares = {"sensitivity": finding.y, "specificity": ~finding.y, "ppv": is_called, "npv": ~is_called}
+        values = _measured(finding, lambda p, y: at(p, y, threshold), **shares)
         return {"rule": rule, "chosen_on": "validation", "threshold": threshold, "values": values}
 
     best = decisions.youden(finding.p, finding.y)

@@ -10,7 +10,8 @@ from __future__ import annotations
 import dataclasses
 import math
 import statistics
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -22,12 +23,14 @@ from medvid_core.evaluation import build_metrics
 from medvid_core.metrics import CaseMetric, Metric, ScoredCase, mean
 from medvid_core.plugins import registry
 from medvid_standard.analysis.finished import FinishedRun
-from medvid_standard.metrics.gather import Drawn
+from medvid_standard.metrics.classification import BalancedAccuracy, Precision, Recall, decide
+from medvid_standard.metrics.gather import Drawn, together
 from medvid_standard.render.text import in_brackets, number
 from medvid_standard.stats.intervals import (
     Interval,
     bootstrap,
     bootstrap_places,
+    bound_share,
     bounds_of,
     by_group,
     cut,
@@ -40,6 +43,12 @@ from medvid_standard.stats.intervals import (
 from medvid_standard.stats.permutation import PermutationTest, holm, sign_flip_test, swap_test
 
 Metrics = Sequence[Metric | CaseMetric]
+
+_OF_CASES = ("accuracy", "balanced-accuracy", "precision", "recall", "recall-absent-zero")
+_OF_MASKS = ("specificity", "precision-present", "recall-present", "lesions-found", "empty-frames-marked")
+_OF_FRAMES = ("frame-accuracy", "phase-precision", "phase-recall", "pck")
+_OF_ALARMS = ("events-found", "false-alarm-time", "sensitivity-at-95-specificity")
+SHARES = frozenset((*_OF_CASES, *_OF_MASKS, *_OF_FRAMES, *_OF_ALARMS))
 
 
 @dataclass(frozen=True)
@@ -202,6 +211,32 @@ def _places(cases: Sequence[RunsCase]) -> dict[str, list[int]]:
     return {group: [at[case.case_id] for case in mine] for group, mine in by_group(cases).items()}
 
 
+def _list_results(cases: Sequence[RunsCase], metric: Metric | CaseMetric) -> list[Any]:
+    """Return what a metric summarises of some cases, from all runs."""
+    return [each for case in cases for each in (case.rows if isinstance(metric, Metric) else case.scored) if each]
+
+
+def count_patients(metric: Metric | CaseMetric, patients: Iterable[Sequence[Any]]) -> Counter[str]:
+    """Return the patients who count for each share of a metric, given the rows or cases of each; 0 for other values."""
+    if metric.name not in SHARES:
+        return Counter()
+    if isinstance(metric, BalancedAccuracy | Precision | Recall):
+        return Counter(name for cases in patients for name in _list_classes(metric, cases))
+    return Counter(name for own in patients for name, value in metric.summarise(own).items() if not math.isnan(value))
+
+
+def _list_classes(metric: CaseMetric, cases: Sequence[ScoredCase]) -> Iterator[str]:
+    """Yield the column of each class that some cases have, or are given for precision. Their mean is no share."""
+    for output in metric.outputs:
+        predicted, true = together(cases, output)
+        classes = decide(output, predicted) if isinstance(metric, Precision) else true
+        if output.task != "multilabel":
+            yield from {metric.column(output, output.classes[int(number)]) for number in classes}
+        elif not isinstance(metric, BalancedAccuracy):  # for a label, it is the mean of two shares
+            labels = np.compress(((classes == 1) & ~np.isnan(true)).any(0), output.classes)
+            yield from (metric.column(output, label if len(output.classes) > 1 else "") for label in labels)
+
+
 def values_of(
     cases: Sequence[RunsCase], metrics: Metrics, higher_is_better: Mapping[str, bool], resamples: int
 ) -> dict[str, Value]:
@@ -211,6 +246,10 @@ def values_of(
     intervals = bootstrap(_places(cases), _Summary(cases, whole), resamples) if whole else {}
     for name in means:
         intervals[name] = _mean(_by_patient(cases, _averaged(cases, name)), _bounds(cases, name, higher_is_better))
+    unbounded = {name.split("/")[0] for name, interval in intervals.items() if math.isnan(interval.low)}
+    for metric in (metric for metric in metrics if metric.name in unbounded):
+        patients = count_patients(metric, (_list_results(own, metric) for own in by_group(cases).values()))
+        intervals = {name: bound_share(interval, patients[name]) for name, interval in intervals.items()}
     return {
         name: Value(i.value, i.low, i.high, i.groups, of_runs[name], i.method, i.note)
         for name, i in ((name, intervals[name]) for name in of_runs)

@@ -18,6 +18,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.render.text import as_float
 from medvid_standard.stats.agreement import slope, varies
+from medvid_standard.stats.intervals import has_width
 
 FEWEST_PATIENTS = 5
 """With fewer, a slope has no interval."""
@@ -101,8 +102,8 @@ def measure(name: str, true: Floats, predicted: Floats, patients: Integers, from
         from_masks=from_masks,
         overall=_range(true, predicted),
         slope=value,
-        low=value - half,
-        high=value + half,
+        low=value - half if has_width(value - half, value + half) else math.nan,
+        high=value + half if has_width(value - half, value + half) else math.nan,
         pulled_to_mean=value < FLAT and value + half < 1,
         ranges=tuple(ranges) if len(true) >= 9 and len(ranges) > 1 else (),
     )

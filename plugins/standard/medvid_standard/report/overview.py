@@ -8,11 +8,12 @@ from dataclasses import replace
 from typing import Any
 
 from medvid_core.errors import counted
+from medvid_standard.analysis.contrast import SHARES
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import UNDEFINED, as_float, number
 from medvid_standard.report.names import name_class, name_number
 from medvid_standard.report.rundata import RunData
-from medvid_standard.stats.intervals import Interval, bounds_of, cut, mean_interval
+from medvid_standard.stats.intervals import Interval, bound_share, bounds_of, cut, has_width, mean_interval
 from medvid_standard.tasks.pixels import LESION_METRICS
 
 MOST_ROWS = 12
@@ -68,11 +69,11 @@ def overview_table(run: RunData, absent: Sequence[str]) -> str:
 def format_result(run: RunData, column: str) -> tuple[str, str]:
     """Return a value and its interval."""
     digits = 1 if column in _MEASURED and column != run.headline else 3
-    ends = (run.record.get("intervals") or {}).get(column)
-    if not ends and run.of_cases(column) and (interval := mean_interval_of(run, column)).groups >= 3:
-        ends = interval.low, interval.high
-    between = " to ".join(number(as_float(end), digits) for end in ends or ())
-    return number(run.result(column), digits), between or UNDEFINED
+    low, high = map(as_float, (run.record.get("intervals") or {}).get(column) or (None, None))
+    if not has_width(low, high) and run.of_cases(column) and (interval := mean_interval_of(run, column)).groups >= 3:
+        low, high = interval.low, interval.high
+    between = f"{number(low, digits)} to {number(high, digits)}" if has_width(low, high) else UNDEFINED
+    return number(run.result(column), digits), between
 
 
 def mean_interval_of(run: RunData, column: str = "") -> Interval:
@@ -80,4 +81,5 @@ def mean_interval_of(run: RunData, column: str = "") -> Interval:
     column, values = column or run.headline, dict[str, list[float]]()
     for row in run.scored:
         values.setdefault(str(row.get("group_id") or row.get("case_id")), []).append(row.get(column, math.nan))
-    return cut(mean_interval(values), bounds_of(run.values(column), run.higher_is_better(column)))
+    interval = cut(mean_interval(values), bounds_of(run.values(column), run.higher_is_better(column)))
+    return bound_share(interval, interval.groups) if column.split("/")[0] in SHARES else interval

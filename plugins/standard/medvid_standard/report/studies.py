@@ -20,11 +20,12 @@ from medvid_core.io import read_json, write_json, write_rows
 from medvid_core.metrics import CaseMetric, ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_standard.analysis.contrast import count_patients
 from medvid_standard.render.draw import as_webp, data_uri, fitted_size
 from medvid_standard.render.text import arrow, as_float, esc, in_brackets, section, table, tag
 from medvid_standard.report.ranking import best_and_worst
 from medvid_standard.report.rundata import RunData
-from medvid_standard.stats.intervals import bootstrap, by_group
+from medvid_standard.stats.intervals import bootstrap, bound_share, by_group
 
 SHOWN = 8
 """Videos of a study in the report: those with the largest weights."""
@@ -118,7 +119,8 @@ def _scores(studies: Sequence[Answered], metric: CaseMetric, pool: str) -> Itera
 
     for name, cases in rivals.items():
         if cases:
-            found = bootstrap(by_group(cases), score, resamples=1000)["value"]
+            patients = count_patients(metric, by_group(cases).values())[metric.column(metric.outputs[0])]
+            found = bound_share(bootstrap(by_group(cases), score, resamples=1000)["value"], patients)
             yield line(name, cases, found.value, found.low, found.high)
     videos = [_mean_of(answer, [number]) for _, answer in studies for number in _readable(answer)]
     yield line("each video by itself", videos, score(videos)["value"], math.nan, math.nan)  # too many to resample

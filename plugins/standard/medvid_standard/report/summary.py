@@ -27,7 +27,7 @@ from medvid_standard.report._robustness import describe_findings
 from medvid_standard.report.names import find_unit, spell_out
 from medvid_standard.report.overview import leave_out_classes, mean_interval_of, overview_table
 from medvid_standard.report.rundata import RunData
-from medvid_standard.stats.intervals import deviation
+from medvid_standard.stats.intervals import FEWEST_ALIKE, deviation, has_width
 
 SMALL = 10
 """With fewer cases, or groups of cases, the report warns."""
@@ -208,15 +208,16 @@ def describe_frames_alone(found: Mapping[str, Any]) -> str:
     whole, alone, difference, low, high = (
         as_float(found[key]) for key in ("whole", "alone", "difference", "low", "high")
     )
+    interval = f"95 % interval {number(low)} to {number(high)}"
+    if not has_width(low, high):
+        interval = "too few patients for an interval" if found["patients"] < 2 else "the same in all patients"
+        low = high = difference if found["patients"] >= FEWEST_ALIKE else math.nan
     gains, loses = (low > 0, high < 0) if found["higher_is_better"] else (high < 0, low > 0)
     verdict = "These cases do not show that the model relies on other frames"
     if (gains or loses) and max(abs(low), abs(high)) < 0.01 * abs(whole):  # certain, but less than a hundredth
         verdict = "The other frames make hardly any difference"
     elif gains or loses:
         verdict = "The model relies on other frames" if gains else "The model does better without the other frames"
-    interval = (
-        "too few patients for an interval" if math.isnan(low) else f"95 % interval {number(low)} to {number(high)}"
-    )
     return (
         f"{verdict}: on {counted(found['cases'], 'case')}, {metric_name(found['metric'])} is {number(whole)} with them "
         f"and {number(alone)} with each frame alone, a difference of {number(difference)} ({interval})."
@@ -257,7 +258,7 @@ def _small(run: RunData) -> str:
     if count == 1:
         return f"{warning} One case says nothing about how the model does on others."
     interval = mean_interval_of(run) if run.of_cases(run.headline) else None
-    if interval is None or interval.groups < 3 or math.isclose(interval.low, interval.high):
+    if interval is None or interval.groups < 3 or math.isnan(interval.low):
         return f"{warning} So few cases give no useful estimate of how the model does on others."
     over_groups = f" over {counted(groups, 'group')}" if of_groups else ""
     return (

@@ -10,8 +10,8 @@ and how close the methods here come to 95 and 5 %). Which to use:
 | only of all cases together (AUROC, F1, R²) | `bootstrap` of `by_group` | `swap_test` of `paired` |
 | difference of two models, any metric | `bootstrap` of `paired`, with `difference` | |
 
-``note`` warns about too few patients. All results depend only on the arguments and the seed, not on the order of cases
-and groups.
+If all patients score alike, there is no interval; `bound_share` then gives one to a share. ``note`` warns about too few
+patients. All results depend only on the arguments and the seed, not on the order of cases and groups.
 """
 
 from __future__ import annotations
@@ -37,6 +37,8 @@ RESAMPLES = 2000
 MOST_DRAWN = 500
 FEWEST_GROUPS = 20
 """With fewer patients, intervals are marked as rough: at 10, some contain the truth 80 % of the time, not 95 %."""
+FEWEST_ALIKE = 6
+"""A difference that is the same in so many patients has no interval, but passes the sign test at 5 %."""
 
 
 class Identified(Protocol):
@@ -197,6 +199,26 @@ def no_interval(value: float, level: float, groups: int, method: str, note: str)
     return Interval(value=value, low=math.nan, high=math.nan, level=level, groups=groups, method=method, note=note)
 
 
+def has_width(low: float, high: float) -> bool:
+    """Whether two ends are known, and differ by more than rounding."""
+    return high > low and not math.isclose(low, high, abs_tol=1e-12)
+
+
+def find_wilson_ends(share: float, count: int, level: float = 0.95) -> tuple[float, float]:
+    """Return Wilson's interval (JASA 1927) for a share of ``count`` independent trials. It holds at 0 and 1 too."""
+    weight = float(special.ndtri((1 + level) / 2)) ** 2 / count
+    half = math.sqrt(weight * share * (1 - share) + weight**2 / 4)
+    return (share + weight / 2 - half) / (1 + weight), 1 - (1 - share + weight / 2 - half) / (1 + weight)
+
+
+def bound_share(interval: Interval, patients: int) -> Interval:
+    """Give Wilson's interval to a share in which all score alike. ``patients`` are those who count for the share."""
+    if not patients or interval.groups < 2 or math.isnan(interval.value) or not math.isnan(interval.low):
+        return interval
+    low, high = find_wilson_ends(interval.value, patients, interval.level)
+    return replace(interval, low=low, high=high, groups=patients, method="Wilson's interval over patients")
+
+
 def bca_interval(value: float, drawn: Floats, without: Floats, groups: int, level: float) -> Interval:
     """Return the BCa interval of a metric from its values for other sets of patients (see `bootstrap`).
 
@@ -212,11 +234,9 @@ def bca_interval(value: float, drawn: Floats, without: Floats, groups: int, leve
     if math.isnan(value) or not len(defined):
         return no_interval(value, level, groups, "BCa bootstrap", "undefined for these cases")
     low, high = np.quantile(defined, _bca_levels(value, defined, kept, groups, level))
-    note = _notes(
-        _few(groups),
-        f"undefined in {undefined:.0%} of the resamples" if undefined > 0.05 else "",
-        "every resample gives the same value, so that the interval says nothing" if np.ptp(defined) == 0 else "",
-    )
+    if not has_width(low, high):
+        return no_interval(value, level, groups, "BCa bootstrap", "")
+    note = _notes(_few(groups), f"undefined in {undefined:.0%} of the resamples" if undefined > 0.05 else "")
     return Interval(
         value=value,
         low=float(low),
@@ -279,7 +299,9 @@ def mean_interval(values_by_group: Mapping[str, Sequence[float]], level: float =
     residual = sums - mean * counts
     error = math.sqrt(groups / (groups - 1) * (residual**2).sum()) / counts.sum()
     half = float(stats.t.ppf((1 + level) / 2, groups - 1)) * error
-    note = _notes(_few(groups), "" if error else "all patients are alike, so that the interval says nothing")
+    if not has_width(mean - half, mean + half):
+        return no_interval(mean, level, groups, method, "")
+    note = _few(groups)
     return Interval(value=mean, low=mean - half, high=mean + half, level=level, groups=groups, method=method, note=note)
 
 

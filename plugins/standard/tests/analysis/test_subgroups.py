@@ -41,7 +41,8 @@ def test_the_largest_gap_comes_last_with_an_interval_like_welchs(size):
 def test_a_patient_on_both_sides_is_drawn_with_both():
     own = np.linspace(0.2, 0.8, 12)
     gap = of_dice("a" * 12 + "b" * 12, [*range(12)] * 2, [*own + 0.01, *own]).parts[1].gaps["dice"]
-    assert (gap.low, gap.high) == pytest.approx((0.01, 0.01))
+    assert gap.value == pytest.approx(0.01)
+    assert np.isnan([gap.low, gap.high]).all()  # every draw gives the same gap
 
 
 def test_patients_count_and_no_gap_gives_a_small_group_away():

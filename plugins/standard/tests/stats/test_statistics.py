@@ -128,15 +128,15 @@ def test_bootstrap_of_a_metric():
 
 
 def test_difference_of_two_models():
-    """The better model's lead; a model has none over itself, and that is said."""
+    """The better model's lead; its lead over itself has no interval."""
     good, bad = scored(0, 24, skill=2), scored(1, 24, skill=0)
     metric = create_metric("auroc", [ILL]).summarise
     lead = bootstrap(paired(good, bad), difference(metric), resamples=300)["auroc"]
     assert lead.value == pytest.approx(metric(good)["auroc"] - metric(bad)["auroc"])
     assert 0 < lead.low < lead.value < lead.high
     none = bootstrap(paired(good, good), difference(metric), resamples=20)["auroc"]
-    assert (none.value, none.low, none.high) == (0, 0, 0)
-    assert none.note == "every resample gives the same value, so that the interval says nothing"
+    assert (none.value, none.note) == (0, "")
+    assert np.isnan([none.low, none.high]).all()
 
 
 def test_few_patients_are_said_to_be_few():
@@ -151,11 +151,13 @@ def test_few_patients_are_said_to_be_few():
         assert math.isnan(found.high)
 
 
-def test_an_interval_without_width_is_said_to_say_nothing():
-    """All right, in 20 patients: not proof that the model never errs."""
-    found = mean_interval(each_by_itself([1] * 20))
-    assert (found.low, found.high) == (1, 1)
-    assert found.note == "all patients are alike, so that the interval says nothing"
+@pytest.mark.parametrize("value", [0, 0.1, 1])
+def test_patients_who_score_alike_give_no_interval(value):
+    """Sums of 0.1 differ by rounding, which is no width."""
+    groups = {f"p{number}": [value] * (1 + number % 7) for number in range(20)}
+    for found in (mean_interval(groups), bootstrap(groups, mean_of, 50)["mean"]):
+        assert np.isnan([found.low, found.high]).all()
+        assert found.note == ""
 
 
 @pytest.mark.parametrize(

@@ -10,9 +10,10 @@ from medvid_core.data import Case
 from medvid_core.evaluation import CaseRow, Scored
 from medvid_core.metrics import CaseMetric, Metric, ScoredCase
 from medvid_core.specs import OutputSpec
+from medvid_standard.analysis.contrast import count_patients
 from medvid_standard.analysis.shortcuts.find import TASKS, Shortcut, answers_from, strongest
 from medvid_standard.metrics.gather import Drawn
-from medvid_standard.stats.intervals import Interval, bootstrap_places
+from medvid_standard.stats.intervals import Interval, bootstrap_places, bound_share, by_group
 
 
 @dataclass(frozen=True)
@@ -78,4 +79,6 @@ def _rival(title: str, model: Drawn, column: Drawn, metric: CaseMetric, name: st
         )
         return {"value": theirs, "lead": ours - theirs}
 
-    return Rival(title, name, **bootstrap_places([case.group_id for case in model], both, resamples))
+    found = bootstrap_places([case.group_id for case in model], both, resamples)
+    patients = count_patients(metric, by_group(column).values())[name]
+    return Rival(title, name, bound_share(found["value"], patients), found["lead"])

@@ -8,6 +8,7 @@ A model that does not beat the trivial baselines has no result, and is compared 
 from __future__ import annotations
 
 import dataclasses
+import math
 import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
@@ -207,6 +208,8 @@ def _warn_of_baselines(entries: Sequence[Entry], name: str, baselines: Mapping[s
             notes.append(f"{entry.label} has no result: {entry.no_result}. It is compared with no other row.")
         elif any(entry.values[name].low <= value <= entry.values[name].high for value in trivial):
             notes.append(f"{entry.label} may be no better than a trivial baseline, which lies within its interval.")
+        elif any(math.isclose(entry.values[name].value, value) for value in trivial):
+            notes.append(f"{entry.label} is no better than a trivial baseline, which has the same result.")
     return notes
 
 

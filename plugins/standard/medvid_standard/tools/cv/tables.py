@@ -23,7 +23,7 @@ from medvid_standard.render.text import BASELINES, UNDEFINED, arrow, in_brackets
 from medvid_standard.report._closing import say_table
 from medvid_standard.report.measurements import measurement_tables, measurement_warnings
 from medvid_standard.report.overview import MOST_ROWS
-from medvid_standard.stats.intervals import deviation
+from medvid_standard.stats.intervals import FEWEST_ALIKE, deviation
 
 if TYPE_CHECKING:
     from medvid_standard.analysis.contrast import Value
@@ -185,7 +185,9 @@ def _rivals(found: CrossValidation) -> Table:
         rows.append(
             [rival.column, arrow(rival.metric, found.metrics), value, number(found.pooled[rival.metric].value), lead]
         )
-        if not (rival.lead.low > 0 if found.metrics[rival.metric] else rival.lead.high < 0):
+        is_constant = math.isnan(rival.lead.low) and rival.lead.groups >= FEWEST_ALIKE
+        low, high = (rival.lead.value, rival.lead.value) if is_constant else (rival.lead.low, rival.lead.high)
+        if not (low > 0 if found.metrics[rival.metric] else high < 0):
             unbeaten.append(f"'{rival.column}'")
     return Table(
         "Baselines that never see the video",

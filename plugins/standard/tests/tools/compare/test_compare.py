@@ -454,7 +454,7 @@ def test_alarm_thresholds_are_those_of_each_run(tmp_path):
     ]
     found = compare(runs, tmp_path / "out", resamples=RESAMPLES)
     shown = [(entry.values[name].low, entry.values[name].value, entry.values[name].high) for entry in found.entries]
-    assert shown == [(1, 1, 1), (0, 0, 0)]
+    assert np.round(shown, 2).tolist() == [[0.57, 1, 1], [0, 0, 0.43]]  # five patients have abnormal frames
     assert found.entries[1].differences[name].difference == -1
     assert not found.notes
     without = finish(tmp_path / "without", scored, "lab/without", **words)
