@@ -2,7 +2,7 @@
 
 Black-and-white masks have greys at their edges if they were smoothed, resized or stored in a lossy format. They are
 read as black and white, with each object thresholded at half of its own brightest value: other masks have no influence.
-Greys that cover areas are classes.
+Greys that cover areas are classes, except the nearly black border of a picture.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ __all__ = ["LEAST_WHITE", "colour_error", "fit", "squares", "to_classes", "white
 _RAW_LIMIT = 65536
 _BAD = 256  # in a lookup table: a raw value that is no class
 _FEW = 12  # classes
+_LEAST_BORDER = 8  # darker greys may be class numbers wherever they lie
 LEAST_WHITE = 32
 """Values below this are never white objects, but class numbers or nearly black."""
 
@@ -44,13 +45,13 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
             raise colour_error(name, source.configured)
         raw = np.maximum(np.maximum(raw[..., 0], raw[..., 1]), raw[..., 2])
     if not source.values and not source.nonzero:
-        remedy = (
-            "Set dataset.mask_values=[…], one for each class" if source.configured else "Its data set must say them"
-        )
-        raise DataError(f"No mask values are declared for {name}. {remedy}.")
-    white = _white(raw, source)
+        hint = "Set dataset.mask_values=[…], one for each class" if source.configured else "Its data set must say them"
+        raise DataError(f"No mask values are declared for {name}. {hint}.")
+    white = int(raw.max(initial=0)) if source.nonzero else white_of(source.values)
+    if source.nonzero and white < LEAST_WHITE and _find_darkest_corner(raw) >= _LEAST_BORDER:
+        white = 255  # the mask holds nothing but a border
     if raw.dtype == np.bool_:
-        raw = _black_or(white or 255, raw)
+        raw = raw * np.uint16(white or 255)
     elif source.ignore < 0 and white >= LEAST_WHITE:
         raw = _as_drawn(raw, source, white)
     if (compared := _by_comparison(raw, source)) is not None:
@@ -83,13 +84,8 @@ def white_of(values: tuple[int, ...]) -> int:
     return max(values) if len(values) == 2 and min(values) == 0 else 0
 
 
-def _white(raw: Array, source: Source) -> int:
-    """The value of the objects in a mask; 0 if there are several classes."""
-    return int(raw.max(initial=0)) if source.nonzero else white_of(source.values)
-
-
-def _black_or(white: int, inside: Array) -> Array:
-    return inside * np.uint16(white)
+def _find_darkest_corner(raw: Array) -> int:
+    return int(raw[[0, 0, -1, -1], [0, -1, 0, -1]].min())
 
 
 def _as_drawn(raw: Array, source: Source, white: int) -> Array:
@@ -98,13 +94,17 @@ def _as_drawn(raw: Array, source: Source, white: int) -> Array:
     if not greys.any() or raw.max() > white or _has_numbers(raw, greys, white // 8):
         return raw
     inside, areas = _objects(raw, white)
-    return raw if areas and not source.nonzero else _black_or(white, inside)
+    return raw if areas and not source.nonzero else inside * np.uint16(white)
 
 
 def _has_numbers(raw: Array, greys: Array, dark: int) -> bool:
-    """Whether dark greys are class numbers: they fill areas; or have 8 pixels each, and there is no brighter grey."""
+    """Whether dark greys are class numbers, in areas or lines. A border holds all corners, or a bit of an object."""
     faint = greys & (raw <= dark)
-    if np.array_equal(faint, greys):
+    bright = np.count_nonzero(raw > dark)
+    is_border = 0 < faint.sum() < bright and np.median(raw[faint]) >= _LEAST_BORDER
+    if is_border or _find_darkest_corner(raw) >= (1 if bright else _LEAST_BORDER):
+        return False
+    if np.array_equal(faint, greys) and (not bright or np.ptp(raw[faint]) < 2):
         return bool(faint.sum() >= 8 * len(np.unique(raw[faint])))
     return bool(2 * (squares(raw) & faint[1:, 1:]).sum() > faint.sum())
 
@@ -152,10 +152,8 @@ def colour_error(name: str, configured: bool = True) -> DataError:
 def _table(values: tuple[int, ...], nonzero: bool, ignore: int) -> Array:
     """Class of every raw value and, in the last place, of all others, uint16 [65537]; `_BAD` where there is none."""
     table = np.full(_RAW_LIMIT + 1, 1 if nonzero else _BAD, np.uint16)
-    if nonzero:
-        table[0] = 0
-    else:
-        table[list(values)] = range(len(values))
+    numbered = [0] if nonzero else list(values)
+    table[numbered] = range(len(numbered))
     if ignore >= 0:
         table[ignore] = UNLABELLED
     return table
@@ -174,7 +172,7 @@ def _outside(raw: Array, bad: Array, source: Source, name: str) -> DataError:
         remedy = "Set dataset.mask_values=[…], one value for each class in order"
     else:
         remedy = "Correct the mask, or the values that its data set allows"
-    if source.configured and len(source.values) == 2:
+    if source.configured and len(source.values) == 2 and not found[-1] < LEAST_WHITE <= raw.max():
         remedy += ", or dataset.mask_nonzero=true if every non-zero pixel is the one class"
     return DataError(
         f"The mask {name} holds the values {shown}, which belong to no class; allowed are "

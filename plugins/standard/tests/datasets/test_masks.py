@@ -148,6 +148,27 @@ def test_a_thin_line_beside_an_object(tmp_path):
     assert (first_masks(tmp_path, mask_nonzero=True)[1][0] == (mask > 0)).all()
 
 
+@pytest.mark.parametrize("soften", [lambda mask: mask, *SOFT.values()], ids=["sharp", *SOFT])
+@pytest.mark.parametrize("greys", [(8, 16), (11, 12), (16, 17)])
+@pytest.mark.parametrize("nonzero", [False, True])
+def test_a_nearly_black_border_is_background(tmp_path, soften, greys, nonzero):
+    """It lies all around the view, with or without an object, or only where the object leaves the view."""
+    view, drawn = disc(32, 23), disc(14)
+    border = np.random.default_rng(0).integers(*greys, view.shape)
+    masks = [np.where(view, 255 * drawn, border), drawn * np.where(view, 255, border), ~view * border]
+    paths = [str(save(tmp_path / f"{n}.png", soften(Image.fromarray(np.uint8(mask))))) for n, mask in enumerate(masks)]
+    source = Source(reader="frames", paths=tuple(paths), values=() if nonzero else (0, 255), nonzero=nonzero)
+    for mask, truth in zip(read_masks(source, range(3)), (view & drawn, view & drawn, view & ~view), strict=True):
+        assert_shows(mask, truth)
+
+
+def test_a_class_inside_a_white_outline_is_no_border_and_is_not_advised_to_join_it(tmp_path):
+    lay_out(tmp_path, "vtus", [np.uint8(np.where(disc(), 15, 255 * disc(30, 13)))])
+    with pytest.raises(DataError, match="holds the values 15") as caught:
+        first_masks(tmp_path)
+    assert "mask_nonzero" not in str(caught.value)
+
+
 def test_wide_edges_are_no_areas(tmp_path):
     """Those of a small mask that was enlarged 16 times."""
     small = Image.fromarray(np.uint8(255 * disc()))
