@@ -128,6 +128,9 @@ def read_config_file(path: Path) -> dict[str, Any]:
         settings["train.lesions"] = []
         if settings.get("dataset.name") in ("annotations", "class-folders"):
             settings.setdefault("dataset.stills", False)
+    is_before_methods = settings.keys() >= TOP_LEVEL.keys() and "train.method" not in settings  # 0.7.0 or earlier
+    if is_before_methods and settings.get("dataset.stills", False) is None:
+        settings["dataset.stills"] = "by-name"
     if StoredRun(path.parent).is_run:
         settings.setdefault("clip.blend", "mean")  # a run from before this setting existed
         settings.setdefault("clip.black_out", False)

@@ -70,6 +70,7 @@ class AnnotatedFolder:
         added: the classes that were added here. They are unknown on the frames that are drawn in the source.
         named: the classes that the source or the prompts name, once these have been read; it is not saved.
         knows_stills: false in a folder of release 0.6.0 or earlier, for which all pictures of a folder are frames.
+        compares_pictures: false in a folder of release 0.7.0 or earlier, which reads ``dataset.stills=by-name``.
     """
 
     path: Path
@@ -82,6 +83,7 @@ class AnnotatedFolder:
     added: list[str] = field(default_factory=list)
     named: set[str] = field(default_factory=set)
     knows_stills: bool = True
+    compares_pictures: bool = True
 
     @classmethod
     def open(cls, path: Path) -> AnnotatedFolder | None:
@@ -111,6 +113,7 @@ class AnnotatedFolder:
                 },
                 list(map(str, head.get("added", ()))),
                 knows_stills=bool(head.get("knows_stills")),
+                compares_pictures=bool(head.get("compares_pictures")),
             )
         except (KeyError, TypeError, ValueError, AttributeError) as error:
             raise DataError(f"{path / HEAD} is damaged ({error!r}). Restore it from a copy.") from error
@@ -123,7 +126,7 @@ class AnnotatedFolder:
             place = self._relative(weights)  # its dots tell it from a published name
             model["weights"] = place if place.startswith("../") or Path(place).is_absolute() else f"./{place}"
         known = {"settings": self.settings, "classes": self.classes, "model": model, "videos": self.videos}
-        optional = {"added": self.added, "knows_stills": self.knows_stills}
+        optional = {"added": self.added, "knows_stills": self.knows_stills, "compares_pictures": self.compares_pictures}
         write_json(self.path / HEAD, {"format": FORMAT, **places, **known, **optional})
 
     def _relative(self, path: Path) -> str:
@@ -147,8 +150,8 @@ class AnnotatedFolder:
         spec, _, config = compose_data(registry(), str(self.source), words)
         if spec.name == "annotated":
             raise ConfigError(f"{self.source} was itself written by annotate. To go on with it, leave out --out.")
-        if not self.knows_stills and getattr(config, "stills", False) is None:
-            config = replace(config, stills=False)
+        if not (self.knows_stills and self.compares_pictures) and getattr(config, "stills", False) is None:
+            config = replace(config, stills="by-name" if self.knows_stills else False)
         return spec, config
 
     @NewData.read_as(None)  # the folder records how its source is read

@@ -334,8 +334,10 @@ def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> list[str]:
     """Warn of black frames, unlikely axes or lengths, and files that are read with a doubtful scale or orientation."""
     from medvid_standard._adapting.unusable import list_cautions
     from medvid_standard.analysis._length import warn_of_length
+    from medvid_standard.datasets._stills import GUESSED
 
-    return [*list_cautions(model, video, adapts), *warn_of_length(model, video)]
+    guesses = [f"{GUESSED.capitalize()}."] if GUESSED in video.notes else []
+    return [*list_cautions(model, video, adapts), *warn_of_length(model, video), *guesses]
 
 
 @hookimpl(specname="medvid_measure")  # the name itself is kept for the function with the arguments of API 2.8

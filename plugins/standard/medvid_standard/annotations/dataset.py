@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
+from typing import Literal
 
 import numpy as np
 
@@ -73,7 +74,7 @@ class AnnotationsConfig(TagConfig):
             numbers start at 0 or at 1.
         landmarks: learn the points and skeletons, and no outlines or tags. ``unet-points`` sets it.
         stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
-            names and content decide.
+            names and content decide. With ``by-name``, each numbered folder is a video of a patient of its own.
     """
 
     annotations: str = ""
@@ -83,7 +84,7 @@ class AnnotationsConfig(TagConfig):
     mask_empty: str = ""
     mask_first_frame: int = -1
     landmarks: bool = False
-    stills: bool | None = None
+    stills: bool | Literal["by-name"] | None = None
 
     OF_FOLDER = frozenset(
         ("annotations", "classes", "labels", "unmarked", "mask_nonzero", "mask_empty", "mask_first_frame", "stills")

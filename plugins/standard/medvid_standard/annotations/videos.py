@@ -25,7 +25,7 @@ from medvid_standard.annotations.joining import joined
 from medvid_standard.annotations.names import Finder, Part
 from medvid_standard.annotations.picture_clips import divide_folder, join_splits, parse_picture_name
 from medvid_standard.annotations.shapes import Size
-from medvid_standard.datasets._stills import divide_stills
+from medvid_standard.datasets._stills import Stills, divide_stills, join_namesakes
 from medvid_standard.datasets.folders import is_result, list_files, list_folders
 from medvid_standard.datasets.media import Media, list_clips
 from medvid_standard.datasets.unlabelled import listed
@@ -63,7 +63,7 @@ def annotated_videos(
     labels: Sequence[str] = (),
     notes: list[str] | None = None,
     landmarks: bool = False,
-    stills: bool | None = None,
+    stills: Stills = None,
 ) -> list[AnnotatedVideo]:
     """Return every video in a folder with what was drawn on it, also those on which nothing was.
 
@@ -86,7 +86,7 @@ def annotated_videos(
     is_annotation = holds_annotations(path)
     given = [*([path] if is_annotation and not annotations else []), *(each.absolute() for each in annotations)]
     one_video = path.is_file() and not is_annotation
-    index = list_videos(path, bool(stills) if landmarks else stills)
+    index = list_videos(path, stills is True if landmarks else stills)
     left_out = _LeftOut(index)
     files = _given(given) if given else _discovered(path.parent if one_video else path, not one_video, left_out)
     finder, parts = Finder(index.cases, first_frame, alone=bool(given) or not one_video), list[Part]()
@@ -230,7 +230,7 @@ def folder_of(path: Path) -> Path:
     return folder.parent if is_apart and folder.name.lower() in ("annotations", "labels") else folder
 
 
-def list_videos(path: Path, stills: bool | None = None) -> Index:
+def list_videos(path: Path, stills: Stills = None) -> Index:
     """List the videos of a folder, of an annotation file's folder, or of one file, under the names `predict` uses.
 
     Raises:
@@ -256,10 +256,12 @@ def list_videos(path: Path, stills: bool | None = None) -> Index:
         cases = list(index.cases)
     elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
         cases = [*listed(root, divide=divide).cases, *cases]  # but not if they were drawn on
-    return replace(index, cases=tuple(join_splits(cases, root) if root.is_dir() else cases))
+    return replace(
+        index, cases=tuple(join_namesakes(join_splits(cases, root), root, stills) if root.is_dir() else cases)
+    )
 
 
-def _find_clips(media: Media, root: Path, stills: bool | None) -> list[Media]:
+def _find_clips(media: Media, root: Path, stills: Stills) -> list[Media]:
     """Return the clips in a file or a folder of pictures. A DICOM Segmentation is an annotation, and holds none."""
     if media.reader == "frames":
         return [each for clip in divide_folder(media) for each in divide_stills(clip, root, stills)]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.cohort import NewData
+from medvid.cohort import NewData, Remark
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, image_size, read_masks
 from medvid_standard.datasets._mask_names import find_suffix, split_words
@@ -16,6 +16,7 @@ from medvid_standard.datasets.masks import MaskPlan
 from medvid_standard.formats.placed_masks import Stack
 
 READER = f"{__name__}:read_mask_union"
+_JOINED = Remark("several mask files of one picture are joined: if they are versions of one outline, keep only one")
 
 
 @dataclass(frozen=True)
@@ -39,9 +40,13 @@ def join_masks(case: Case, masks: Sequence[Sequence[Path]], plan: MaskPlan, all_
     are_named = not numbers.keys().isdisjoint({*suffixes.values(), *all_suffixes})
     if are_named:
         frames = {path: frame for path, frame in frames.items() if suffixes[path] in ("", *numbers)}
+        if unused := " and ".join(sorted(set(suffixes.values()) - {"", *numbers})):
+            case = replace(case, notes=(*case.notes, Remark(f"the masks called {unused} are no class, and left out")))
     elif len(kinds := sorted({suffix or "mask" for suffix in suffixes.values()})) > 1:
         note = f"the masks called {' and '.join(kinds)} are joined: name those that are classes in dataset.classes"
         case = replace(case, notes=(*case.notes, note))
+    if len({(frame, suffixes[path]) for path, frame in frames.items()}) < len(frames):
+        case = replace(case, notes=(*case.notes, _JOINED))
     if not are_named and max(map(len, masks), default=0) == 1:
         source = plan.source("frames", tuple(str(own[0]) if own else "" for own in masks))
     else:

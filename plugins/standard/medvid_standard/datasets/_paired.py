@@ -24,7 +24,7 @@ from medvid_standard.datasets._mask_names import (
     split_words,
     strip_roles,
 )
-from medvid_standard.datasets._stills import divide_stills, find_numbered_folder
+from medvid_standard.datasets._stills import divide_stills, find_numbered_folder, join_namesakes
 from medvid_standard.datasets.folders import is_result, list_files, list_folders, make_index, require_folder
 from medvid_standard.datasets.frame_order import sequences
 from medvid_standard.datasets.lookalikes import masks_among
@@ -181,9 +181,11 @@ def _list_cases(
             except DataError as error:
                 skipped[media.named(name)] = str(error)
     table = read_cases(root, [*(case.case_id for case, _ in found), *skipped], notes)
-    for case, media in found:
+    cases = []
+    for case, _ in found:
         row = table.get(case.case_id, {})
-        yield replace(case, group_id=row.get("group_id") or case.group_id, stratum=row.get("stratum", "")), media
+        cases.append(replace(case, group_id=row.get("group_id") or case.group_id, stratum=row.get("stratum", "")))
+    yield from zip(join_namesakes(cases, root, config.stills), (media for _, media in found), strict=True)
 
 
 def _list_clips(folder: _Folder) -> list[Media]:

@@ -18,6 +18,7 @@ import re
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Literal
 
 from medvid.cohort import NewData, Remark
 from medvid_core.data import Case, Index
@@ -26,7 +27,7 @@ from medvid_core.errors import DataError, counted, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets import buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus
 from medvid_standard.datasets._mask_names import are_parallel
-from medvid_standard.datasets._stills import divide_stills
+from medvid_standard.datasets._stills import divide_stills, join_namesakes
 from medvid_standard.datasets.folders import (
     list_files,
     list_folders,
@@ -73,12 +74,12 @@ class ClassFoldersConfig:
             otherwise in natural order (``a2`` before ``a10``).
         ordinal: the classes are grades in rising order.
         stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
-            names and content decide.
+            names and content decide. With ``by-name``, each numbered folder is a video of a patient of its own.
     """
 
     classes: tuple[str, ...] = ()
     ordinal: bool = False
-    stills: bool | None = None
+    stills: bool | Literal["by-name"] | None = None
 
     OF_FOLDER = frozenset(("classes", "ordinal", "stills"))
 
@@ -182,6 +183,7 @@ def index(root: Path | None, config: ClassFoldersConfig) -> Index:
         for number, name in enumerate(names)
         for case in found[name]
     ]
+    cases = join_namesakes(cases, root, config.stills)
     task = "ordinal" if config.ordinal else "classification"
     if new:
         skipped |= {name_in(root, media): "it lies in no folder of a class" for media in clips_of(list_clips(root))}
@@ -236,13 +238,14 @@ def _cases(
     """The clips of one class."""
     cases = []
     for name, group, media in _media(folder, skipped, masks, volumes):
-        if media.reader == "frames" and media.origin == folder:
-            clips = divide_stills(replace(media, label=name.partition("/")[2]), folder, config.stills)
-            if len(clips) > 1:
-                cases += [still.case(name_in(folder.parent, still)) for still in clips]
-                continue
+        is_clip = media.origin != folder
+        clips = divide_stills(replace(media, label=name.partition("/")[2]), folder, config.stills, is_clip)
         try:
-            cases.append(media.case(name, group))
+            if len(clips) > 1:
+                patient = (group or name) if is_clip else ""
+                cases += [still.case(name_in(folder.parent, still), patient) for still in clips]
+            else:
+                cases.append(replace(clips[0], label=media.label).case(name, group))
         except DataError as error:
             skipped[media.named(name)] = str(error)
     return cases

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 from medvid.cohort import NewData, UnlabelledRemark
 from medvid_core.data import Case, Index, format_spec, stem
@@ -41,10 +42,10 @@ class VideosConfig(MaskConfig):
 
     Attributes:
         stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
-            names and content decide.
+            names and content decide. With ``by-name``, each numbered folder is a video of a patient of its own.
     """
 
-    stills: bool | None = None
+    stills: bool | Literal["by-name"] | None = None
 
     OF_FOLDER = MaskConfig.OF_FOLDER | {"stills"}
 

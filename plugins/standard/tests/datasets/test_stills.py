@@ -17,6 +17,7 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.tables import read_rows
 from medvid_core.runtime import Progress
 from medvid_standard.datasets import _paired
+from medvid_standard.datasets._stills import GUESSED
 from medvid_standard.datasets.videos import VideosConfig
 from medvid_standard.layers.pyramid import Pyramid
 from medvid_standard.tools.check.look import check_data
@@ -125,6 +126,7 @@ def test_several_masks_of_a_picture_are_joined(data):
     save(data / "a_mask_1.png", draw_square(30, 1))
     areas = {case.case_id: count_pixels(case) for case in medvid.open_dataset(data).cases}
     assert areas == {"a": [200], "a_1": [100], "b": [100], "c": [100]}
+    assert "are joined: if they are versions of one outline, keep only one (1 case: a)" in check(data)
     (data / "manifest.csv").write_text("file,mask\na.png,a_mask.png\n")
     assert "left out: a_mask_1.png" in check(data)
     (data / "manifest.csv").write_text("file,mask\na.png,a_mask*.png\nb.png,c_mask.png\n")
@@ -138,7 +140,9 @@ def test_several_masks_of_a_picture_are_joined(data):
 def test_suffixes_can_be_classes(data, classes, areas):
     save_stills(data, "case{}.png", "case{}_cyst1.png", range(2))
     save(data / "case0_tumor.png", draw_square(30))
-    assert [count_pixels(case) for case in medvid.open_dataset(data, classes=classes).cases] == areas
+    index = medvid.open_dataset(data, classes=classes)
+    assert [count_pixels(case) for case in index.cases] == areas
+    assert any("called cyst are no class" in note for note in index.notes) == (classes == ["tumor"])
 
 
 def test_numbers_alone_pair_nothing_unless_all_match(data):
@@ -228,6 +232,65 @@ def test_a_run_without_the_setting_keeps_its_frames(tmp_path, monkeypatch):
     monkeypatch.setattr("medvid.settings.parsing.TOP_LEVEL", {})  # so that the file counts as complete
     (tmp_path / "config.yaml").write_text("dataset:\n  name: annotations\n")
     assert user_settings((), tmp_path / "config.yaml").get("dataset.stills") is False
+
+
+def test_a_run_of_release_0_7_keeps_its_clips_and_patients(data, tmp_path, monkeypatch):
+    monkeypatch.setattr("medvid.settings.parsing.TOP_LEVEL", {})
+    (tmp_path / "config.yaml").write_text("dataset:\n  stills: null\ntrain:\n  lesions: []\n")
+    stills = user_settings((), tmp_path / "config.yaml").get("dataset.stills")
+    folders = [f"{kind}/p{patient}" for kind in ("train/a", "train/b") for patient in range(2)]
+    for number, folder in enumerate(folders):
+        save_stills(data / folder, numbers=range(3 * number, 3 * number + 3))
+    index = medvid.open_dataset(data, stills=stills)
+    assert [(case.group_id, case.frames) for case in index.cases] == [(folder, 3) for folder in folders]
+    assert any("kept apart" in note for note in index.notes)
+
+
+@pytest.mark.parametrize("count", [2, 3, 5, 12])
+def test_content_decides_in_numbered_folders_however_few_the_pictures(data, count):
+    for seed in range(6):
+        save_stills(data, f"p{seed}/{{}}.png", "", range(20 * seed, 20 * seed + count))
+        save_video(data, f"p{10 + seed}/{{}}.png", "", seed, range(count))
+    assert [case.frames for case in find_loose_videos(data).cases] == [1] * 6 * count + [count] * 6
+    assert len(find_loose_videos(data / "p0").cases) == count
+
+
+def test_a_guess_reaches_the_table_and_the_page(tiny_run, data, tmp_path):
+    for number in range(3):
+        save(data / f"{number}.png", (0.58 * draw_tissue(9) + 0.42 * draw_tissue(number)).astype(np.uint8))
+    for settings, is_guess in (([], True), (["dataset.stills=false"], False)):
+        out = tmp_path / str(is_guess)
+        main(["predict", str(tiny_run), str(data), *settings, "--no-video", "--out", str(out)])
+        for name in ("predictions.csv", "predictions.html"):
+            assert (GUESSED[1:] in (out / name).read_text("utf-8")) == is_guess
+
+
+@pytest.mark.parametrize("mask", ["masks/#/{}.png", ""])
+def test_a_patient_in_several_class_folders_is_one(data, mask):
+    folders = [
+        "benign/patient1",
+        "benign/patient2",
+        "benign/patient3",
+        "cyst/patient2",
+        "cyst/patient3",
+        "fat/patient1",
+    ]
+    for number, folder in enumerate(folders):
+        picture = f"images/{folder}/{{}}.png" if mask else f"{folder}/{{}}.png"
+        save_stills(data, picture, mask.replace("#", folder), range(3 * number, 3 * number + 3))
+    index = medvid.open_dataset(data)
+    assert [case.group_id[-1] for case in index.cases] == [folder[-1] for folder in folders for _ in range(3)]
+    assert len({case.group_id for case in index.cases}) == 3
+    assert any("taken for one patient" in note for note in index.notes)
+
+
+@pytest.mark.parametrize(("places", "name"), [(("train", "test"), "case"), (("anna", "bert", "cleo"), "visit")])
+def test_folders_of_one_name_that_stay_apart_are_named(data, places, name):
+    for number, folder in enumerate(f"{place}/{name}{count}" for place in places for count in (1, 2)):
+        save_stills(data, f"images/{folder}/{{}}.png", f"masks/{folder}/{{}}.png", [number])
+    index = medvid.open_dataset(data)
+    assert len({case.group_id for case in index.cases}) == 2 * len(places)
+    assert any("kept apart" in note and not isinstance(note, Remark) for note in index.notes)
 
 
 def test_content_tells_stills_from_frames(data):
