@@ -57,6 +57,9 @@ CHANGES: dict[str, Callable[[float, np.random.Generator], tuple[float, float, fl
 }
 """The zoom and the shift of a frame."""
 
+STRIKES = (42, 60, 79, 97, 116, 134, 152, 171, 188)
+"""The frames of the heel strikes in ``side_bystander``. They are model-labelled."""
+
 DESIGNED_ON = ("p01", "p04", "p11", "p12", "p14", "p18", "p23")
 """These persons of KTH have shaped the finding of steps, and are not scored."""
 
@@ -152,6 +155,38 @@ def check_references(bench: Bench) -> Iterator[Row]:
     yield f"heel strikes of `oblique_usual`, against {true} s", f"{found} s"
 
 
+def check_retimed(bench: Bench) -> Iterator[Row]:
+    """Give the steps of a real walk new durations, by repeating and dropping frames."""
+    frames, fps = read_video(bench.patients / "walks/side_bystander.mp4")
+    errors_s, expected = [], 0
+    for seed in range(8):
+        steps_s = np.exp(np.random.default_rng(seed).uniform(np.log(0.3), np.log(2), len(STRIKES) - 1))
+        new = 6 + fps * np.cumsum([0, *steps_s])
+        places = np.interp(np.arange(new[-1] + 6), [0, *new, new[-1] + 6], [STRIKES[0] - 6, *STRIKES, STRIKES[-1] + 6])
+        chosen = [frames[round(place)] for place in places]
+        rows = bench.assess(bench.copy(f"retimed {seed}", chosen.copy, fps)).tables.get("steps.csv", [])
+        expected += len(steps_s)
+        for start_s, duration_s in zip(new / fps, steps_s, strict=False):
+            errors_s += [abs(row["duration_s"] - duration_s) for row in rows if abs(row["start_s"] - start_s) < 0.15]
+    close = np.less_equal(errors_s, 0.04).sum()
+    found = f"{len(errors_s)} found, {close} within 0.04 s, largest error {max(errors_s):.2f} s"
+    yield f"{expected} retimed steps of 0.3 to 2 s", found
+
+
+def check_tilted(bench: Bench) -> Iterator[Row]:
+    frames, fps = read_video(bench.patients / "walks/side_bystander.mp4")
+    size, leans = frames[0].shape[1::-1], []
+    for tilt_deg in (0, -10, -5, 5, 10):
+        turn = cv2.getRotationMatrix2D((size[0] / 2, 0.75 * size[1]), tilt_deg, 1)
+        turned = [cv2.warpAffine(frame, turn, size, borderMode=cv2.BORDER_REPLICATE) for frame in frames[70:160]]
+        values = bench.assess(bench.copy(f"tilted {tilt_deg}", turned.copy, fps)).values
+        leans += [value for value in values if value.name == "trunk_lean"]
+    changes = (
+        "a caution" if each.caution else each.withheld or f"{each.value - leans[0].value:.1f}°" for each in leans[1:]
+    )
+    yield "change of the lean with the camera tilted by -10, -5, 5 and 10°", ", ".join(changes)
+
+
 def check_phantom(bench: Bench) -> Iterator[Row]:
     """Add noise of 1 % of the height, gaps of 0.1 s and exchanges of 0.2 s, each about once a second."""
     errors = []
@@ -167,7 +202,7 @@ def check_phantom(bench: Bench) -> Iterator[Row]:
             joints[first : first + 6, 9:] = joints[first : first + 6, [10, 9, 12, 11, 14, 13, 16, 15]]
         for first in rng.integers(len(joints), size=6):
             joints[first : first + 3] = np.nan
-        found = measure_walk(find_steps(times_s, joints, np.ones(true.shape[:2]))).values
+        found = measure_walk(find_steps(times_s, joints, np.ones(true.shape[:2])), range(len(joints))).columns
         fine = np.arange(0, 1, 0.001)
         places = walker.joints(fine + limp * np.cos(2 * np.pi * fine), style)
         left, right = ((places[f"{side}_heel"] - places["hips"])[:, 0].argmax() / 1000 for side in ("left", "right"))
@@ -242,6 +277,8 @@ CHECKS = {
     "people": check_people,
     "refusals": check_refusals,
     "references": check_references,
+    "retimed": check_retimed,
+    "tilted": check_tilted,
     "phantom": check_phantom,
     "kth": check_kth,
     "speed": check_speed,

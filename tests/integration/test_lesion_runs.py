@@ -16,6 +16,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.models import NO_HEALTHY_FRAMES
 from medvid_core.specs import OutputSpec
 from medvid_standard._fitting import lesions, stage
+from medvid_standard._lesions.classes import find_lesion_classes
 from medvid_standard.tools.calibrate.fit import calibrate
 
 QUICK = [
@@ -81,6 +82,56 @@ def data(tmp_path_factory):
 def test_names_and_sizes_decide_what_a_lesion_is(radii, setting, is_lesion, tmp_path, capsys):
     main(["--model", "vivim", "--data", str(write_stills(tmp_path, radii * 3)), setting, "--print-config"])
     assert ("metrics=[dice-present,auto]" in capsys.readouterr().out) == is_lesion
+
+
+@pytest.mark.parametrize(
+    ("classes", "are_together", "expected"),
+    [
+        ("neoplastic_polyp,non_neoplastic_polyp", False, 2),
+        ("benign,malign", True, 2),
+        ("adenoma,hyperplastic", True, 2),
+        ("adenoma,serrated", False, 2),
+        ("nodule,trachea", True, 1),
+        ("tumour,non_tumour", False, 1),
+        ("polyp,no_visible_polyp", False, 1),
+    ],
+)
+def test_every_kind_of_lesion_is_one(classes, are_together, expected, tmp_path):
+    data = write_stills(tmp_path, [8] * 8)
+    for number in range(8):
+        mask = np.zeros((32, 32), np.uint8)
+        mask[2:12, 2:12], mask[18:28, 18:28] = are_together or number % 2, 2 * (are_together or 1 - number % 2)
+        Image.fromarray(mask).save(tmp_path / f"m{number}.png")
+    index = medvid.open_dataset(data, classes=["background", *classes.split(",")])
+    assert find_lesion_classes(index.outputs[0], index.cases) == tuple(classes.split(",")[:expected])
+
+
+@pytest.mark.slow
+def test_fine_tuning_on_few_patients_keeps_the_lesions_and_their_threshold(data, tmp_path):
+    first = medvid.train(Bright(), data, FITTED, out=tmp_path / "first")
+    (tmp_path / "few").mkdir()
+    few = write_stills(tmp_path / "few", [8, 9, 10, 9, 8])
+    tuned = medvid.train(Bright(), few, QUICK, weights=first.path, out=tmp_path / "tuned")
+    assert tuned.record["lesions"] == first.record["lesions"]
+    assert any("still needs a peak" in note for note in tuned.notes)
+    assert len(medvid.Predictor.load(tuned, model=Bright())(tmp_path / "few/0.png").lesions) == 1
+
+
+@pytest.mark.slow
+def test_validation_videos_set_a_level_for_faint_pieces(tmp_path):
+    disc = np.hypot(*np.mgrid[:32, :32] - 16) < 6
+    for video in range(30):
+        greys = [240, 240, 240, 135] if video % 5 else [150] * 4
+        for frame, grey in enumerate(greys):
+            noise = np.random.default_rng([video, frame]).integers(0, 6, disc.shape)
+            for kind, pixels in (("frames", noise + disc * grey), ("masks", 255 * disc * (grey == 240))):
+                (tmp_path / kind / f"v{video}").mkdir(parents=True, exist_ok=True)
+                Image.fromarray(np.uint8(pixels)).save(tmp_path / kind / f"v{video}" / f"{frame}.png")
+    rows = (f"frames/v{video},masks/v{video},25" for video in range(30))
+    (tmp_path / "manifest.csv").write_text("\n".join(["file,mask,fps", *rows]))
+    run = medvid.train(Bright(), tmp_path, [*FITTED, "split.val=0.6", "clip.adapt=false"], out=tmp_path / "run")
+    assert 0.5 < run.record["lesions"]["level"] <= run.record["lesions"]["threshold"]
+    assert (run.record["results"]["dice-present"], run.record["results"]["empty-frames-marked"]) == (1, 0)
 
 
 def test_an_unknown_class_is_refused(data, tmp_path):

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import numpy as np
 import torch
@@ -45,6 +45,7 @@ class Display(TypedDict):
     activities: Sequence[str]  # one of the classes for each frame
     events: list[tuple[str, int, float]]  # the class, the frame and the seconds of each
     curves: dict[str, dict[str, list[float]]]  # by the label of an axis and by name: a value for each frame, or NaN
+    colours: NotRequired[list[str]]  # the names of lines and classes in an order that all videos share
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -296,6 +297,8 @@ def identity(case: Case, streams: Sequence[str], cache: Cache) -> Any:
         DataError: a file cannot be read.
     """
     found: dict[str, Any] = {"frames": case.frames, "fps": case.fps, "times_s": case.times_s}
+    if case.shown_aspect != 1:
+        found["aspect"] = case.shown_aspect
     for name in streams:
         if name not in case.streams:
             raise DataError(f"It has no stream {name!r}: {', '.join(case.streams)}.")

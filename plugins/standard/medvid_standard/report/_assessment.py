@@ -18,7 +18,7 @@ from medvid_core import Value
 from medvid_core.data import Assessment, Case, image_size, read_images
 from medvid_core.io import read_json, write_json, write_rows
 from medvid_standard.render.draw import fitted_size, resize_image
-from medvid_standard.render.plots import write_figure
+from medvid_standard.render.plots import INK, write_figure
 from medvid_standard.render.text import esc, tag
 from medvid_standard.render.video import VideoWriter, read_together, shown_times
 from medvid_standard.report._playback import render_playback, write_playback
@@ -42,22 +42,26 @@ def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -
     folder.mkdir(parents=True, exist_ok=True)
     display, case = read_json(Path(assessment.display)), assessment.recording
     clock = FrameClock.from_case(case)
-    timelines = _make_timelines(display, clock, case.frames)
+    fullest = sorted(display["lines"], key=len, reverse=True)
+    drawn = dict.fromkeys(name for lines in fullest for name, _ in lines)
+    events = sorted({label for label, *_ in display["events"]})
+    names = list(dict.fromkeys([*display.get("colours", ()), *drawn, *display["classes"], *events]))
+    # A colour has one meaning on the page. An event such as "left heel strike" takes that of the line "left".
+    places = {name: names.index(name.split()[0] if name.split()[0] in drawn else name) for name in names}
+    colours = {name: palette(place + 2)[-1] for name, place in places.items()}
+    timelines = _make_timelines(display, clock, case.frames, places)
     columns = ("label", "start_s", "end_s", "start_frame", "end_frame")
     segments = sorted((each for timeline in timelines for each in timeline.segments), key=lambda each: each.span)
     write_rows(folder / EVENTS, [{name: getattr(each, name) for name in columns} for each in segments], columns)
-    fullest = sorted(display["lines"], key=len, reverse=True)
-    names = dict.fromkeys(name for lines in fullest for name, _ in lines)
-    colours = dict(zip(names, palette(len(names) + 1)[1:], strict=False))
-    legend = {name: to_hex(colour) for name, colour in colours.items()}
+    legend = {name: to_hex(colours[name]) for name in drawn}
     positions = clock.positions[display["frames"]]
     write_json(folder / _NUMBERS, {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])})
     if display["curves"]:
-        write_figure(_plot_curves(display, positions, clock, legend), folder / _CURVES)
+        write_figure(_plot_curves(display, positions, clock, colours), folder / _CURVES)
     played: dict[str, Any] = {}
     if video:
         times_s = (positions if clock.seconds is not None else clock.assumed_seconds[display["frames"]]).tolist()
-        played_s = _write_video(case, display, colours, times_s, folder)
+        played_s = _write_video(case, display, {name: colours[name] for name in drawn}, times_s, folder)
         played = {"file": _VIDEO, "times": (positions.round(3).tolist(), played_s), "is_time_lapse": False}
     write_playback(folder / _TIMELINE, case, timelines, played)
 
@@ -88,7 +92,9 @@ def render_assessment(folder: Path, locate: Callable[[str], str], plays: bool) -
     return [(name, value) for name, value in stored["numbers"]], html
 
 
-def _make_timelines(display: Mapping[str, Any], clock: FrameClock, frames: int) -> list[Timeline]:
+def _make_timelines(
+    display: Mapping[str, Any], clock: FrameClock, frames: int, places: Mapping[str, int]
+) -> list[Timeline]:
     borders, activities, place = [*display["frames"], frames], [], 0
     for label, run in itertools.groupby(display["activities"]):
         start, place = place, place + len(list(run))
@@ -100,7 +106,7 @@ def _make_timelines(display: Mapping[str, Any], clock: FrameClock, frames: int) 
     return [
         Timeline(
             name=name,
-            classes={label: labels.index(label) for label in labels if any(each.label == label for each in segments)},
+            classes={label: places[label] for label in labels if any(each.label == label for each in segments)},
             span=clock.make_segment("", slice(0, frames)).span,
             is_timed=clock.seconds is not None,
             segments=[replace(each, confidence=None) for each in segments],
@@ -114,12 +120,19 @@ def _make_timelines(display: Mapping[str, Any], clock: FrameClock, frames: int) 
     ]
 
 
-def _plot_curves(display: Mapping[str, Any], positions: Any, clock: FrameClock, colours: Mapping[str, str]) -> Figure:
+def _plot_curves(display: Mapping[str, Any], positions: Any, clock: FrameClock, colours: Mapping[str, Any]) -> Figure:
     figure = Figure(figsize=(10, 0.4 + 1.7 * len(display["curves"])), layout="constrained")
     column = figure.subplots(len(display["curves"]), sharex=True, squeeze=False)[:, 0]
+    events: dict[str, list[float]] = {}
+    for name, frame, time_s in display["events"]:
+        events.setdefault(name, []).append(frame if clock.seconds is None else time_s)
     for axes, (label, curves) in zip(column, display["curves"].items(), strict=True):
         for name, values in curves.items():
-            axes.plot(positions, np.array(values, float), label=name, color=colours.get(name))
+            colour = to_hex(colours[name]) if name in colours else INK if len(curves) == 1 else None
+            axes.plot(positions, np.array(values, float), label=name, color=colour)
+        for name, places in events.items():
+            along = axes.get_xaxis_transform()
+            axes.vlines(places, 0, 1, to_hex(colours[name]), "dotted", name, transform=along)
         axes.set_ylabel(label)
         axes.spines[["top", "right"]].set_visible(False)
         axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
@@ -132,7 +145,7 @@ def _write_video(
 ) -> list[float]:
     """Write the frames with their lines, and one as the poster. Return when the video shows each."""
     source, frames, lines = case.streams["video"], display["frames"], display["lines"]
-    size = fitted_size(*image_size(source), _SHORTEST, _LONGEST)
+    size = fitted_size(*image_size(source), _SHORTEST, _LONGEST, case.shown_aspect)
     scale = np.divide(size, image_size(source))[::-1]
     fps = (len(frames) - 1) / (times_s[-1] - times_s[0]) if len(frames) > 1 else None
     drawn = [place for place, own in enumerate(lines) if own and own[0][0] == next(iter(colours))]

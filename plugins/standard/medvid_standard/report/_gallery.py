@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from urllib.parse import quote
 
 from PIL import Image
 
+from medvid_core import Value
 from medvid_core.errors import counted
 from medvid_core.io import read_json, write_text
 from medvid_standard.measuring.reasons import IMPLAUSIBLE
-from medvid_standard.render.text import as_float, document, esc, facts, section, tag
+from medvid_standard.render.text import UNDEFINED, as_float, document, esc, facts, section, table, tag
 from medvid_standard.report._assessment import read_values, render_assessment
 from medvid_standard.report._playback import TIMELINE, render_playback
 from medvid_standard.report.embed import list_colours, player
@@ -45,6 +47,7 @@ def write_gallery(
     ]
     doubtful = sum(bool(caution) for _, caution in cases)
     parts = [
+        _render_overview({row["case_id"]: folder / row["folder"] for row in rows}),
         section(f"Check these first: {counted(doubtful, 'case')} with a caution", *cards[:doubtful]),
         section(
             f"{counted(len(cards) - doubtful, 'case')} without a {'further ' * bool(cautions)}caution",
@@ -64,6 +67,28 @@ def write_gallery(
     return path
 
 
+def _render_overview(folders: Mapping[str, Path]) -> str:
+    """Return a table of the values of all cases, whose names lead to their cards; nothing for a single case."""
+    values = {name: {value.title: value for value in read_values(folder)} for name, folder in folders.items()}
+    titles = list(dict.fromkeys(title for own in values.values() for title in own))
+    if len(values) < 2 or not titles:
+        return ""
+    rows = []
+    for name, own in values.items():
+        link = tag("a", esc(name), href=f"#case-{quote(folders[name].name)}")
+        rows.append(tag("tr", tag("th", link, scope="row") + "".join(_render_cell(own.get(each)) for each in titles)))
+    head = [tag("th", esc(title), scope="col") for title in ("Case", *titles)]
+    lead = f"A value with * has a caution. One that is withheld shows {UNDEFINED}, and its case gives the reason."
+    return section("All cases", table(head, rows), lead=lead)
+
+
+def _render_cell(value: Value | None) -> str:
+    if value is None or value.withheld:
+        return tag("td", UNDEFINED, title=value.describe() if value else "not measured")
+    number = replace(value, remark="").describe() + " *" * bool(value.caution)
+    return tag("td", esc(number), title=f"{value.describe()} {value.caution}".strip())
+
+
 def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, names_model: bool) -> str:
     files = {"segments.csv": "table of segments", "frames.csv": "values of each frame", VIDEO: "video in full size"}
     tables = sorted(path for path in folder.glob("*.csv") if path.name not in (*files, "prediction.csv"))
@@ -75,13 +100,16 @@ def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, 
     has_overlay = is_still or not (playback or assessment)
     overlay = _show_overlay(folder, row["case_id"], plays and not is_still) if has_overlay else ""
     numbers = _list_numbers(row, shows_areas=not row.get("lesion_count") or (folder / "areas.svg").is_file())
-    values = [(value.title, value.describe()) for value in read_values(folder)]
+    stored = read_values(folder)
+    values = [(value.title, value.describe()) for value in stored]
+    doubts = " ".join(dict.fromkeys(value.caution for value in stored if value.caution))
     origin = [("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]
     words = [
         tag("h3", esc(row["case_id"])),
         tag("p", esc(row["findings"]), class_="answer") if row.get("lesion_count") else "",
         caution and tag("p", esc(caution), class_="bad"),
         facts([*values, *numbers, *measured, *origin]),
+        doubts and tag("p", esc(doubts), class_="bad"),
         tag("p", tag("strong", esc(row["caveats"]))) if row.get("caveats") else "",
         tag("p", esc(row["findings"])) if row.get("findings") and not row.get("lesion_count") else "",
         playback,
@@ -90,7 +118,7 @@ def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, 
         _show_curves(folder),
         tag("p", " · ".join(links)),
     ]
-    return tag("article", overlay + tag("div", "".join(words)))
+    return tag("article", overlay + tag("div", "".join(words)), id=f"case-{folder.name}")
 
 
 def _show_overlay(folder: Path, name: str, plays: bool) -> str:

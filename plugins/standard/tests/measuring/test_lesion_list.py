@@ -1,5 +1,6 @@
 """Shapes of known size move, hide, split and join. ``predict`` and ``stream`` list them with their times and sizes."""
 
+import copy
 import gc
 from dataclasses import replace
 
@@ -10,10 +11,11 @@ import torch
 from PIL import Image
 
 import medvid
+from medvid.prediction._ensemble import Ensemble
 from medvid_core.errors import DataError
 from medvid_core.io import read_rows
 from medvid_core.specs import OutputSpec
-from medvid_standard._lesions.following import Track
+from medvid_standard._lesions.following import LesionFollower, Track
 from medvid_standard.measuring._lesions import measure_lesion
 from medvid_standard.report._gallery import write_gallery
 from medvid_standard.tools import Streamer
@@ -203,3 +205,72 @@ def test_a_stream_forgets_lesions_that_have_gone_and_lists_all_if_it_breaks_off(
 def test_no_estimate_of_dice_vouches_for_an_empty_answer(tmp_path, count):
     row = {"folder": "a", "case_id": "a", "lesion_count": str(count), "findings": "", "estimated_dice": "0.93"}
     assert write_gallery(tmp_path, [row], (), {}).read_text("utf-8").count("Estimated Dice") == count
+
+
+def follow(maps, threshold=0.9, level=0.0, fps=25):
+    """Return the follower of these probabilities [T,h,w], and which pixels it leaves marked."""
+    follower = LesionFollower([1], threshold, 1 / fps, level)
+    frames = ((number, number / fps, own[None].astype(np.float32), None) for number, own in enumerate(maps))
+    return follower, np.array([kept[0] > 0.5 for kept, _ in follower.follow(frames)])
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_lesion_in_the_bend_of_a_faint_fold_is_its_own_pixels(seed):
+    rng = np.random.default_rng(seed)
+    radius, width, appears = rng.uniform(70, 100), rng.uniform(8, 20), rng.integers(0, 6)
+    speed, gap, angle = rng.uniform(-1.5, 1.5), rng.uniform(9, 20), rng.uniform(0, 2 * np.pi)
+    maps, polyps = np.zeros((12, *SHAPE)), np.zeros((12, *SHAPE), bool)
+    for frame, own in enumerate(maps):
+        x, away = 80 + speed * frame, radius / 2 - gap - width / 2
+        ring = draw_ellipse(x, 60, radius + 10, radius + 10) & ~draw_ellipse(x, 60, radius, radius)
+        own[ring & (np.indices(SHAPE)[0] < 80)] = rng.uniform(0.55, 0.85)
+        if frame >= appears:
+            polyps[frame] = draw_ellipse(x + away * np.cos(angle), 60 + away * np.sin(angle), width, width)
+    follower, marked = follow(np.maximum(maps, polyps))
+    assert [track.first for track in follower.kept] == [appears]
+    assert np.array_equal(marked, polyps)
+
+
+@pytest.mark.parametrize("widths", [1.3, 2, 3])
+def test_a_small_lesion_in_a_quick_sweep_is_one_lesion(widths):
+    maps = np.array([draw_ellipse(10 + 10 * widths * frame, 60, 10, 10) for frame in range(5)])
+    follower, marked = follow(maps)
+    assert len(follower.kept) == 1
+    assert np.array_equal(marked, maps)
+
+
+def test_a_faint_piece_of_a_sure_lesion_needs_the_level_or_the_threshold():
+    maps = np.multiply.outer([0.6, 0.99, 0.99, 0.85, 0.7], draw_ellipse(80, 60, 20, 20))
+    for threshold, level, shown in ((0.9, 0, "xxxxx"), (0.9, 0.8, ".xxx."), (0.65, 0.8, ".xxxx"), (0, 0.8, "xxxxx")):
+        follower, marked = follow(maps, threshold, level)
+        assert "".join(".x"[int(each.any())] for each in marked) == shown
+        assert (follower.kept[0].first, follower.kept[0].last) == (shown.index("x"), shown.rindex("x"))
+
+
+def test_confidences_differ_although_every_peak_is_1():
+    maps = np.maximum(draw_ellipse(40, 60, 30, 30), 0.7 * draw_ellipse(120, 60, 30, 30))
+    maps[60, 120] = 1
+    follower, _ = follow([maps] * 3)
+    assert [(track.peak, round(track.confidence, 2)) for track in follower.kept] == [(1, 1), (1, 0.7)]
+
+
+@pytest.mark.parametrize("pixel", [(0.02, 0.39, 0.59), (0.2, 0.45, 0.35)])
+def test_what_is_erased_goes_back_to_the_other_classes(pixel):
+    follower = LesionFollower([2], threshold=0.9, gap_s=np.inf)
+    kept, _ = follower.decide(follower.observe(0, 0, np.tile(np.float32(pixel)[:, None, None], (1, 4, 4))))
+    assert kept[:, 0, 0] == pytest.approx(np.divide([*pixel[:2], 0], sum(pixel[:2])))
+
+
+@pytest.mark.parametrize(("thresholds", "mean"), [((0.9, 0.99, 0.99), 0.96), ((0, 0, 0, 0, 0.99), 0.198)])
+def test_the_mean_of_folds_has_the_mean_of_their_thresholds(model, thresholds, mean):
+    folds = [copy.copy(model) for _ in thresholds]
+    for fold, threshold in zip(folds, thresholds, strict=True):
+        fold.medvid = replace(model.medvid, lesions={"threshold": threshold, "had_empty_frames": float(threshold > 0)})
+    assert Ensemble(folds).medvid.lesions == {"threshold": pytest.approx(mean), "had_empty_frames": 1}
+
+
+def test_a_stream_applies_the_level(model):
+    levelled = copy.copy(model)
+    levelled.medvid = replace(model.medvid, lesions={"threshold": 0.9, "level": 0.8})
+    frames = film(np.multiply.outer([1, 1, 1, 0.7], draw_ellipse(80, 60, 20, 20)))
+    assert [lesions[0].end_frame for lesions in list_both_ways(levelled, frames)] == [2, 2]

@@ -1,5 +1,6 @@
 """The scores of lesions, and their threshold."""
 
+import itertools
 import math
 from unittest import mock
 
@@ -13,9 +14,11 @@ from medvid_core.metrics import ScoredFrames
 from medvid_core.metrics.base import build_metric
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
-from medvid_standard._fitting.lesions import choose_threshold
+from medvid_standard._fitting.lesions import choose_level, choose_threshold
 from medvid_standard._lesions.following import LesionFollower
+from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.metrics._lesions import THRESHOLDS, match_pieces
+from medvid_standard.metrics._levels import DiceAtLevels, FalseAtLevels
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
 
@@ -106,3 +109,57 @@ def test_the_threshold_rises_only_while_it_removes_false_alarms_and_keeps_the_le
     assert choose_threshold(found, np.array([9, 5, 2, 1, 0])) == 3
     assert choose_threshold(found, np.array([9, 2, 2, 2, 0])) == 1
     assert choose_threshold(found, np.zeros(5)) == 0
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_curve_foretells_every_threshold(seed):
+    rng = np.random.default_rng(seed)
+    true, maps = np.zeros((8, 24, 48), np.uint8), np.zeros((8, 1, 24, 48), np.float32)
+    true[2:7, 2:10, 2:20] = true[1:4, 14:22, 26:44] = 1
+    for left, top in itertools.product(range(2, 44, 8), (2, 14)):
+        peaks = (1 - rng.uniform(0, 0.7) ** 2 * rng.random(8)) * (rng.random(8) < 0.5)
+        maps[:, 0, top : top + 8, left : left + rng.integers(2, 7)] = peaks[:, None, None]
+
+    def score_at(threshold, name):
+        follower = LesionFollower([1], threshold, gap_s=0.1, level=0.8)
+        decided = follower.follow((frame, frame / 10, own, None) for frame, own in enumerate(maps))
+        return score(name, true, np.array([scores for _, scores in decided]), max(threshold, 1e-9))
+
+    for name in ("lesions-found", "false-alarms-a-minute", "empty-frames-marked"):
+        curve = score_at(0, name)[f"{name}/curve"]
+        assert [score_at(THRESHOLDS[place], name)[f"{name}/count"] for place in (3, 9, 14)] == [*curve[[3, 9, 14]]]
+
+
+def test_the_surest_part_of_a_lesion_is_its_match():
+    true, confidence = np.zeros((1, 8, 32), np.uint8), np.zeros((1, 8, 32))
+    true[:, :, :30], confidence[:, :, :16], confidence[:, :, 22:30] = 1, 0.7, 0.99
+    assert score("lesions-found", true, confidence, 0.5)["lesions-found/curve"][THRESHOLDS.searchsorted(0.9)] == 1
+
+
+@pytest.mark.parametrize(("side", "speck", "lesions"), [(48, 1, 1), (48, 3, 2), (800, 6, 1), (800, 12, 2)])
+def test_specks_are_named_and_are_no_missed_lesions(side, speck, lesions):
+    true = np.zeros((1, side, side), np.uint8)
+    true[:, : side // 3, : side // 3] = 1
+    found = true.astype(float)
+    true[:, -speck:, -speck:] = 1
+    row = score("lesions-found", true, found, 0.5)
+    assert row["lesions-found/total"] == lesions
+    assert sum("stray pixels" in line for line in withheld_warnings([row])) == 2 - lesions
+
+
+def test_healthy_frames_keep_only_a_few_numbers():
+    frames = ScoredFrames(torch.zeros(16, 1, 8, 8), torch.zeros(16, 8, 8), torch.ones(16, dtype=bool))
+    names = ("lesions-found", "false-alarms-a-minute", "empty-frames-marked")
+    columns = [build_metric(registry().get(MetricSpec, name), (OUTPUT,)).per_frame(frames) for name in names]
+    assert sum(column.numel() for own in columns for column in own.values()) <= 8 * 16
+
+
+def test_the_level_removes_false_pieces_as_long_as_the_dice_stays():
+    true, maps = torch.zeros(3, 8, 8), torch.zeros(3, 1, 8, 8)
+    true[:2, :4], maps[0, 0, :4], maps[1, 0, :4], maps[2, 0, :4] = 1, 0.99, 0.9, 0.7
+    frames = ScoredFrames(maps, true, torch.ones(3, dtype=bool))
+    metrics = (DiceAtLevels((OUTPUT,)), FalseAtLevels((OUTPUT,)))
+    dice, false = (each.per_frame(frames)[each.name].sum(0).numpy() for each in metrics)
+    places = THRESHOLDS.searchsorted([0, 0.8, 0.95])
+    assert (dice[places].tolist(), false[places].tolist()) == ([2, 2, 1], [1, 0, 0])
+    assert choose_level(dice, false) == THRESHOLDS.searchsorted(0.7)

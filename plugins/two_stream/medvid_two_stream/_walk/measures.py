@@ -2,52 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import dataclass, field
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import ClassVar
 
 import numpy as np
 
+from medvid_core import Event, Measurements, Value
 from medvid_core.arrays import Array
 from medvid_core.errors import counted
-from medvid_two_stream._walk.body import ANKLES, HIPS, KNEES, SHOULDERS, SIDES
-from medvid_two_stream._walk.steps import FRONTAL_DEG, RATE, Activity, Bout, Walk, smooth
+from medvid_two_stream._walk.angles import measure_bend, measure_lean, measure_range, measure_tilt, select_frames
+from medvid_two_stream._walk.body import KNEES, SIDES
+from medvid_two_stream._walk.steps import FRONTAL_DEG, Activity, Bout, Walk
 
 FEWEST_STEPS = 2
 """So many whole steps make a walk."""
 
-COLUMNS = {
-    "steps": ("Steps in straight walking", "{:.0f}"),
-    "cadence_steps_min": ("Cadence", "{:.0f} steps a minute"),
-    **{f"step_time_{side}_s": (f"Step time, {side}", "{:.2f} s") for side in SIDES},
-    "step_time_asymmetry_percent": ("Asymmetry of the step times", "{:.0f} %"),
-    **{f"step_time_variation_{side}_percent": (f"Variation of the step time, {side}", "{:.0f} %") for side in SIDES},
-    "trunk_lean_deg": ("Forward lean of the trunk", "{:.0f}°"),
-    "trunk_sway_deg": ("Sideways sway of the trunk", "{:.0f}°"),
-    **{f"knee_range_{side}_deg": (f"Range of the {side} knee", "{:.0f}°") for side in SIDES},
+_BLANKS = {
+    value.name: value
+    for value in (
+        Value("steps", title="Steps in straight walking", decimals=0),
+        Value("cadence", unit="steps/min", title="Cadence", decimals=0),
+        *(Value(f"step_time_{side}", unit="s", title=f"Step time, {side}", decimals=2) for side in SIDES),
+        Value("step_time_asymmetry", unit="%", title="Asymmetry of the step times", decimals=0),
+        *(Value(f"step_time_variation_{side}", unit="%", title=f"Variation, {side}", decimals=0) for side in SIDES),
+        Value("trunk_lean", unit="°", title="Lean of the trunk", decimals=0),
+        Value("trunk_sway", unit="°", title="Sideways sway of the trunk", decimals=0),
+        *(Value(f"knee_range_{side}", unit="°", title=f"Range of the {side} knee", decimals=0) for side in SIDES),
+    )
 }
-"""The name of each measurement for readers, and the form of its value."""
+
+COLUMNS = tuple(value.column for value in _BLANKS.values())
+"""The columns that every table has."""
 
 _LATERAL_DEG = 65  # from this heading on, perspective reduces an angle by less than a tenth
-_ANGLES_HZ = 10  # a lower limit would blunt the extension of the knee
-_AROUND_S = 0.2  # the filter needs some time before and after a bout
 _LEAST_AGREEMENT = 0.7
 _CLEAR = 0.85  # the mean visibility of a knee; below it, networks draw the far leg too much like the near one
 _FEWEST_FOR_VARIATION = 4  # steps of a side
 
+_NO_SIDE_VIEW = "the walk is not seen from the side"
+_NO_SIDES = "the legs cannot be told apart"
+_UNPROVEN = "No angle of this method has been compared with a real reference, such as motion capture."
+_MAY_BE_TILTED = "The path does not show whether the camera is level, so any tilt of the camera is part of the lean."
 
-@dataclass
-class Measurements:
-    """What is known of a walk.
 
-    Attributes:
-        values: by the names of `COLUMNS`.
-        reasons: sentences that say what is withheld, and why.
-        curves: by the label of an axis and by name, a value in each frame; NaN where it cannot be measured.
-    """
+@dataclass(frozen=True, kw_only=True)
+class Step(Event):
+    """The time from one heel strike to the next. Its ``label`` is the side of the heel that ends it, if known."""
 
-    values: dict[str, float] = field(default_factory=dict)
-    reasons: list[str] = field(default_factory=list)
-    curves: dict[str, dict[str, Array]] = field(default_factory=dict)
+    TABLE: ClassVar[str] = "steps.csv"
+
+    bout: int
+    start_s: float | None
+    end_s: float | None
+    duration_s: float | None
 
 
 def explain_no_walk(walk: Walk) -> str:
@@ -68,103 +77,166 @@ def knows_sides(bout: Bout) -> bool:
     return bout.agreement >= _LEAST_AGREEMENT
 
 
-def measure_walk(walk: Walk, is_timed: bool = True) -> Measurements:
-    """Measure a walk. Unless it ``is_timed``, its frame rate is only assumed."""
-    found = Measurements({"steps": walk.steps})
+def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Measurements:
+    """Measure a walk in these frames of its recording. Unless it ``is_timed``, the frame rate is only assumed."""
+    count = replace(_BLANKS["steps"], value=walk.steps)
     if not walk.steps:
-        return found
+        return Measurements([count])
+    values = [count, *_measure_times(walk, is_timed), *_measure_trunk(walk), *_measure_knees(walk)]
+    values += [Value("stops", len(walk.stops_s))]
+    findings = [f"The person stops from {start_s:.1f} to {end_s:.1f} s." for start_s, end_s in walk.stops_s]
     if not all(map(knows_sides, walk.bouts)):
-        found.reasons.append(
+        findings.append(
             "Where the legs cannot be told apart, no step counts for a side. If one foot never passes the other, two "
             "steps are taken for one."
         )
-    if is_timed:
-        _measure_times(walk, found)
-    else:
-        found.reasons.append("Cadence and step times are withheld, since the frame rate is unknown.")
-    _measure_trunk(walk, found)
-    _measure_knees(walk, found)
-    return found
+    for reason in dict.fromkeys(value.withheld for value in values if value.withheld):
+        titles = "; ".join(value.title.lower() for value in values if value.withheld == reason)
+        findings.append(f"Withheld, because {reason}: {titles}.")
+    return Measurements(values, list(_list_steps(walk, frames, is_timed)), findings)
 
 
-def _measure_times(walk: Walk, found: Measurements) -> None:
-    """A step has the side of the heel that ends it."""
-    if walk.steps >= FEWEST_STEPS:
-        minutes = sum((len(bout.strikes_s) - 1) / bout.cadence for bout in walk.bouts)
-        found.values["cadence_steps_min"] = walk.steps / minutes
-    bouts, means = list(filter(knows_sides, walk.bouts)), []
-    for number, side in enumerate(SIDES):
-        times_s = [time_s for bout in bouts for time_s in np.diff(bout.strikes_s)[bout.sides[1:] == number]]
-        if times_s:
-            means.append(float(np.mean(times_s)))
-            found.values[f"step_time_{side}_s"] = means[-1]
-        if len(times_s) >= _FEWEST_FOR_VARIATION:
-            found.values[f"step_time_variation_{side}_percent"] = 100 * float(np.std(times_s, ddof=1)) / means[-1]
-    if len(means) == len(SIDES):
-        found.values["step_time_asymmetry_percent"] = 100 * float(np.ptp(means) / np.mean(means))
-    if bouts and not all(f"step_time_variation_{side}_percent" in found.values for side in SIDES):
-        found.reasons.append(f"The variation needs {counted(_FEWEST_FOR_VARIATION, 'step')} of a side.")
-
-
-def _measure_trunk(walk: Walk, found: Measurements) -> None:
-    right, down = (walk.joints[:, SHOULDERS] - walk.joints[:, HIPS]).mean(1).T
-    tilt_deg = np.degrees(np.arctan2(right, -down))
-    facing = np.full(len(tilt_deg), np.nan)
-    for bout in filter(_is_lateral, walk.bouts):
-        facing[_select(walk, bout.strikes_s)] = np.sign(bout.heading_deg)
-    if not np.isnan(lean_deg := facing * tilt_deg).all():
-        found.values["trunk_lean_deg"] = float(np.nanmean(lean_deg))
-        found.curves["trunk (degrees)"] = {"forward lean": lean_deg}
-    else:
-        found.reasons.append("The forward lean and the knees need a view from the side.")
-    frontal = [bout for bout in walk.bouts if abs(bout.heading_deg) < FRONTAL_DEG]
-    if (sway_deg := _measure_range(walk, tilt_deg, frontal)) is not None:
-        found.values["trunk_sway_deg"] = sway_deg
-        found.curves.setdefault("trunk (degrees)", {})["sideways tilt"] = _keep_within(walk, tilt_deg, frontal)
-    else:
-        found.reasons.append("The sway needs a whole stride, seen from the front or from behind.")
-
-
-def _measure_knees(walk: Walk, found: Measurements) -> None:
-    bouts = [bout for bout in walk.bouts if _is_lateral(bout) and knows_sides(bout)]
-    thighs, shanks = (walk.joints[:, low] - walk.joints[:, high] for high, low in ((HIPS, KNEES), (KNEES, ANKLES)))
-    bend_deg = np.degrees(np.angle((shanks @ [1, 1j]) * np.conj(thighs @ [1, 1j])))
-    for number, side in enumerate(SIDES if bouts else ()):
-        visibility, flexion_deg = walk.visibility[:, KNEES][:, number], np.full(len(bend_deg), np.nan)
-        clear = [bout for bout in bouts if np.nanmean(visibility[_select(walk, bout.strikes_s)]) >= _CLEAR]
-        for bout in clear:
-            frames = _select(walk, bout.strikes_s)
-            flexion_deg[frames] = np.sign(bout.heading_deg) * bend_deg[frames, number]
-        if (range_deg := _measure_range(walk, bend_deg[:, number], clear)) is not None:
-            found.values[f"knee_range_{side}_deg"] = range_deg
-            found.curves.setdefault("knee flexion (degrees)", {})[side] = flexion_deg
-        else:
-            found.reasons.append(
-                f"The {side} knee {'is not seen for a whole stride' if clear else 'is too often hidden'}."
+def _list_steps(walk: Walk, frames: Sequence[int], is_timed: bool) -> Iterator[Step]:
+    for number, bout in enumerate(walk.bouts, 1):
+        for side, strikes_s in zip(bout.sides[1:], itertools.pairwise(bout.strikes_s.round(3).tolist()), strict=True):
+            start_frame, end_frame = np.interp(strikes_s, walk.times_s, frames).round().astype(int).tolist()
+            yield Step(
+                label=SIDES[side] if knows_sides(bout) else "unknown",
+                start_frame=start_frame,
+                end_frame=end_frame,
+                bout=number,
+                start_s=strikes_s[0] if is_timed else None,
+                end_s=strikes_s[1] if is_timed else None,
+                duration_s=round(strikes_s[1] - strikes_s[0], 3) if is_timed else None,
             )
 
 
-def _measure_range(walk: Walk, angles_deg: Array, bouts: Sequence[Bout]) -> float | None:
-    """Return the range of an angle in the mean stride, which noise inflates less than single ones; None if none."""
-    strides: dict[tuple[int, int], list[Array]] = {}
-    for number, bout in enumerate(bouts):
-        grid_s = np.arange(bout.strikes_s[0] - _AROUND_S, bout.strikes_s[-1] + _AROUND_S, 1 / RATE)
-        smoothed = smooth(walk.times_s, angles_deg, grid_s, _ANGLES_HZ)
-        for first, side in enumerate(bout.sides[:-2]):
-            times_s = np.interp(np.linspace(0, 2, 101), range(3), bout.strikes_s[first : first + 3])
-            strides.setdefault((number, side), []).append(np.interp(times_s, grid_s, smoothed))
-    ranges = [np.ptp(np.mean(alike, axis=0)) for alike in strides.values()]
-    return float(np.average(ranges, weights=list(map(len, strides.values())))) if ranges else None
+def _give(name: str, value: float) -> Value:
+    return replace(_BLANKS[name], value=round(float(value), 3))
+
+
+def _withhold(name: str, reason: str) -> Value:
+    return replace(_BLANKS[name], withheld=reason)
+
+
+def _add_spread(mean: Value, samples: Sequence[float], noun: str) -> list[Value]:
+    """Return a mean with the standard deviation and the number of its samples, which also get columns."""
+    parts = [mean.remark, counted(len(samples), noun)]
+    more = [Value(f"{mean.name}_count", len(samples))]
+    if len(samples) > 1:
+        deviation = round(float(np.std(samples, ddof=1)), 3)
+        parts.insert(1, f"SD {deviation:.{max(1, mean.decimals)}f}")
+        more.append(Value(f"{mean.name}_sd", deviation, mean.unit))
+    return [replace(mean, remark=f"({', '.join(filter(None, parts))})"), *more]
+
+
+def _measure_times(walk: Walk, is_timed: bool) -> Iterator[Value]:
+    if not is_timed:
+        names = (name for name in _BLANKS if name.startswith(("cadence", "step_time")))
+        yield from (_withhold(name, "the frame rate is unknown") for name in names)
+        return
+    yield from _measure_cadence(walk)
+    bouts = list(filter(knows_sides, walk.bouts))
+    times_s = {
+        side: [time_s for bout in bouts for time_s in np.diff(bout.strikes_s)[bout.sides[1:] == number]]
+        for number, side in enumerate(SIDES)
+    }
+    unseen = "not both sides show a whole step" if bouts else _NO_SIDES
+    for side, own in times_s.items():
+        name = f"step_time_{side}"
+        yield from _add_spread(_give(name, np.mean(own)), own, "step") if own else [_withhold(name, unseen)]
+    if all(times_s.values()):
+        means = [np.mean(own) for own in times_s.values()]
+        yield _give("step_time_asymmetry", 100 * np.ptp(means) / np.mean(means))
+    else:
+        yield _withhold("step_time_asymmetry", unseen)
+    for side, own in times_s.items():
+        if len(own) >= _FEWEST_FOR_VARIATION:
+            yield _give(f"step_time_variation_{side}", 100 * np.std(own, ddof=1) / np.mean(own))
+        else:
+            too_few = f"it needs {_FEWEST_FOR_VARIATION} steps of a side"
+            yield _withhold(f"step_time_variation_{side}", too_few if bouts else _NO_SIDES)
+
+
+def _measure_cadence(walk: Walk) -> list[Value]:
+    if walk.steps < FEWEST_STEPS:
+        return [_withhold("cadence", f"it needs {FEWEST_STEPS} steps")]
+    minutes = sum((len(bout.strikes_s) - 1) / bout.cadence for bout in walk.bouts)
+    strides_s = np.concatenate([bout.strikes_s[2:] - bout.strikes_s[:-2] for bout in walk.bouts])
+    return _add_spread(_give("cadence", walk.steps / minutes), (120 / strides_s).tolist(), "stride")
+
+
+def _measure_trunk(walk: Walk) -> Iterator[Value]:
+    if bouts := list(filter(_is_lateral, walk.bouts)):
+        leans_deg = _trace_lean(walk)
+        steps = (select_frames(walk, each) for bout in bouts for each in itertools.pairwise(bout.strikes_s))
+        of_steps = [float(np.nanmean(leans_deg[step])) for step in steps if not np.isnan(leans_deg[step]).all()]
+        lean = _give("trunk_lean", np.nanmean(leans_deg))
+        slopes = [bout.slope_deg for bout in bouts]
+        caveats = [_UNPROVEN]
+        if (steepest := max(map(abs, filter(None, slopes)), default=0)) >= 2:
+            caveats.append(f"The path slopes by {steepest:.0f}°. The lean is corrected for it, as for a tilted camera.")
+        direction = "forward" if lean.value >= 0 else "backward"
+        lean = replace(lean, remark=direction, caution=_MAY_BE_TILTED if None in slopes else "", caveats=caveats)
+        yield from _add_spread(lean, of_steps, "step")
+    else:
+        yield _withhold("trunk_lean", _NO_SIDE_VIEW)
+    unseen = "no whole stride is seen from the front or from behind"
+    yield from _give_range("trunk_sway", walk, measure_tilt(walk), list(filter(_is_frontal, walk.bouts)), unseen)
+
+
+def _measure_knees(walk: Walk) -> Iterator[Value]:
+    lateral = list(filter(_is_lateral, walk.bouts))
+    for number, side in enumerate(SIDES):
+        clear = _list_clear_bouts(walk, number)
+        if clear:
+            reason = f"the {side} knee is not seen for a whole stride"
+        elif any(map(knows_sides, lateral)):
+            reason = f"the {side} knee is too often hidden"
+        else:
+            reason = _NO_SIDES if lateral else _NO_SIDE_VIEW
+        yield from _give_range(f"knee_range_{side}", walk, measure_bend(walk)[:, number], clear, reason)
+
+
+def _give_range(name: str, walk: Walk, angles_deg: Array, bouts: Sequence[Bout], reason: str) -> list[Value]:
+    """Return the range of an angle in the mean stride, or withhold it for this reason if there is no stride."""
+    range_deg, of_strides = measure_range(walk, angles_deg, bouts)
+    if not of_strides:
+        return [_withhold(name, reason)]
+    return _add_spread(replace(_give(name, range_deg), caveats=[_UNPROVEN]), of_strides, "stride")
+
+
+def trace_angles(walk: Walk) -> dict[str, dict[str, Array]]:
+    """Return, by the label of an axis and by name, an angle in each frame; NaN where it cannot be measured."""
+    frontal = [select_frames(walk, bout.strikes_s) for bout in walk.bouts if _is_frontal(bout)]
+    flexions_deg = np.full((len(SIDES), len(walk.times_s)), np.nan)
+    for number, own in enumerate(flexions_deg):
+        for bout in _list_clear_bouts(walk, number):
+            frames = select_frames(walk, bout.strikes_s)
+            own[frames] = np.sign(bout.heading_deg) * measure_bend(walk)[frames, number]
+    curves = {
+        "lean (°), backward below 0": {"trunk": _trace_lean(walk)},
+        "sideways tilt (°)": {"trunk": np.where(np.any(frontal, axis=0), measure_tilt(walk), np.nan)},
+        "knee flexion (°)": dict(zip(SIDES, flexions_deg, strict=True)),
+    }
+    known = {axis: {name: own[name] for name in own if not np.isnan(own[name]).all()} for axis, own in curves.items()}
+    return {axis: own for axis, own in known.items() if own}
+
+
+def _trace_lean(walk: Walk) -> Array:
+    return measure_lean(walk, list(filter(_is_lateral, walk.bouts)))
+
+
+def _list_clear_bouts(walk: Walk, side: int) -> list[Bout]:
+    """Return the bouts in which one knee is well seen from the side."""
+    visibility = walk.visibility[:, KNEES][:, side]
+    bouts = (bout for bout in walk.bouts if _is_lateral(bout) and knows_sides(bout))
+    return [bout for bout in bouts if np.nanmean(visibility[select_frames(walk, bout.strikes_s)]) >= _CLEAR]
 
 
 def _is_lateral(bout: Bout) -> bool:
     return abs(bout.heading_deg) >= _LATERAL_DEG
 
 
-def _select(walk: Walk, strikes_s: Array) -> Array:
-    """Return which frames lie between the first heel strike and the last."""
-    return np.asarray((strikes_s[0] <= walk.times_s) & (walk.times_s <= strikes_s[-1]))
-
-
-def _keep_within(walk: Walk, values: Array, bouts: Sequence[Bout]) -> Array:
-    return np.where(np.any([_select(walk, bout.strikes_s) for bout in bouts], axis=0), values, np.nan)
+def _is_frontal(bout: Bout) -> bool:
+    return abs(bout.heading_deg) < FRONTAL_DEG

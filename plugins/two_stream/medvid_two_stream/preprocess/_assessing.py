@@ -14,7 +14,14 @@ from medvid_core.arrays import Array
 from medvid_core.errors import counted
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream._walk.body import ANKLES, SIDES, measure_height
-from medvid_two_stream._walk.measures import COLUMNS, FEWEST_STEPS, explain_no_walk, knows_sides, measure_walk
+from medvid_two_stream._walk.measures import (
+    COLUMNS,
+    FEWEST_STEPS,
+    explain_no_walk,
+    knows_sides,
+    measure_walk,
+    trace_angles,
+)
 from medvid_two_stream._walk.steps import Activity, Walk, find_steps
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess._following import follow_people
@@ -29,6 +36,7 @@ POSE_RATE = 30
 _CHUNK = 10  # frames that are read together
 _EDGE = 0.15  # heights: nearer to the side of the picture, a leg or the trunk may be cut off
 _FEET = 0.15  # heights: the length of a foot
+_OTHERS = "not measured"
 _DRAWN = ("wrist", "elbow", "shoulder", "hip", "knee", "ankle", "heel", "toe")
 _LIMBS = [[JOINTS.index(f"{side} {name}") for name in _DRAWN] for side in SIDES]
 
@@ -102,8 +110,8 @@ class _Person:
         return sum(weights.get(self.walk.activities[place], 0.01) for place in self.found["places"])
 
 
-def analyse_people(poses: Mapping[str, Any]) -> list[_Person]:
-    """Find the steps of everybody, given the result of `describe_people`."""
+def analyse_people(poses: Mapping[str, Any], aspect: float = 1.0) -> list[_Person]:
+    """Find the steps of everybody, given the result of `describe_people` and the width of a pixel over its height."""
     times_s, (width, height), people = np.array(poses["times_s"]), poses["size"], []
     for found in poses["people"]:
         own = np.array(found["joints"])
@@ -113,7 +121,7 @@ def analyse_people(poses: Mapping[str, Any]) -> list[_Person]:
             own[np.minimum(middles, width - middles) < margin] = np.nan
         own[own[..., 1] > height] = np.nan
         joints = np.full((len(times_s), len(JOINTS), 2), np.nan)
-        joints[found["places"]] = own
+        joints[found["places"]] = own * (aspect, 1)
         visibility = np.full(joints.shape[:2], np.nan)
         visibility[found["places"]] = found["visibility"]
         people.append(_Person(found, find_steps(times_s, joints, visibility)))
@@ -136,28 +144,30 @@ def _find_merged_legs(joints: Array, outlines: Sequence[Any]) -> Array:
 def assess_walk(config: GaitConfig, work: Work) -> Made:
     """Choose the patient and measure the walk. The details are the patient's entry of ``people``."""
     poses = work.details["poses"]
-    if not (others := analyse_people(poses)):
+    aspect = work.case.shown_aspect
+    if not (others := analyse_people(poses, aspect)):
         return Made(measurements=dict.fromkeys(COLUMNS), refusal="No walk is shown: nobody is in view.")
     patient = others.pop(pick_patient([(each.score, each.height, each.feet) for each in others], config.who))
-    measured = measure_walk(patient.walk, is_timed(work))
+    measured = measure_walk(patient.walk, poses["frames"], is_timed(work))
     no_walk = explain_no_walk(patient.walk)
-    values = {name: round(measured.values[name], 3) for name in COLUMNS if name in measured.values}
     return Made(
         details={**patient.found, "frames": np.take(poses["frames"], patient.found["places"]).tolist()},
-        measurements=dict.fromkeys(COLUMNS) | values,
-        findings=[*_describe_following(patient, others), *measured.reasons],
+        measurements=dict.fromkeys(COLUMNS),
+        measured=measured,
+        findings=[*_describe_following(patient, others), *_describe_timing(work)],
         cautions=[*filter(None, ["" if config.needs_walk else no_walk]), *_warn_of_others(patient, others)],
         refusal=no_walk if config.needs_walk else "",
         display={
             "frames": poses["frames"],
-            "numbers": [(COLUMNS[name][0], COLUMNS[name][1].format(value)) for name, value in values.items()],
-            "lines": _draw_people(patient, others),
+            "numbers": [],
+            "colours": [*SIDES, _OTHERS, *Activity],
+            "lines": _draw_people(patient, others, aspect),
             "classes": list(Activity),
             "activities": patient.walk.activities,
             "events": list(_list_strikes(patient.walk, poses["frames"])),
             "curves": {
                 axis: {name: each.round(1).tolist() for name, each in curves.items()}
-                for axis, curves in measured.curves.items()
+                for axis, curves in trace_angles(patient.walk).items()
             },
         },
     )
@@ -169,6 +179,11 @@ def _describe_following(patient: _Person, others: Sequence[_Person]) -> Iterator
         yield f"The person is followed from {start_s:.1f} to {end_s:.1f} s, and the rest of the video is left out."
     if others:
         yield f"Left out: {counted(len(others), 'sighting')} of other people."
+
+
+def _describe_timing(work: Work) -> Iterator[str]:
+    if any("slow motion" in note for note in work.case.notes):
+        yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
 
 
 def _warn_of_others(patient: _Person, others: Sequence[_Person]) -> Iterator[str]:
@@ -191,14 +206,15 @@ def _list_strikes(walk: Walk, frames: Sequence[int]) -> Iterator[tuple[str, int,
             yield label, round(float(np.interp(time_s, walk.times_s, frames))), round(float(time_s), 2)
 
 
-def _draw_people(patient: _Person, others: Sequence[_Person]) -> list[list[tuple[str, Any]]]:
+def _draw_people(patient: _Person, others: Sequence[_Person], aspect: float) -> list[list[tuple[str, Any]]]:
     """Return the lines of each frame: the patient's skeleton, and a box around everybody else."""
     lines: list[list[tuple[str, Any]]] = [[] for _ in patient.walk.times_s]
     for place, found in zip(patient.found["places"], patient.found["joints"], strict=True):
-        joints = np.where(np.isnan(patient.walk.joints[place]), found, patient.walk.joints[place]).round(1)
+        own = patient.walk.joints[place] / (aspect, 1)
+        joints = np.where(np.isnan(own), found, own).round(1)
         lines[place] += [(side, joints[limb].tolist()) for side, limb in zip(SIDES, _LIMBS, strict=True)]
     for other in others:
         for place, (left, top, right, bottom) in zip(other.found["places"], other.found["boxes"], strict=True):
             corners = [(left, top), (right, top), (right, bottom), (left, bottom), (left, top)]
-            lines[place].append(("not measured", corners))
+            lines[place].append((_OTHERS, corners))
     return lines
