@@ -32,14 +32,16 @@ _SHORTEST, _LONGEST = 360, 640  # the sides of the video
 
 def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -> None:
     """Write the files that `render_assessment` shows, and `EVENTS`. DataError: the recording cannot be read."""
-    for name in (_NUMBERS, _VALUES):  # those of an earlier video with this name
-        (folder / name).unlink(missing_ok=True)
+    earlier = read_json(folder / _NUMBERS).get("tables", ())  # those of an earlier video with this name
+    for name in (_NUMBERS, _VALUES, *earlier):
+        (folder / Path(name).name).unlink(missing_ok=True)
+    if assessment.display or assessment.values or assessment.tables:
+        folder.mkdir(parents=True, exist_ok=True)
     write_values(assessment.values, folder)
     for name, rows in assessment.tables.items():
         write_rows(folder / name, rows)
     if not assessment.display:
         return
-    folder.mkdir(parents=True, exist_ok=True)
     display, case = read_json(Path(assessment.display)), assessment.recording
     clock = FrameClock.from_case(case)
     fullest = sorted(display["lines"], key=len, reverse=True)
@@ -55,7 +57,8 @@ def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -
     write_rows(folder / EVENTS, [{name: getattr(each, name) for name in columns} for each in segments], columns)
     legend = {name: to_hex(colours[name]) for name in drawn}
     positions = clock.positions[display["frames"]]
-    write_json(folder / _NUMBERS, {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])})
+    shown = {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])}
+    write_json(folder / _NUMBERS, shown | {"tables": list(assessment.tables)})
     if display["curves"]:
         write_figure(_plot_curves(display, positions, clock, colours), folder / _CURVES)
     played: dict[str, Any] = {}
