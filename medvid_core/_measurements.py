@@ -46,8 +46,8 @@ class Value:
 
     def describe(self) -> str:
         """Return it as a page shows it."""
-        if self.withheld:
-            return f"withheld, because {self.withheld}"
+        if self.withheld or self.value is None or math.isnan(self.value):  # JSON turns NaN into None
+            return f"withheld, because {self.withheld or 'it is undefined'}"
         words = (f"{self.value:z.{self.decimals}f}", self.unit, self.remark)
         return " ".join(filter(None, words)).replace(" °", "°")
 
@@ -102,9 +102,9 @@ class Measurements:
     @property
     def sentences(self) -> list[str]:
         """The findings, and then each reason, caution and caveat of a titled value that they do not mention."""
-        said = list(self.findings)
-        for value in filter(lambda each: each.title, self.values):
-            if value.withheld not in " ".join(said):
-                said.append(f"{value.title}: {value.describe()}.")
-            said += [each for each in (value.caution, *value.caveats) if each not in " ".join(said)]
-        return said
+        titled = [value for value in self.values if value.title]
+        titles = {each.withheld: [own.title for own in titled if own.withheld == each.withheld] for each in titled}
+        said = " ".join(self.findings)
+        more = [f"{'; '.join(own)}: withheld, because {why}." for why, own in titles.items() if why not in said]
+        more += [each for value in titled for each in (value.caution, *value.caveats) if each not in said]
+        return [*self.findings, *dict.fromkeys(more)]

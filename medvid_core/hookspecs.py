@@ -300,13 +300,12 @@ def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> Sequence[str
 @hookspec
 def medvid_measure(
     case: Case, output: OutputSpec, read_mask: Callable[[int], Array], unlike: bool | str, masks: PredictedMasks
-) -> Measurements | dict[str, Any]:
+) -> Measurements | dict[str, Any] | None:
     """Measure the predicted ``masks`` of a video. The answers of all plugins are joined.
 
     The other arguments are those of plugin API 2.8, and repeat parts of ``masks``. Such a plugin answers with columns
     for the video's row, of which ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
     """
-    raise NotImplementedError
 
 
 # -- 3. Observers ------------------------------------------------------------------------------------------------------

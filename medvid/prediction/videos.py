@@ -112,8 +112,8 @@ def _parse_loose_settings(settings: Sequence[str]) -> dict[str, object] | None:
     """Return the options of `find_loose_videos`; None if a setting needs a data set."""
     given = dict(parse_overrides(settings))
     stills = given.pop("dataset.stills", None)
-    if not isinstance(stills, bool | None):
-        raise ConfigError(f"dataset.stills={stills} must be true or false.")
+    if not isinstance(stills, bool | None) and stills != "by-name":
+        raise ConfigError(f"dataset.stills={stills} must be true, false or by-name.")
     if given:
         return None
     return {} if stills is None else {"stills": stills}

@@ -142,7 +142,9 @@ def open_session(start: Start) -> Session:
 
 def _prepare_completion(session: Session, start: Start) -> None:
     """Record what a new run will fit again after training, and which weights it will keep."""
-    if lesions := getattr(session.begun, "lesions", None):
+    is_given = start.composed.origins["train.lesion_threshold"] != "default"
+    may_fit_threshold = session.config.train.lesion_threshold is None or not is_given
+    if may_fit_threshold and (lesions := getattr(session.begun, "lesions", None)):
         session.run.update(earlier_lesions=lesions)
     if fits_anew(start.composed, session.begun):
         session.run.update(fits_anew=True)

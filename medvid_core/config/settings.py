@@ -464,7 +464,7 @@ class TrainConfig:
             video cannot support so low a rate, the model states the rate that it does support.
         lesions: the classes of the masks that are followed, listed and scored as lesions. ``null``: the data decide.
         lesion_threshold: the peak probability that a lesion needs; 0 keeps all. ``null``: validation decides.
-        lesion_level: the peak that each piece of such a lesion needs. It is fitted whenever the threshold is.
+        lesion_level: the peak that each piece of such a lesion needs. It is fitted, or set, with the threshold.
     """
 
     epochs: int = 100

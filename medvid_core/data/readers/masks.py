@@ -101,7 +101,8 @@ def _has_numbers(raw: Array, greys: Array, dark: int) -> bool:
     """Whether dark greys are class numbers, in areas or lines. A border holds all corners, or a bit of an object."""
     faint = greys & (raw <= dark)
     bright = np.count_nonzero(raw > dark)
-    is_border = 0 < faint.sum() < bright and np.median(raw[faint]) >= _LEAST_BORDER
+    touches = (faint[1:] & (raw[:-1] > dark)).any() or (faint[:-1] & (raw[1:] > dark)).any()
+    is_border = touches and faint.sum() < bright and np.median(raw[faint]) >= _LEAST_BORDER
     if is_border or _find_darkest_corner(raw) >= (1 if bright else _LEAST_BORDER):
         return False
     if np.array_equal(faint, greys) and (not bright or np.ptp(raw[faint]) < 2):

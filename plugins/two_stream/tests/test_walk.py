@@ -113,7 +113,7 @@ def test_a_hidden_knee_and_times_without_a_rate_are_withheld():
     walk = analyse(walkers.film(walkers.stride(TIMES_S)), visibility=np.where(np.arange(17) == 10, 0.6, 1))
     found = measure(walk, is_timed=False)
     assert found.columns.keys() & COLUMNS == {"steps", "trunk_lean_deg", "knee_range_left_deg"}
-    assert "Withheld, because the right knee is too often hidden: range of the right knee." in found.findings
+    assert "Range of the right knee: withheld, because the right knee is too often hidden." in found.sentences
 
 
 def test_legs_that_cannot_be_told_apart_give_a_cadence_but_no_sides():
@@ -189,6 +189,18 @@ def test_a_hesitation_is_a_long_step_and_a_stop_is_a_finding(seed):
     assert [step.duration_s for step in found.events] == pytest.approx(steps_s[steps_s < 2.5], abs=0.07)
     assert np.ravel(walk.stops_s) == pytest.approx([start_s, start_s + pause_s] * (seed % 2), abs=0.3)
     assert sum(finding.startswith("The person stops from") for finding in found.findings) == seed % 2
+
+
+@pytest.mark.parametrize("start_s", [0.6, 5.4])
+def test_a_freeze_after_the_first_step_or_before_the_last_is_a_stop(start_s):
+    times_s, joints, _ = retime([0.6] * 9, (start_s, 5))
+    assert np.ravel(analyse(joints, times_s).stops_s) == pytest.approx([start_s, start_s + 5], abs=0.3)
+
+
+def test_steps_that_are_hidden_are_said():
+    joints = walkers.film(walkers.stride(TIMES_S))
+    joints[abs(TIMES_S - 4) < 0.25] = np.nan
+    assert sum("the person is hidden" in finding for finding in measure(analyse(joints)).findings) == 1
 
 
 @pytest.mark.parametrize("heading_deg", [90, -90])

@@ -83,7 +83,7 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
 def _add_ventricle(found: Findings, predicted: Predicted, declared: Case) -> None:
     """Take over what was measured of the left ventricle, if the cine's header allows standard codes for it."""
     prediction = predicted.prediction
-    if prediction is None:  # the masks come from elsewhere
+    if prediction is None or gate.view_of(declared) != gate.view_of(predicted.case):  # only the header names the view
         prediction = Prediction(case=declared, outputs=predicted.outputs, quality=predicted.quality)
         prediction = prediction.add_measurements(lambda frame: read_mask(predicted.masks[frame]), predicted.unlike)
     ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)

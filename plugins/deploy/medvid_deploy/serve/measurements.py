@@ -29,6 +29,8 @@ from medvid_standard.vocabulary import term
 MOST = 8
 """Curves in a picture, and bars of an output."""
 
+_OF_VENTRICLE = ("ejection_fraction", "edv", "esv")
+
 Curves = Mapping[str, tuple[Floats, str]]
 """Name → the value in each frame [T], and a colour."""
 
@@ -44,7 +46,8 @@ def blocks(predicted: Predicted) -> Iterator[str]:
         yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
     found = get_prediction(predicted)
     titled = {value.name: value for value in found.values if value.title}
-    of_ventricle = [titled.pop(name) for name in ("ejection_fraction", "edv", "esv") if name in titled]
+    has_ventricle = titled.keys() >= {*_OF_VENTRICLE} and any(map(_names_ventricle, predicted.outputs))
+    of_ventricle = [titled.pop(name) for name in _OF_VENTRICLE if has_ventricle]
     if titled or predicted.case.assessment:
         yield from _show_values(list(titled.values()), predicted.case.assessment)
     if masks := masks_of(predicted.outputs):
@@ -57,6 +60,10 @@ def blocks(predicted: Predicted) -> Iterator[str]:
             yield _card("Quality of the masks", tag("p", estimate, class_="answer") + caveat)
         if len(masks.lesions) < len(foreground(masks.classes)):
             yield _card("Area", _areas(predicted, masks) + _strong(warn_of_areas(found)))
+
+
+def _names_ventricle(output: OutputSpec) -> bool:
+    return any(term(name) == term("lv") for name in output.classes)
 
 
 def warn_of_areas(found: Prediction) -> list[str]:

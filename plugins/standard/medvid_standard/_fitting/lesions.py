@@ -23,7 +23,7 @@ from medvid_core.training import Session
 from medvid_standard._fitting.patients import LeftOut
 from medvid_standard._lesions.classes import has_empty_frames
 from medvid_standard.metrics._lesions import THRESHOLDS
-from medvid_standard.metrics._levels import DiceAtLevels, FalseAtLevels
+from medvid_standard.metrics._levels import LevelCurves
 
 _KEPT_SHARE = 0.95
 """Of the validation lesions that the network finds, at least this share stays."""
@@ -47,8 +47,7 @@ def fit_lesion_threshold(session: Session, left_out: LeftOut) -> dict[str, Any]:
     if not had_empty_frames:
         session.note(NO_HEALTHY_FRAMES)
     train = session.config.train
-    had_threshold = earlier.get("threshold") and session.composed.origins["train.lesion_threshold"] == "default"
-    if train.lesion_threshold is not None and not had_threshold:
+    if train.lesion_threshold is not None and not earlier.get("threshold"):
         fitted = {"threshold": train.lesion_threshold}
     elif session.scorer.pointing:  # what a user points at always stays
         fitted = {"threshold": 0.0}
@@ -104,7 +103,7 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     network = copy.copy(session.network)
     network.medvid = replace(describe(network), lesions={"threshold": threshold})  # type: ignore[assignment]
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
-    dice, false = _add_curves(session, [DiceAtLevels(outputs), FalseAtLevels(outputs)], videos, network)
+    dice, false = _add_curves(session, [LevelCurves(outputs)], videos, network)
     usable = threshold >= THRESHOLDS
     if not (chosen := choose_level(dice[usable], false[usable])):
         return {}
@@ -116,12 +115,12 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
 
 
 def _add_curves(session: Session, metrics: Sequence[Metric], cases: Sequence[Case], network: nn.Module) -> Floats:
-    """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [M,N]."""
+    """Return two curves of some metrics at all `THRESHOLDS`, summed over the cases, [2,N]."""
     scorer = replace(session.scorer, metrics=tuple(metrics))
-    counts = np.zeros((len(metrics), len(THRESHOLDS)))
+    counts = np.zeros((2, len(THRESHOLDS)))
     track = partial(session.progress.track, what="threshold of lesions")
     with suppress(DataError), session.stop.waiting():  # validation has said why no case can be scored
         for row in score_cases(network, cases, scorer, session.accelerator, track):
             if row.curves:
-                counts += [row.curves[metric.name + Metric.CURVE] for metric in metrics]
+                counts += np.reshape([row.curves[metric.name + Metric.CURVE] for metric in metrics], counts.shape)
     return counts

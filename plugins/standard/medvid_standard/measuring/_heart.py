@@ -31,7 +31,7 @@ class Heartbeat(Event):
         return {"end_diastole_frame": self.start_frame, "end_systole_frame": self.end_frame}
 
 
-def measure_ventricle(masks: PredictedMasks, known: Measurements) -> Measurements:
+def measure_ventricle(masks: PredictedMasks) -> Measurements:
     """Measure the ejection fraction and the volumes, if exactly one class is the left ventricle."""
     cavities = [value for value, name in enumerate(masks.output.mask_classes) if value and term(name) == term("lv")]
     if len(cavities) != 1:

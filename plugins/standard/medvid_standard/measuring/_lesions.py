@@ -26,7 +26,7 @@ _SIDES = np.array([(-0.5, 0), (0.5, 0), (0, -0.5), (0, 0.5)])
 _CHANGED = "the picture has changed, so the pixel spacing may no longer hold"
 
 
-def measure_lesions(masks: PredictedMasks, known: Measurements) -> Measurements:
+def measure_lesions(masks: PredictedMasks) -> Measurements:
     """List the lesions, and give their number with the size of the surest."""
     if not masks.output.lesions or masks.tracks is None:
         return Measurements()

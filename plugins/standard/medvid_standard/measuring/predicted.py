@@ -16,35 +16,27 @@ from medvid_standard.measuring._lesions import measure_lesions
 from medvid_standard.measuring.reasons import Reason
 
 
-def _measure_scale(masks: PredictedMasks, known: Measurements) -> Measurements:
+def _measure_scale(masks: PredictedMasks) -> Measurements:
     spacing, unscaled = gate.scale_of(masks.case, (masks.read(frame) > 0 for frame in range(masks.case.frames)))
     if spacing is None:
-        return Measurements([Value("pixel", unit="mm²", withheld=unscaled)])
-    return Measurements([Value("pixel", spacing[0] * spacing[1], "mm²")])
+        findings = [f"Areas are in pixels: {unscaled}."] if unscaled == Reason.REGIONS else []
+        return Measurements([Value("pixel", unit="mm²", withheld=unscaled)], findings=findings)
+    has_changed = masks.quality and any(map(gate.list_changes, masks.quality.classes))
+    findings = ["The picture changes, so the pixel spacing may not hold for the later areas."] if has_changed else []
+    return Measurements([Value("pixel", spacing[0] * spacing[1], "mm²")], findings=findings)
 
 
-def _warn_of_scale(masks: PredictedMasks, known: Measurements) -> Measurements:
-    unscaled = known.values[0].withheld
-    if unscaled == Reason.REGIONS:
-        return Measurements(findings=[f"Areas are in pixels: {unscaled}."])
-    if not unscaled and masks.quality and any(map(gate.list_changes, masks.quality.classes)):
-        return Measurements(findings=["The picture changes, so the pixel spacing may not hold for the later areas."])
-    return Measurements()
-
-
-_STEPS = (_measure_scale, measure_lesions, _warn_of_scale, measure_ventricle)
-"""Each gets the masks, and what the steps before it have measured."""
+_MEASURES = (_measure_scale, measure_lesions, measure_ventricle)
 
 
 def measure_all(masks: PredictedMasks) -> Measurements:
     """Return the answer to the hook ``medvid_measure``."""
-    known = Measurements()
-    for measure in _STEPS:
-        new = measure(masks, known)
-        known = Measurements(
-            [*known.values, *new.values], [*known.events, *new.events], [*known.findings, *new.findings]
-        )
-    return known
+    answers = [measure(masks) for measure in _MEASURES]
+    return Measurements(
+        [value for answer in answers for value in answer.values],
+        [event for answer in answers for event in answer.events],
+        [finding for answer in answers for finding in answer.findings],
+    )
 
 
 def measure_masks(

@@ -169,6 +169,13 @@ def test_a_class_inside_a_white_outline_is_no_border_and_is_not_advised_to_join_
     assert "mask_nonzero" not in str(caught.value)
 
 
+def test_a_dark_object_apart_from_the_white_one_is_no_border(tmp_path):
+    mask = np.zeros((64, 64), np.uint8)
+    mask[4:34, 4:34], mask[44:57, 44:57] = 255, 20
+    source = Source(reader="frames", paths=(str(save(tmp_path / "mask.png", Image.fromarray(mask))),), nonzero=True)
+    assert np.array_equal(read_masks(source, [0])[0], mask > 0)
+
+
 def test_wide_edges_are_no_areas(tmp_path):
     """Those of a small mask that was enlarged 16 times."""
     small = Image.fromarray(np.uint8(255 * disc()))

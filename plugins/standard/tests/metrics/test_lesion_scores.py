@@ -18,7 +18,7 @@ from medvid_standard._fitting.lesions import choose_level, choose_threshold
 from medvid_standard._lesions.following import LesionFollower
 from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.metrics._lesions import THRESHOLDS, match_pieces
-from medvid_standard.metrics._levels import DiceAtLevels, FalseAtLevels
+from medvid_standard.metrics._levels import LevelCurves
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("polyp",), lesions=("polyp",))
 
@@ -158,8 +158,7 @@ def test_the_level_removes_false_pieces_as_long_as_the_dice_stays():
     true, maps = torch.zeros(3, 8, 8), torch.zeros(3, 1, 8, 8)
     true[:2, :4], maps[0, 0, :4], maps[1, 0, :4], maps[2, 0, :4] = 1, 0.99, 0.9, 0.7
     frames = ScoredFrames(maps, true, torch.ones(3, dtype=bool))
-    metrics = (DiceAtLevels((OUTPUT,)), FalseAtLevels((OUTPUT,)))
-    dice, false = (each.per_frame(frames)[each.name].sum(0).numpy() for each in metrics)
+    dice, false = LevelCurves((OUTPUT,)).per_frame(frames)["levels"].sum(0).numpy()
     places = THRESHOLDS.searchsorted([0, 0.8, 0.95])
     assert (dice[places].tolist(), false[places].tolist()) == ([2, 2, 1], [1, 0, 0])
     assert choose_level(dice, false) == THRESHOLDS.searchsorted(0.7)

@@ -81,18 +81,19 @@ def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Me
     """Measure a walk in these frames of its recording. Unless it ``is_timed``, the frame rate is only assumed."""
     count = replace(_BLANKS["steps"], value=walk.steps)
     if not walk.steps:
-        return Measurements([count])
+        return Measurements([count, *(_withhold(name, "no whole step is seen") for name in _BLANKS if name != "steps")])
     values = [count, *_measure_times(walk, is_timed), *_measure_trunk(walk), *_measure_knees(walk)]
     values += [Value("stops", len(walk.stops_s))]
     findings = [f"The person stops from {start_s:.1f} to {end_s:.1f} s." for start_s, end_s in walk.stops_s]
+    for before, after in itertools.pairwise(walk.bouts):
+        between_s = before.strikes_s[-1], after.strikes_s[0]
+        if Activity.UNSEEN in itertools.compress(walk.activities, select_frames(walk, between_s)):
+            findings.append("From {:.1f} to {:.1f} s, the person is hidden, and no step counts.".format(*between_s))
     if not all(map(knows_sides, walk.bouts)):
         findings.append(
             "Where the legs cannot be told apart, no step counts for a side. If one foot never passes the other, two "
             "steps are taken for one."
         )
-    for reason in dict.fromkeys(value.withheld for value in values if value.withheld):
-        titles = "; ".join(value.title.lower() for value in values if value.withheld == reason)
-        findings.append(f"Withheld, because {reason}: {titles}.")
     return Measurements(values, list(_list_steps(walk, frames, is_timed)), findings)
 
 
@@ -163,7 +164,8 @@ def _measure_cadence(walk: Walk) -> list[Value]:
         return [_withhold("cadence", f"it needs {FEWEST_STEPS} steps")]
     minutes = sum((len(bout.strikes_s) - 1) / bout.cadence for bout in walk.bouts)
     strides_s = np.concatenate([bout.strikes_s[2:] - bout.strikes_s[:-2] for bout in walk.bouts])
-    return _add_spread(_give("cadence", walk.steps / minutes), (120 / strides_s).tolist(), "stride")
+    cadence = _give("cadence", walk.steps / minutes)
+    return _add_spread(cadence, (120 / strides_s).tolist(), "stride") if len(strides_s) else [cadence]
 
 
 def _measure_trunk(walk: Walk) -> Iterator[Value]:

@@ -80,7 +80,7 @@ class Walk:
         visibility: from 0 to 1, [T,17]. The network averages it over time, so brief exchanges do not affect it.
         activities: the `Activity` in each frame.
         bouts: in their order.
-        stops_s: the start and the end of each stop between two bouts.
+        stops_s: the start and the end of each rest beside a bout, after which the person moves on.
     """
 
     times_s: Array
@@ -114,8 +114,10 @@ def find_steps(times_s: Array, joints: Array, visibility: Array) -> Walk:
         span = slice(frames[0], frames[-1] + 1)
         activities[span] = body.name_activities(own)[np.searchsorted(body.grid_s[:-1], times_s[span])]
         bouts += own
-        rests_s += [(body.grid_s[rest.start], body.grid_s[rest.stop - 1]) for rest in body.rests]
-    stops_s = [each for each in rests_s if bouts and bouts[0].strikes_s[-1] < np.mean(each) < bouts[-1].strikes_s[0]]
+        inner = (rest for rest in body.rests if rest.start > 0 and rest.stop < len(body.grid_s))
+        rests_s += [(body.grid_s[rest.start], body.grid_s[rest.stop - 1]) for rest in inner]
+    ends_s = np.array([bout.strikes_s[[0, -1]] for bout in bouts]).reshape(-1, 1)
+    stops_s = [rest_s for rest_s in rests_s if (abs(ends_s - rest_s) < STOP_S).any()]
     return Walk(times_s, joints, visibility, activities.tolist(), bouts, stops_s)
 
 
