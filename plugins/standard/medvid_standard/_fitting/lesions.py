@@ -28,8 +28,8 @@ from medvid_standard.metrics._levels import LevelCurves
 _KEPT_SHARE = 0.95
 """Of the validation lesions that the network finds, at least this share stays."""
 
-_KEPT_DICE = 0.99
-"""A level for pieces keeps this share of the Dice that the validation videos have without one."""
+_LOST_DICE = 0.01
+"""A level for pieces may cost the validation videos this much of their mean Dice."""
 
 _FEWEST_LESIONS = 10
 
@@ -67,12 +67,12 @@ def choose_threshold(found: Floats, false: Floats) -> int:
 
 def choose_level(dice: Floats, false: Floats) -> int:
     """Return the place in `THRESHOLDS` in the same way, given the Dice and the false pieces at each level."""
-    return int(np.where(dice >= _KEPT_DICE * dice[0], false, np.inf).argmin())
+    return int(np.where(dice >= dice[0] - _LOST_DICE, false, np.inf).argmin())
 
 
 def _fit_on_validation(session: Session) -> dict[str, float]:
     metrics = build_metrics(session.registry, ("lesions-found", "false-alarms-a-minute"), session.scorer.outputs)
-    found, false = _add_curves(session, metrics, session.list_cases_to_score("val"), session.network)
+    found, false = _add_curves(session, metrics, session.list_cases_to_score("val"), session.network, count=2)
     if found[0] < _FEWEST_LESIONS:
         return _keep_earlier(session, found)
     chosen = choose_threshold(found, false)
@@ -103,21 +103,27 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
     network = copy.copy(session.network)
     network.medvid = replace(describe(network), lesions={"threshold": threshold})  # type: ignore[assignment]
     outputs = (session.scorer.masks,) if session.scorer.masks else ()
-    dice, false = _add_curves(session, [LevelCurves(outputs)], videos, network)
+    dice, false, with_lesions = _add_curves(session, [LevelCurves(outputs)], videos, network, count=3)
+    if not with_lesions[0]:  # nothing shows what a level would cost
+        return {}
+    dice /= with_lesions
     usable = threshold >= THRESHOLDS
     if not (chosen := choose_level(dice[usable], false[usable])):
         return {}
     session.note(
         f"each piece of a lesion needs a peak of {THRESHOLDS[chosen]:g}. In {counted(len(videos), 'validation video')}"
-        f", that keeps {dice[chosen] / dice[0]:.1%} of the Dice, and {false[chosen]:.0f} of {false[0]:.0f} false pieces"
+        f", that costs {dice[0] - dice[chosen]:.3f} of Dice, and keeps {false[chosen]:.0f} of "
+        f"{false[0]:.0f} false pieces"
     )
     return {"level": float(THRESHOLDS[chosen])}
 
 
-def _add_curves(session: Session, metrics: Sequence[Metric], cases: Sequence[Case], network: nn.Module) -> Floats:
-    """Return two curves of some metrics at all `THRESHOLDS`, summed over the cases, [2,N]."""
+def _add_curves(
+    session: Session, metrics: Sequence[Metric], cases: Sequence[Case], network: nn.Module, count: int
+) -> Floats:
+    """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [count,N]."""
     scorer = replace(session.scorer, metrics=tuple(metrics))
-    counts = np.zeros((2, len(THRESHOLDS)))
+    counts = np.zeros((count, len(THRESHOLDS)))
     track = partial(session.progress.track, what="threshold of lesions")
     with suppress(DataError), session.stop.waiting():  # validation has said why no case can be scored
         for row in score_cases(network, cases, scorer, session.accelerator, track):

@@ -158,7 +158,8 @@ def test_the_level_removes_false_pieces_as_long_as_the_dice_stays():
     true, maps = torch.zeros(3, 8, 8), torch.zeros(3, 1, 8, 8)
     true[:2, :4], maps[0, 0, :4], maps[1, 0, :4], maps[2, 0, :4] = 1, 0.99, 0.9, 0.7
     frames = ScoredFrames(maps, true, torch.ones(3, dtype=bool))
-    dice, false = LevelCurves((OUTPUT,)).per_frame(frames)["levels"].sum(0).numpy()
+    metric = LevelCurves((OUTPUT,))
+    dice, false, _ = metric.per_case({"levels": metric.per_frame(frames)["levels"].numpy()})["levels/curve"]
     places = THRESHOLDS.searchsorted([0, 0.8, 0.95])
-    assert (dice[places].tolist(), false[places].tolist()) == ([2, 2, 1], [1, 0, 0])
+    assert (dice[places].tolist(), false[places].tolist()) == ([1, 1, 0.5], [1, 0, 0])
     assert choose_level(dice, false) == THRESHOLDS.searchsorted(0.7)
