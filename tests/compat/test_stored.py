@@ -30,7 +30,7 @@ TRAINED = (
     "phases-cv",
 )
 """Answers that come from further training, which magnifies rounding."""
-ESTIMATED = ("estimated_dice", "doubtful")
+ESTIMATED = ("estimated_dice", "doubtful", "lesion_confidence")
 """Columns that must be there, but whose values a later release may correct. They also order ``predictions.csv``."""
 
 
@@ -44,6 +44,10 @@ def agree(then, now, column, table):
         tolerance = {"abs_tol": 5 + 0.005 * sum(int(cell) for cell in then.values() if cell.isdecimal())}
     elif column == "mae" or column.startswith("p/"):
         tolerance = {"abs_tol": 2e-3 if table.parts[1] in TRAINED else 2e-4}
+    elif column == "step_time_asymmetry_percent":
+        tolerance = {"abs_tol": 2.5}  # heel strikes lie on a grid of 0.01 s
+    elif column == "findings" and "steps" in then:
+        return bool(now[column]) or not then[column]  # the reasons for withheld values are prose
     else:
         tolerance = {"rel_tol": 0.02, "abs_tol": 0.02}
     try:
@@ -89,6 +93,8 @@ def assert_same_answers(name, folder):
         order = (lambda row: row["folder"]) if path.name == "predictions.csv" else (lambda row: 0)
         for then, now in zip(sorted(rows(path), key=order), sorted(rows(found), key=order), strict=True):
             assert then.keys() <= now.keys(), found
+            if "peak" in now.keys() - then.keys():  # release 0.7.0 gave a lesion's peak as its confidence
+                now["confidence"] = now["peak"]
             steady = [column for column in then if not any(word in column for word in (*OF_THE_MACHINE, *ESTIMATED))]
             other = [key for key in steady if not agree(then, now, key, path)]
             assert not other, (found, then, now)

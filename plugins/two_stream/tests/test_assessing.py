@@ -84,7 +84,7 @@ def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
     assert rows["nobody"]["cautions"] == "No walk is shown: nobody is in view."
     assert [rows[name]["cadence_steps_min"] for name in ("stands", "nobody", "broken.mp4")] == [""] * 3
     page = (tmp_path / "out/measurements.html").read_text("utf-8")
-    for text in ("109 steps a minute", "left heel strike", "walks/measured.webm", "No measurement for broken"):
+    for text in ("109 steps/min", "left heel strike", "walks/measured.webm", "No measurement for broken"):
         assert text in page
     strikes = [row for row in read_rows(tmp_path / "out/walks/times.csv") if "heel" in row["label"]]
     assert np.diff([float(row["start_s"]) for row in strikes]) == pytest.approx([0.55] * 3, abs=0.02)
@@ -138,7 +138,7 @@ def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
     assert (stands["predicted/label"], nobody["predicted/label"]) == ("", "")
     assert stands["cautions"].endswith("the person is standing.")
     assert "frames a second" not in walks["cautions"]
-    assert "109 steps a minute" in (tmp_path / "out/predictions.html").read_text("utf-8")
+    assert "109 steps/min" in (tmp_path / "out/predictions.html").read_text("utf-8")
     predictor = medvid.Predictor.load(run)
     assert predictor(tmp_path / "new/walks.mp4").measurements["steps"] == 3
     with pytest.raises(DataError, match="the person is standing"):
@@ -148,7 +148,7 @@ def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
 
     server = Trial(predictor.model, tmp_path, Limits())
     walking, standing = (Clip(name, (tmp_path / "new" / name).read_bytes()) for name in ("walks.mp4", "stands.mp4"))
-    assert "109 steps a minute" in server.answer(walking)
+    assert "109 steps/min" in server.answer(walking)
     with pytest.raises(DataError, match="the person is standing"):
         server.answer(standing)
 

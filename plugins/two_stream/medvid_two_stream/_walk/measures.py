@@ -41,6 +41,7 @@ _LEAST_AGREEMENT = 0.7
 _CLEAR = 0.85  # the mean visibility of a knee; below it, networks draw the far leg too much like the near one
 _FEWEST_FOR_VARIATION = 4  # steps of a side
 
+_NO_STEP = "no whole step is seen"
 _NO_SIDE_VIEW = "the walk is not seen from the side"
 _NO_SIDES = "the legs cannot be told apart"
 _UNPROVEN = "No angle of this method has been compared with a real reference, such as motion capture."
@@ -81,7 +82,8 @@ def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Me
     """Measure a walk in these frames of its recording. Unless it ``is_timed``, the frame rate is only assumed."""
     count = replace(_BLANKS["steps"], value=walk.steps)
     if not walk.steps:
-        return Measurements([count, *(_withhold(name, "no whole step is seen") for name in _BLANKS if name != "steps")])
+        withheld = [_withhold(name, _NO_STEP) for name in _BLANKS if name != "steps"]
+        return Measurements([count, *withheld], findings=[f"Nothing is measured, because {_NO_STEP}."])
     values = [count, *_measure_times(walk, is_timed), *_measure_trunk(walk), *_measure_knees(walk)]
     values += [Value("stops", len(walk.stops_s))]
     findings = [f"The person stops from {start_s:.1f} to {end_s:.1f} s." for start_s, end_s in walk.stops_s]
