@@ -37,6 +37,8 @@ _OF_VENTRICLE = {
     "ejection_fraction_percent": ("ejection-fraction", "ejection fraction"),
     "edv_ml": ("ejection-fraction/edv", "end-diastolic volume"),
     "esv_ml": ("ejection-fraction/esv", "end-systolic volume"),
+    "longitudinal_strain_percent": ("longitudinal-strain", "longitudinal strain"),
+    "la_volume_ml": ("atrial-volume", "volume of the left atrium"),
     "biplane/ejection_fraction_percent": ("ejection-fraction/biplane", "biplane ejection fraction"),
     "biplane/edv_ml": ("ejection-fraction/biplane/edv", "biplane end-diastolic volume"),
     "biplane/esv_ml": ("ejection-fraction/biplane/esv", "biplane end-systolic volume"),
@@ -74,7 +76,8 @@ def recall_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) ->
     info = describe(model)
     checks = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
     evaluations, own_hash = [], ""
-    for folder in (StoredRun(file.parent) for file in home.glob(f"*/{StoredRun.SUMMARY}")):
+    summaries = (*home.glob(f"*/{StoredRun.SUMMARY}"), *home.glob(f"*/stated/{StoredRun.SUMMARY}"))
+    for folder in (StoredRun(file.parent) for file in summaries):
         if (check := measure_agreement([folder])) and not (info.form and folder.record.get("adapt") is False):
             own_hash = own_hash or weights_hash(model)
             if folder.record.get("weights_hash") == own_hash and folder.record.get("blend", info.blend) == info.blend:
@@ -122,10 +125,14 @@ def _is_in_points(name: str) -> bool:
 
 def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
     """Yield the name, the patient, and the true and the predicted value of each measurement that counts as a check."""
-    if not (folder / StoredRun.PIXELS).is_file() or not _is_fair_test(folder):
+    stated = folder.record.get("stated", {})
+    if not (stated or (folder / StoredRun.PIXELS).is_file()) or not _is_fair_test(folder):
         return
     learnt = set(folder.record["dataset"].get("learnt_by_the_run", ()))
     rows = {row["case_id"]: row for row in folder.table() if row["case_id"] not in learnt}
+    if stated:
+        yield from _read_stated(folder, list(rows.values()))
+        return
     for row in rows.values():
         for name, (column, _) in _OF_VENTRICLE.items():
             true, predicted = (float(row.get(f"{column}/{side}") or math.nan) for side in ("true", "predicted"))
@@ -140,6 +147,15 @@ def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
         for label, drawn, found in zip(classes[1:], pixels.sum(1)[1:], pixels.sum(0)[1:], strict=True):
             if drawn:  # shares of the picture, so that neither long videos nor large ones weigh more
                 yield f"area/{label}", rows[case_id]["group_id"], drawn / pixels.sum(), found / pixels.sum()
+
+
+def _read_stated(folder: StoredRun, rows: Sequence[Mapping[str, str]]) -> Iterator[tuple[str, str, float, float]]:
+    """Yield the pairs of a comparison with stated values. Those of CAMUS have another formula, and prove nothing."""
+    for stated, name in folder.record["stated"].items() if folder.record["dataset"]["name"] != "camus" else ():
+        for row in rows:
+            true, predicted = (float(row.get(f"{side}/{stated}") or math.nan) for side in ("true", "predicted"))
+            if name in _OF_VENTRICLE and math.isfinite(true + predicted):
+                yield name, row["group_id"], true, predicted
 
 
 def _is_fair_test(folder: StoredRun) -> bool:

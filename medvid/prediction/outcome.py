@@ -174,7 +174,7 @@ class Prediction:
         )
 
     def plot_curves(self) -> Figure:
-        """Draw only the curves over time, with the doubtful frames and the two that give the ejection fraction."""
+        """Draw only the curves over time, with the doubtful frames and both ends of every beat."""
         from medvid.prediction.plotting import plot_prediction
 
         return plot_prediction((), {}, self._collect_curves(), {}, self._find_events(), self.forecasts)
@@ -182,8 +182,8 @@ class Prediction:
     def _find_events(self) -> Events:
         from medvid.prediction.plotting import Events
 
-        found, names = self.measurements, ("end_diastole", "end_systole")
-        ends = {name.replace("_", " "): found[f"{name}_frame"] for name in names if f"{name}_frame" in found}
+        beats = [(event.start_frame, event.end_frame) for event in self.events if event.label == "beat"]
+        ends = dict(zip(("end diastole", "end systole"), zip(*beats, strict=True), strict=False))
         cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
         return Events(ends, self.doubtful_frames, cuts)
 

@@ -25,7 +25,7 @@ MOST_NAMES = 12
 class Events(NamedTuple):
     """What is marked on the curves: some frames by name, the doubtful frames, and those that begin a stretch."""
 
-    named: Mapping[str, int]
+    named: Mapping[str, int | Sequence[int]]
     doubtful: Sequence[int]
     cuts: Sequence[int]
 
@@ -101,8 +101,11 @@ def _draw_curves(axes: Axes, curves: Mapping[str, Floats], events: Events) -> No
 def _mark_events(axes: Axes, events: Events) -> dict[str, Artist]:
     """Draw the events, and return an example of each kind by its name."""
     marks: dict[str, Artist] = {}
-    for (name, frame), style in zip(events.named.items(), ("--", ":"), strict=False):
-        marks[f"{name} ({frame})"] = axes.axvline(frame, color="black", linestyle=style, linewidth=1)
+    for (name, named), style in zip(events.named.items(), ("--", ":"), strict=False):
+        own = named if isinstance(named, Sequence) else [named]
+        for frame in own:
+            label = f"{name} ({frame})" if len(own) == 1 else name
+            marks[label] = axes.axvline(frame, color="black", linestyle=style, linewidth=1)
     for _, run in itertools.groupby(enumerate(events.doubtful), lambda pair: pair[1] - pair[0]):
         frames = [frame for _, frame in run]
         marks["doubtful"] = axes.axvspan(frames[0] - 0.5, frames[-1] + 0.5, color="tab:red", alpha=0.15, linewidth=0)

@@ -154,10 +154,10 @@ def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], con
                 if (loose := find_loose_videos(path, **options)).cases:
                     return loose
     compose_words = functools.partial(compose_for, info, data, config_file=config_file)
-    return inheritance.read(compose_words, _list_videos)[1]
+    return inheritance.read(compose_words, list_videos)[1]
 
 
-def _list_videos(composed: ResolvedConfig) -> Index:
+def list_videos(composed: ResolvedConfig) -> Index:
     """Return the videos of a data set, without its annotations and the notes on them."""
     if composed.dataset.unlabelled:
         config = composed.config

@@ -205,8 +205,8 @@ def test_metrics_of_the_heart_through_a_whole_evaluation():
         (("lv",), {"view": "A4C", "labelled": (3,)}, "assd"),
         (("lv",), {}, "assd-es"),
         (("background", "lv", "la"), {"view": "PLAX"}, "assd-es"),
-        (("background", "lv", "la"), {}, "ejection-fraction"),
-        (("Left ventricle",), {"view": "2CH"}, "ejection-fraction"),
+        (("background", "lv", "la"), {}, "atrial-volume"),
+        (("Left ventricle",), {"view": "2CH"}, "longitudinal-strain"),
     ],
 )
 def test_auto_adds_the_cardiac_metrics_that_the_data_allow(classes, values, last):

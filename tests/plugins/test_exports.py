@@ -10,7 +10,7 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = {path.parent.name: path.parent for path in sorted(ROOT.glob("plugins/*/medvid_*/__init__.py"))}
 PLUGINS = tuple(FOLDERS)
 FOLDERS |= {"medvid": ROOT / "medvid", "medvid_core": ROOT / "medvid_core"}
-MOST_NAMES = {"medvid_standard": 165, "medvid_core": 253, "medvid": 142}
+MOST_NAMES = {"medvid_standard": 166, "medvid_core": 253, "medvid": 142}
 """How many names the other packages import. Before you raise a number, see whether a method would do."""
 
 

@@ -246,7 +246,7 @@ def test_a_ventricle_is_measured_in_units_or_withheld(served, tmp_path):
     api, widths = served(made.finder()), (*made.WIDTHS, 15, 16)
     tags = {"FrameTime": 170, "PixelSpacing": [1.5, 1.0], "PatientName": "DOE^JO", "PatientID": "DOE1"}
     answer = api(made.as_dicom(tmp_path, widths, **tags)).json
-    ef, edv, esv = answer["measurements"]
+    ef, edv, esv = answer["measurements"][:3]
     assert (ef["value"], ef["unit"]) == (pytest.approx(100 * (1 - (12 / 16) ** 2), abs=3), "%")
     assert (edv["value"], edv["unit"]) == (pytest.approx(4 / 3 * np.pi * 16**2 * 42 / 1000, rel=0.06), "ml")
     assert (ef["frames"], esv["frames"], answer["clip"]["spacing_mm"]) == ([0, 2], [2], [1.5, 1.0])

@@ -52,7 +52,7 @@ def test_what_cannot_be_measured_has_a_reason_and_no_number(model):
     assert "ejection_fraction_percent" not in short
     assert short["findings"] == "No ejection fraction: the clip is too short to hold a whole beat."
     assert short["caveats"].endswith("so possibly biased: area of lv.")
-    assert unscaled["caveats"].endswith("so possibly biased: ejection fraction, area of lv.")
+    assert unscaled["caveats"].endswith("so possibly biased: ejection fraction, longitudinal strain, area of lv.")
 
 
 @pytest.mark.parametrize("slices", [1, 2])

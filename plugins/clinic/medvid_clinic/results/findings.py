@@ -16,7 +16,7 @@ from medvid_core.data import Case
 from medvid_core.inference import Decision, Predicted
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
-from medvid_standard.measuring import Heartbeat, Reason, gate
+from medvid_standard.measuring import Reason, gate, summarise_beats
 
 APICAL = ("a4c", "a2c")
 
@@ -38,6 +38,8 @@ class Findings:
         unlike: whether a video is unlike the model's training pictures, or its masks are doubtful.
         doubt: why its masks should not be trusted; empty if they can be.
         in_pixels: whether the scale at the ventricle's place is unknown.
+        ejection_fraction: the mean over the beats; None in the files of releases that measured only one.
+        remarks: what else was measured of the heart, in words.
     """
 
     cines: list[str]
@@ -52,6 +54,8 @@ class Findings:
     unlike: bool = field(default=False, kw_only=True)
     doubt: str = field(default="", kw_only=True)
     in_pixels: bool = field(default=False, kw_only=True)
+    ejection_fraction: float | None = field(default=None, kw_only=True)
+    remarks: list[str] = field(default_factory=list, kw_only=True)
 
 
 def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -> Findings:
@@ -93,10 +97,14 @@ def _add_ventricle(found: Findings, predicted: Predicted, declared: Case) -> Non
     distrust = (predicted.doubt or Reason.UNLIKE) if predicted.unlike and not has_estimates else ""
     found.unmeasured = str(gate.code_obstacle(declared) or ef.withheld or distrust)
     if not found.unmeasured:
-        beat = next(event for event in prediction.events if isinstance(event, Heartbeat))
-        found.beat = beat.discs.tolist()
-        found.beat_frames = [beat.start_frame + 1, beat.end_frame + 1]
-        found.in_pixels = not beat.in_mm
+        values = {value.name: value for value in prediction.values}
+        found.beat = summarise_beats(prediction.events).tolist()
+        found.beat_frames = [frame + 1 for frame in ef.frames]
+        found.in_pixels = values["edv"].withheld in (Reason.NO_SCALE, Reason.CHANGED)
+        found.ejection_fraction = ef.value
+        further = (value for value in prediction.values if value.title and value.name not in ("edv", "esv"))
+        found.remarks = [f"{value.title}: {value.describe()}." for value in further]
+        found.remarks += [*values["longitudinal_strain"].caveats, *filter(None, [ef.caution])]
 
 
 def list_notes(predicted: Predicted) -> list[str]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -26,7 +26,7 @@ from medvid_clinic.results.findings import APICAL, Findings
 from medvid_clinic.results.objects import Maker, begin, code_of, item, reference
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
-from medvid_standard.measuring import DISCS, gate
+from medvid_standard.measuring import DISCS, gate, join_views
 from medvid_standard.vocabulary import folded, term
 
 Entry = tuple[Findings, Sequence[Cine]]
@@ -202,13 +202,20 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
     """Return ejection fraction and volumes from the masks of one view, or of two."""
     cines = [used[0] for _, used in views]
     method = "biplane" if len(views) > 1 else cines[0].view
-    ef, edv, esv = gate.of_discs(np.array(views[0][0].beat), np.array(views[-1][0].beat), _in_mm(views[0][0], cines[0]))
+    one = np.array(views[0][0].beat)
+    other = np.array(views[-1][0].beat)
+    ef, edv, esv = gate.of_discs(one, other, _in_mm(views[0][0], cines[0]))
     cautions = dict.fromkeys(caution for found, _ in views for caution in found.cautions)
     group = _Group("Measured in masks", cines, algorithm, list(cautions))
+    if len(views) > 1:
+        group.comments += dict.fromkeys(value.caution for value in join_views(one, other).values if value.caution)
+    else:
+        group.comments += views[0][0].remarks
+        ef = replace(ef, value=views[0][0].ejection_fraction or ef.value)
     given = []
     for name, quantity, reading in (("ejection_fraction_percent", EF, ef), ("edv_ml", EDV, edv), ("esv_ml", ESV, esv)):
         if not reading.reason:
-            group.add_coded(quantity, reading.value, method)
+            group.add_coded(quantity, round(reading.value, 1), method)
             given.append(f"biplane/{name}" if len(views) > 1 else name)
     group.comments += warn_of_measurements(agreement, given)
     if edv.reason:

@@ -11,7 +11,7 @@ import numpy as np
 from medvid_core.arrays import Array, Floats
 from medvid_core.config import ClipConfig
 from medvid_core.data import Box, Case, each_image, find_crop
-from medvid_standard._adapting.sector import Picture, find_picture
+from medvid_standard.measuring._sector import Picture, find_picture
 
 _SIDE = 192
 """The longer side, in pixels, to which frames are reduced."""

@@ -39,6 +39,10 @@ VIEWS = ("2CH", "4CH")
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo", "la"))
 EJECTION_FRACTION = OutputSpec(name="ejection_fraction", task="regression", classes=("ejection_fraction",))
 
+_OTHER_FORMULA = (
+    "the ejection fraction of the cfg files has one long axis for both phases, and is about 8 points below the "
+    "guideline's, which medvid measures. The metric ejection-fraction-camus follows the files"
+)
 _PATIENT = re.compile(r"patient\d+", re.IGNORECASE)
 _SPLITS = {"training": "train", "validation": "val", "testing": "test"}
 _VOLUMES = {"lvedv": "edv_ml", "edv": "edv_ml", "lvesv": "esv_ml", "esv": "esv_ml"}
@@ -86,7 +90,8 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
     cases, skipped = _read(((f, v) for f, v in views if any(f.glob(f"{f.name}_{v}_*"))), read)
     outputs = [MASK] if any("mask" in case.streams for case in cases) else []
     outputs += [EJECTION_FRACTION] if any(case.targets for case in cases) else []
-    return make_index(cases, tuple(outputs), skipped, root, LAYOUT)
+    found = make_index(cases, tuple(outputs), skipped, root, LAYOUT)
+    return replace(found, notes=(*found.notes, _OTHER_FORMULA)) if EJECTION_FRACTION in outputs else found
 
 
 def unlabelled(root: Path | None, config: CAMUSConfig) -> Index:
@@ -180,6 +185,9 @@ def _clip(folder: Path, view: str, split: str | None) -> Case:
     info = nifti.probe(str(path))
     config = folder / f"Info_{view}.cfg"
     said = read_info(config) if config.is_file() else {}
+    metadata = {_KEPT[key]: value for key, value in said.items() if key in _KEPT and value}
+    if said.keys() >= {"ed", "es"}:
+        metadata |= {f"{key}_frame": str(_frame(said, key, info.frames, config)) for key in ("ed", "es")}
     return info.case(
         case_id=f"{folder.name}/{view}",
         group_id=folder.name,
@@ -188,7 +196,7 @@ def _clip(folder: Path, view: str, split: str | None) -> Case:
         split=split,
         fps=number_in(said, "framerate", str(config)),
         view=view,
-        metadata={_KEPT[key]: value for key, value in said.items() if key in _KEPT and value},
+        metadata=metadata,
     )
 
 
@@ -214,7 +222,6 @@ def _case(folder: Path, view: str, split: str | None) -> Case:
         streams=clip.streams if mask is None else {**clip.streams, "mask": mask},
         labelled=labelled,
         targets={} if ef is None else {EJECTION_FRACTION.name: ef},
-        metadata={**clip.metadata, "ed_frame": str(ed), "es_frame": str(es)},
     )
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 import numpy as np
 
 from medvid_core.arrays import Array
-from medvid_core.data import CineInfo, Source, Stamps, check_range
+from medvid_core.data import CineInfo, Source, Stamps, check_range, is_same_scale
 from medvid_core.errors import DataError
 from medvid_standard.formats import cines, dicom
 from medvid_standard.formats.cines import Cine
@@ -33,7 +33,7 @@ DICOM_READERS = ("dicom", READER)
 _ROUNDING_MS = 2.5  # scanners round trigger times to this
 _MOVES = "the DICOM file states a frame rate, but each frame lies in another plane, like the slices of a volume"
 _RATES = "the trigger times and the header's frame rate disagree: the trigger times are used"
-_SPACINGS = "the frames differ in PixelSpacing, so no spacing is used"
+_SPACINGS = "the frames differ in PixelSpacing or in the scale of their regions, so no spacing is used"
 
 
 class Stored(tuple[int, ...]):
@@ -147,6 +147,9 @@ def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     infos = [dicom.probe(path) for path in dict.fromkeys(map(str, paths))]
     frames = _chosen(list(map(str, paths)), stored or (0,) * len(paths))
     info = replace(infos[0], frames=len(frames), notes=tuple(dict.fromkeys(n for each in infos for n in each.notes)))
+    scales = [each.spacing for each in infos if each.spacing]
+    if not all(is_same_scale(scales[0], scale) for scale in scales):  # the depth was changed while recording
+        return replace(refined(info, frames), spacing=None, regions=(), notes=(*info.notes, _SPACINGS))
     if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:  # they are those of all stored frames
         info = replace(info, fps=None, times_s=())
     return refined(info, frames)
@@ -164,7 +167,8 @@ def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
         return info
     if any(not math.isclose(a, b, rel_tol=1e-3) for frame in frames for a, b in zip(first, frame.spacing, strict=True)):
         return replace(info, spacing=None, notes=(*info.notes, _SPACINGS))
-    if info.spacing == dicom.layout(frames[0].path)[0].spacing:  # else ultrasound regions have given it
+    is_default = info.modality == "US" and tuple(first) == (1, 1)
+    if info.spacing == dicom.layout(frames[0].path)[0].spacing and not is_default:  # else regions have given it
         return replace(info, spacing=(first[0], first[1]), pixel_aspect=first[1] / first[0])
     return info
 

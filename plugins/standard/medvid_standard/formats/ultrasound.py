@@ -22,6 +22,10 @@ _MODALITIES = ("CT", "ES", "GM", "IVOCT", "IVUS", "MR", "NM", "OCT", "OP", "OPT"
 _VIEWS = {each.code: each.name for each in TERMS if each.kind == "view"}
 _RESIZED = "as in a resized copy. Use the original, or give spacing_mm in a manifest"
 _CONTRADICTED = f"{CineInfo.UNSCALED}: PixelSpacing contradicts the ultrasound regions, {_RESIZED}"
+_DEFAULT = (
+    f"{CineInfo.UNSCALED}: a PixelSpacing of exactly 1 mm is what converters write by default. Use the original, or "
+    "give spacing_mm in a manifest"
+)
 _MISFIT = f"{CineInfo.UNSCALED}: the ultrasound regions extend beyond the picture, {_RESIZED}"
 
 
@@ -29,14 +33,15 @@ def declared(dataset: Dataset) -> dict[str, Any]:
     """Return ``spacing``, ``regions``, ``modality``, ``shows`` and ``notes`` of a `CineInfo`.
 
     Ultrasound regions set the scale (PS3.3 C.8.5.5); without them, `PixelSpacing` does. There is one ``spacing`` only
-    if all regions that have a scale agree. A `PixelSpacing` of 1 beside regions is what converters write by default.
+    if all regions that have a scale agree. A `PixelSpacing` of 1 in ultrasound is what converters write by default.
     """
     shows = (mode(dataset) if is_ultrasound(dataset) else "") or view_of(dataset)
     found: dict[str, Any] = {"spacing": None, "modality": modality(dataset), "shows": shows}
     values = numbers(element(dataset, "PixelSpacing", "PixelMeasuresSequence"))
     stated = (values[0], values[1]) if len(values) == 2 and min(values) > 0 else None
     if not dataset.get("SequenceOfUltrasoundRegions"):
-        return found | {"spacing": stated}
+        is_default = stated == (1, 1) and is_ultrasound(dataset)
+        return found | ({"notes": (_DEFAULT,)} if is_default else {"spacing": stated})
     if (parts := regions(dataset)) is None:
         return found | {"notes": (_MISFIT,)}
     scales = [part[4:] for part in parts if part[4]]

@@ -1,62 +1,174 @@
-"""The function of the left ventricle in predicted masks, as values, beats and findings."""
+"""The left heart in predicted masks: each beat, their mean, the strain and the atrium, in one view or in two."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+import functools
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
+
+import numpy as np
 
 from medvid_core import Event, Measurements, PredictedMasks, Value
 from medvid_core.arrays import Floats
 from medvid_standard.measuring import gate
-from medvid_standard.vocabulary import term
+from medvid_standard.measuring._chambers import measure_atrium, measure_wall
+from medvid_standard.measuring._surroundings import Surroundings, find_class, find_sector, survey_frame
+from medvid_standard.measuring.ventricle import DISCS, average_discs, ejected, summed_discs
+
+_NOT_SPECKLE_TRACKING = "The strain is the shortening of the cavity's outline. It is not speckle tracking."
+_STRAIN = Value(
+    "longitudinal_strain", unit="%", title="Longitudinal strain", decimals=0, caveats=[_NOT_SPECKLE_TRACKING]
+)
+_RATE = Value("heart_rate", unit="bpm", title="Heart rate", decimals=0)
+_ATRIUM = Value("la_volume", unit="ml", title="Volume of the left atrium", decimals=0)
+_TOO_SLOW = "The heart beats less than 30 times a minute. If the clip is in slow motion, state its true frame rate."
+
+_LONG_AXES = 0.1
+"""The long axes of two views should differ by at most this share of the longer one, as the guideline asks."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Heartbeat(Event):
-    """A contraction, from the frame of end diastole to that of end systole.
+    """A contraction, from the frame of end diastole to that of end systole. What is unknown is None.
 
     Attributes:
         discs: those of both frames, [2,DISCS+1]; see `medvid_standard.measuring.ventricle.discs`.
         in_mm: whether they are in mm.
+        end_s: the time of end systole.
+        strain: the change in the length of the outline, in percent.
     """
 
     TABLE: ClassVar[str] = "beats.csv"
 
     discs: Floats = field(repr=False, compare=False)
     in_mm: bool
+    end_s: float | None
+    strain: float
 
     @property
     def row(self) -> dict[str, Any]:
         """Its row of the table."""
-        return {"end_diastole_frame": self.start_frame, "end_systole_frame": self.end_frame}
+        edv, esv = (summed_discs(each, each) for each in self.discs)
+        return {
+            "end_diastole_frame": self.start_frame,
+            "end_systole_frame": self.end_frame,
+            "end_systole_s": self.end_s,
+            "ejection_fraction_percent": round(ejected(edv, esv), 1),
+            "edv_ml": round(edv, 1) if self.in_mm else None,
+            "esv_ml": round(esv, 1) if self.in_mm else None,
+            "longitudinal_strain_percent": round(self.strain, 1),
+        }
 
 
 def measure_ventricle(masks: PredictedMasks) -> Measurements:
-    """Measure the ejection fraction and the volumes, if exactly one class is the left ventricle."""
-    cavities = [value for value, name in enumerate(masks.output.mask_classes) if value and term(name) == term("lv")]
-    if len(cavities) != 1:
+    """Measure the left heart, if exactly one class is its ventricle."""
+    cavity = find_class(masks.output, "lv")
+    if cavity is None:
         return Measurements()
-    measured = gate.measure_cavity(masks.case, masks.read, cavities[0], masks.doubt or False, masks.quality)
-    ef, edv, esv = measured.function
+    case = masks.case
+    masks = replace(masks, read=functools.lru_cache(2)(masks.read))
+    sector = None if gate.view_obstacle(case) else find_sector(case, masks.read(0).shape)
+
+    def survey(frame: int) -> Surroundings:
+        return survey_frame(masks.read(frame), masks.output, sector)
+
+    measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt or False, masks.quality, survey=survey)
+    ef, edv, esv = _list_function(measured.function)
+    if ef.withheld:
+        others = [replace(blank, title="", withheld=ef.withheld) for blank in (_RATE, _STRAIN, _ATRIUM)]
+        return Measurements([ef, edv, esv, *others], findings=[f"No ejection fraction: {ef.withheld}."])
+    beats = _list_beats(masks, cavity, measured, survey)
     frames = [int(frame) for frame in measured.beat.frames]
-    caveats = [] if ef.reason else measured.list_caveats(masks.case)
+    caveats = measured.list_caveats(case)
     caution = gate.PART_OF_A_BEAT if gate.PART_OF_A_BEAT in caveats else ""
     values = [
-        Value(name, round(reading.value, 1), unit, title, 0, reading.reason, "", shown, caution, caveats)
-        for name, reading, unit, title, shown in (
-            ("ejection_fraction", ef, "%", "Ejection fraction", frames),
-            ("edv", edv, "ml", "End-diastolic volume", frames[:1]),
-            ("esv", esv, "ml", "End-systolic volume", frames[1:]),
-        )
+        replace(value, frames=shown, caution=caution, caveats=caveats)
+        for value, shown in ((ef, frames), (edv, frames[:1]), (esv, frames[1:]))
     ]
-    if ef.reason:
-        return Measurements(values, findings=[f"No ejection fraction: {ef.reason}."])
     values += [Value("end_diastole_frame", frames[0]), Value("end_systole_frame", frames[1])]
     if len(fractions := measured.beat.fractions) > 1:
-        spread = round(max(fractions) - min(fractions), 1)
-        values += [Value("beats", len(fractions)), Value("ejection_fraction_spread", spread)]
-    beat = Heartbeat(
-        label="beat", start_frame=frames[0], end_frame=frames[1], discs=measured.beat.discs, in_mm=measured.in_mm
+        deviation = round(float(np.std(fractions, ddof=1)), 1)
+        values[0] = replace(values[0], remark=f"(SD {deviation:.0f}, {len(fractions)} beats)")
+        values += [Value("beats", len(beats)), Value("ejection_fraction_spread", round(float(np.ptp(fractions)), 1))]
+        values += [Value("ejection_fraction_sd", deviation, "%")]
+    strain = round(float(np.mean([beat.strain for beat in beats])), 1)
+    values += [_measure_rate(beats, measured.beat.left_out), replace(_STRAIN, value=strain)]
+    values += _measure_atrium(masks, measured, survey)
+    volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
+    return Measurements(values, beats, [f"Left ventricle: ejection fraction {ef.describe()}{volumes}.", *caveats])
+
+
+def _list_function(function: gate.Function) -> list[Value]:
+    blanks = (
+        Value("ejection_fraction", unit="%", title="Ejection fraction", decimals=0),
+        Value("edv", unit="ml", title="End-diastolic volume", decimals=0),
+        Value("esv", unit="ml", title="End-systolic volume", decimals=0),
     )
-    volumes = "" if edv.reason else f", from {edv.value:.0f} ml at end diastole and {esv.value:.0f} ml at end systole"
-    return Measurements(values, [beat], [f"Left ventricle: ejection fraction {ef.value:.0f} %{volumes}.", *caveats])
+    pairs = zip(blanks, function, strict=True)
+    return [replace(blank, value=round(reading.value, 1), withheld=reading.reason) for blank, reading in pairs]
+
+
+def _list_beats(
+    masks: PredictedMasks, cavity: int, measured: gate.Ventricle, survey: Callable[[int], Surroundings]
+) -> list[Heartbeat]:
+    beats = []
+    times_s = masks.case.times_of(np.arange(masks.case.frames))
+    for frames, discs in measured.beat.each:
+        relaxed, contracted = (measure_wall(masks.read(n) == cavity, measured.pixel, survey(n)) for n in frames)
+        end_s = round(float(times_s[frames[1]] - times_s[0]), 3)
+        beat = Heartbeat(
+            label="beat",
+            start_frame=int(frames[0]),
+            end_frame=int(frames[1]),
+            discs=discs,
+            in_mm=not measured.function.edv.reason,
+            end_s=None if np.isnan(end_s) else end_s,
+            strain=100 * (contracted / relaxed - 1),
+        )
+        beats.append(beat)
+    return beats
+
+
+def _measure_rate(beats: Sequence[Heartbeat], left_out: int) -> Value:
+    """Return the heart rate. If beats were left out, some intervals span them, and the median counts."""
+    if len(beats) < 2:
+        return replace(_RATE, title="", withheld="it needs two beats")
+    intervals_s = np.diff([beat.end_s for beat in beats if beat.end_s is not None])
+    if not len(intervals_s):
+        return replace(_RATE, withheld="the frame rate is unknown")
+    rate = 60 / float(np.quantile(intervals_s, 0.5, method="lower") if left_out else intervals_s.mean())
+    return replace(_RATE, value=round(rate, 1), caution=_TOO_SLOW if rate < 30 else "")
+
+
+def _measure_atrium(
+    masks: PredictedMasks, measured: gate.Ventricle, survey: Callable[[int], Surroundings]
+) -> list[Value]:
+    """Return the atrium's mean volume at the ventricle's end systole, when it is largest; nothing without its class."""
+    atrium = find_class(masks.output, "la")
+    if atrium is None:
+        return []
+    frames = [int(ends[1]) for ends, _ in measured.beat.each]
+    blank = replace(_ATRIUM, frames=frames)
+    doubts = masks.quality.classes[atrium - 1].doubts if masks.quality and masks.quality.classes else ()
+    found = [measure_atrium(masks.read(frame), masks.output, measured.pixel, survey(frame)) for frame in frames]
+    reading = gate.judged("la_volume", float(np.mean([summed_discs(discs, discs) for discs, _ in found])))
+    reasons = [measured.function.edv.reason, *(doubts[frame] for frame in frames if doubts)]
+    reasons += [*(fault for _, fault in found), reading.reason]
+    if reason := next(filter(None, reasons), ""):
+        return [replace(blank, withheld=reason)]
+    return [replace(blank, value=round(reading.value, 1))]
+
+
+def summarise_beats(events: Sequence[Event]) -> Floats:
+    """Return the mean discs [2,DISCS+1] of the beats among some events."""
+    return average_discs(np.array([event.discs for event in events if isinstance(event, Heartbeat)]))
+
+
+def join_views(one: Floats, other: Floats) -> Measurements:
+    """Return the biplane values, given the discs [2,DISCS+1] of a two- and a four-chamber view in mm."""
+    short, long = sorted((one[0, DISCS], other[0, DISCS]))
+    caution = ""
+    if short < (1 - _LONG_AXES) * long:
+        caution = f"The long axes of the two views disagree ({short:.0f} and {long:.0f} mm): one may be foreshortened."
+    return Measurements([replace(value, caution=caution) for value in _list_function(gate.of_discs(one, other, True))])

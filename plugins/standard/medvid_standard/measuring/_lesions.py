@@ -33,6 +33,7 @@ def measure_lesions(masks: PredictedMasks) -> Measurements:
     lesions = _list_lesions(masks, masks.tracks)
     values = [Value("lesion_count", len(lesions))]
     if not lesions:
+        values += [Value("lesion_diameter", withheld="no lesion was found")]
         return Measurements(values, findings=["No lesion was found. That does not rule one out."])
     surest = lesions[0]
     values += [Value("lesion_confidence", surest.confidence), Value("lesion_diameter", surest.diameter, surest.unit)]

@@ -14,8 +14,9 @@ from scipy import ndimage
 
 from medvid_core.arrays import Floats
 from medvid_core.data import Case
+from medvid_standard.measuring._surroundings import Sector, Surroundings
 from medvid_standard.measuring.reasons import Reason
-from medvid_standard.measuring.ventricle import discs, ejected, largest_piece, summed_discs
+from medvid_standard.measuring.ventricle import average_discs, discs, ejected, largest_piece, summed_discs
 
 _JUMP, _FASTEST = 0.5, 8.0
 """No heart changes by this share of its largest volume between two frames, and by this many volumes a second."""
@@ -23,15 +24,16 @@ _FAILED, _GAP_S = 0.1, 0.07
 """Frames whose mask has failed are left out, up to this share of a clip and this long in a row."""
 _MOST_FAILED, _MARGIN = 0.5, 2
 """With more, up to this share, only those beats count that keep this many frames away from them, and from any cut."""
-_SYSTOLE_LIMITS_S, _LONGEST_BEAT_S = (0.13, 0.7), 2.0
-"""The shortest and the longest time from the largest to the smallest volume, and the longest time for a whole beat."""
+_SYSTOLE_LIMITS_S = (0.13, 1.5)
+"""The shortest and the longest time from the largest to the smallest volume. A slower change may be breathing."""
+_LONGEST_BEAT_S = 4.0
+_WEAKEST = 1 / 6
+"""A beat is seen if its stroke has this share of the curve's range, and stands out from the noise."""
 _DETOUR, _MOST_NOISE, _FEWEST_FOR_NOISE = 1.6, 0.17, 15
 """As multiples of the stroke volume, the limits of the way from one end of a beat to the other, and of the median
 second difference. The latter holds only for curves of so many frames."""
 _DENSE_S, _ROUGH = 0.05, 0.6
 """Frames this close resemble their neighbours: their steps have less than this share of the power of white noise."""
-_STEADY = 5
-"""Points of ejection fraction by which a typical beat may differ from the median one."""
 _IN_ONE_PIECE = 0.75
 """Only the largest piece of a mask is measured: it must hold this share of the area."""
 _CUT = 0.4
@@ -44,6 +46,7 @@ _LEVEL = 0.65
 """The volume levels off where it changes by less than this share of its fastest change."""
 
 _Ends = tuple[int, int]
+_UNKNOWN = Surroundings()
 
 
 @dataclass(frozen=True)
@@ -51,30 +54,44 @@ class Beat:
     """End diastole and end systole in a video.
 
     Attributes:
-        frames: their frames, counted from 0; empty if they were not measured.
-        discs: their discs [2,DISCS+1], see `medvid_standard.measuring.ventricle.discs`; empty likewise.
-        obstacle: why they were not measured.
-        fractions: the ejection fraction, in percent, of each beat among which this one was chosen.
+        frames: those of the beat nearest to the mean, counted from 0; empty if none was measured.
+        discs: the mean discs [2,DISCS+1] of all beats, see `medvid_standard.measuring.ventricle.discs`; empty likewise.
+        obstacle: why none was measured.
+        fractions: the ejection fraction of each beat, in percent.
+        each: the frames and the discs of each beat.
+        left_out: how many further beats could not be measured.
     """
 
     frames: tuple[int, ...]
     discs: Floats
     obstacle: str = ""
     fractions: tuple[float, ...] = ()
+    each: Sequence[tuple[Sequence[int], Floats]] = ()
+    left_out: int = 0
 
 
-def outline(mask: npt.NDArray[np.bool_], pixel: tuple[float, float]) -> tuple[Floats, str]:
+def outline(
+    mask: npt.NDArray[np.bool_], pixel: tuple[float, float], around: Surroundings = _UNKNOWN
+) -> tuple[Floats, str]:
     """Return the discs of a cavity [H,W], and why they are not those of a whole ventricle, or nothing."""
     piece = largest_piece(mask)
     area = int(piece.sum())
     if not area:
         return discs(piece, pixel), Reason.MISSING
     (box,) = ndimage.find_objects(piece.astype(np.uint8))
-    found = discs(ndimage.binary_fill_holes(piece[box]), pixel)  # papillary muscles count as cavity
+    filled = ndimage.binary_fill_holes(piece[box])  # papillary muscles count as cavity
+    found = discs(filled, pixel, around.towards_base)
     if area < _IN_ONE_PIECE * mask.sum():
         return found, Reason.PIECES
-    along = max(side.sum() for side in (piece[0], piece[-1], piece[:, 0], piece[:, -1]))
-    return found, Reason.CUT if along > _CUT * area**0.5 else ""
+    return found, Reason.CUT if is_cut_off(piece, around.sector) else ""
+
+
+def is_cut_off(piece: npt.NDArray[np.bool_], sector: Sector | None) -> bool:
+    """Whether the outline of a chamber [H,W] runs along the border of the picture or of the sector."""
+    along = [side.sum() for side in (piece[0], piece[-1], piece[:, 0], piece[:, -1])]
+    if sector and (piece & sector.edge).any():
+        along.append(np.count_nonzero(piece & ~ndimage.binary_erosion(piece) & sector.edge))
+    return bool(max(along) > _CUT * piece.sum() ** 0.5)
 
 
 def find_beat(
@@ -83,8 +100,9 @@ def find_beat(
     seconds: float | None = None,
     doubts: Sequence[str] = (),
     cuts: Sequence[int] = (),
+    around: Iterable[Surroundings] | None = None,
 ) -> Beat:
-    """Find end diastole and end systole of a typical beat, in the stretch that has the most beats.
+    """Find end diastole and end systole of every beat, in the stretch that has the most beats.
 
     Args:
         masks: the cavity [H,W] in every frame.
@@ -92,41 +110,51 @@ def find_beat(
         seconds: from the first frame to the last; None if unknown.
         doubts: for each frame, why its mask is not trusted; empty if it is.
         cuts: the frames with which a further stretch begins.
+        around: what lies around the cavity in every frame.
     """
-    outlines = [outline(mask, pixel) for mask in masks]
+    outlines = [
+        outline(mask, pixel, own) for mask, own in zip(masks, around or itertools.repeat(_UNKNOWN), strict=False)
+    ]
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])
     faults = [doubt or fault for (_, fault), doubt in itertools.zip_longest(outlines, doubts)]
     interval, found = (seconds or 0) / max(1, len(volumes) - 1), []
     for start, stop in itertools.pairwise([0, *cuts, len(volumes)]):
-        beats, obstacle = _list_beats(volumes[start:stop], faults[start:stop], interval, is_cut=bool(cuts))
-        found.append((len(beats), stop - start, np.add(beats, start), obstacle))
-    *_, ends, obstacle = max(found, key=lambda stretch: stretch[:2])
+        beats, seen, obstacle = _list_beats(volumes[start:stop], faults[start:stop], interval, is_cut=bool(cuts))
+        found.append((len(beats), stop - start, np.add(beats, start), seen, obstacle))
+    *_, ends, _, obstacle = max(found, key=lambda stretch: stretch[:2])
     if obstacle:
         return Beat((), measured[:0], obstacle)
+    reasons = [faults[large] or faults[small] for large, small in ends]
+    if all(reasons):
+        return Beat((), measured[:0], statistics.mode(reasons))
+    ends = ends[[not reason for reason in reasons]]
     fractions = ejected(*volumes[ends].T)
-    is_typical = abs(fractions - np.sort(fractions)[len(ends) // 2]) <= _STEADY
-    large, small = max(ends[is_typical].tolist(), key=lambda beat: volumes[beat[0]])  # the least foreshortened
-    if obstacle := faults[large] or faults[small]:
-        return Beat((), measured[:0], obstacle)
-    return Beat((large, small), measured[[large, small]], fractions=tuple(fractions.tolist()))
+    return Beat(
+        frames=tuple(ends[abs(fractions - fractions.mean()).argmin()].tolist()),
+        discs=average_discs(measured[ends]),
+        fractions=tuple(fractions.tolist()),
+        each=list(zip(ends.tolist(), measured[ends], strict=True)),
+        left_out=max(0, sum(stretch[3] for stretch in found) - len(ends)),
+    )
 
 
-def _list_beats(volumes: Floats, faults: Sequence[str], interval: float, is_cut: bool) -> tuple[list[_Ends], str]:
-    """Return end diastole and end systole of each beat in a stretch, or else why it has none.
+def _list_beats(volumes: Floats, faults: Sequence[str], interval: float, is_cut: bool) -> tuple[list[_Ends], int, str]:
+    """Return both ends of each usable beat in a stretch, how many beats it shows, and why none is usable.
 
     A clip of a single beat may begin and end anywhere in it. Beside a cut or a gap, an extreme may be hidden.
     """
     reasons = [fault for fault in faults if fault not in ("", Reason.CUT)]
     failed, reason = np.isin(faults, reasons), statistics.mode(reasons or [Reason.JUMPS])
     if failed.mean() > _MOST_FAILED:
-        return [], reason
+        return [], 0, reason
     failed |= _spikes(_bridged(volumes, failed), interval)
     sound, has_gaps = np.flatnonzero(~failed), not _can_be_left_out(failed, interval)
     curve = _bridged(volumes, failed)[sound[0] : sound[-1] + 1]
     if obstacle := beat_obstacle(curve, interval * np.ptp(sound) or None):
-        return [], reason if has_gaps else obstacle
+        return [], 0, reason if has_gaps else obstacle
     beats = [(int(sound[large]), int(sound[small])) for large, small in _find_contractions(volumes[sound], interval)]
+    seen = len(beats)
     if is_cut or has_gaps:
         is_hidden = np.pad(failed & has_gaps, _MARGIN, constant_values=True)
         beats = [(large, small) for large, small in beats if not is_hidden[large : small + 2 * _MARGIN + 1].any()]
@@ -136,21 +164,29 @@ def _list_beats(volumes: Floats, faults: Sequence[str], interval: float, is_cut:
     if is_one_beat:
         beats = [(int(sound[volumes[sound].argmax()]), int(sound[volumes[sound].argmin()]))]
     if not beats:
-        return [], reason if has_gaps else Reason.PARTIAL
+        return [], 0, reason if has_gaps else Reason.PARTIAL
     possible = [ends for ends in beats if _is_heartbeat(curve, ends[0] - sound[0], ends[1] - sound[0], interval)]
     is_regular = 4 * len(possible) >= 3 * len(beats) and (len(possible) + 1) * _LONGEST_BEAT_S > interval * len(sound)
-    return (possible, "") if is_regular else ([], Reason.NO_BEAT)
+    return (possible, seen, "") if is_regular else ([], 0, Reason.NO_BEAT)
 
 
 def _is_heartbeat(curve: Floats, large: int, small: int, interval: float) -> bool:
     """Whether the volume goes steadily from one of these frames to the other, in a time that a heart could take."""
     first, last = sorted((large, small))
+    stroke = curve[large] - curve[small]
+    is_long_enough = (last - first) * interval >= _SYSTOLE_LIMITS_S[0] if interval else last - first > 1
+    # A slow heart rests for long when it is full, so only the way from there counts.
+    way = curve[first : last + 1] if large < small else curve[first : last + 1][::-1]
+    way = way[np.flatnonzero(way >= curve[large] - _NOISE * stroke).max(initial=0) :]
     longest_s = _SYSTOLE_LIMITS_S[1] if large < small else _LONGEST_BEAT_S - _SYSTOLE_LIMITS_S[1]
-    is_timely = _SYSTOLE_LIMITS_S[0] <= (last - first) * interval <= longest_s if interval else last - first > 1
-    noise = np.median(np.abs(np.diff(curve, 2))) if len(curve) >= _FEWEST_FOR_NOISE else 0.0
+    is_timely = is_long_enough and (len(way) - 1) * interval <= longest_s
     most_noise = _MOST_NOISE + (interval / _SYSTOLE_S) ** 2 / 2  # between distant frames, a true beat bends sharply
-    stroke, path = curve[large] - curve[small], np.abs(np.diff(curve[first : last + 1])).sum()
-    return bool(is_timely and path < _DETOUR * stroke and noise < most_noise * stroke)
+    is_steady = np.abs(np.diff(way)).sum() < _DETOUR * stroke
+    return bool(is_timely and is_steady and _measure_noise(curve) < most_noise * stroke)
+
+
+def _measure_noise(curve: Floats) -> float:
+    return float(np.median(np.abs(np.diff(curve, 2)))) if len(curve) >= _FEWEST_FOR_NOISE else 0.0
 
 
 def _can_be_left_out(failed: npt.NDArray[np.bool_], interval: float) -> bool:
@@ -186,8 +222,9 @@ def _find_contractions(volumes: Floats, interval: float) -> list[_Ends]:
 
     smooth = ndimage.uniform_filter1d(volumes, 2 * round(_DENSE_S / interval) + 1 if interval else 3)
     is_full = volumes[:2].max() >= volumes.max() - 2 * _NOISE * np.ptp(volumes)  # a clip may begin at end diastole
-    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), prominence=np.ptp(smooth) / 4)[0]
-    troughs = find_peaks(-smooth, prominence=np.ptp(smooth) / 4)[0]
+    least = np.clip(6 * _measure_noise(volumes), _WEAKEST * np.ptp(smooth), np.ptp(smooth) / 4)
+    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), prominence=least)[0]
+    troughs = find_peaks(-smooth, prominence=least)[0]
     return [
         (_nearby(volumes, peak), _nearby(-volumes, trough))
         for peak, following in itertools.pairwise([*peaks - 1, len(volumes)])

@@ -18,11 +18,13 @@ import numpy.typing as npt
 
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
+from medvid_core.errors import counted
 from medvid_core.inference import Estimate, Quality
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
 from medvid_standard.formats.ultrasound import MODES
+from medvid_standard.measuring._surroundings import Surroundings
 from medvid_standard.measuring.beat import Beat, duration, find_beat, named_frames, outline
 from medvid_standard.measuring.reasons import Reason
 from medvid_standard.measuring.ventricle import ejected, elongation, largest_piece, summed_discs
@@ -147,16 +149,20 @@ class Ventricle:
 
     Attributes:
         function: the values, or the reasons.
-        beat: the two frames in which they were measured.
+        beat: the beats in which they were measured.
         in_mm: whether its discs are in mm.
+        pixel: the height and the width of a pixel, in the unit of the discs.
     """
 
     function: Function
     beat: Beat
     in_mm: bool = False
+    pixel: tuple[float, float] = (1.0, 1.0)
 
     def may_be_partial(self, case: Case) -> bool:
-        """Whether the beat touches an end of its video. Noise may move an extreme by a frame."""
+        """Whether a single beat, which the data do not name, touches an end of its video to within a frame."""
+        if named_frames(case) or len(self.beat.fractions) > 1:
+            return False
         return min(self.beat.frames) <= 1 or max(self.beat.frames) >= case.frames - 2
 
     def list_caveats(self, case: Case) -> list[str]:
@@ -164,7 +170,8 @@ class Ventricle:
         fractions = self.beat.fractions
         spread = " to ".join(dict.fromkeys(f"{extreme(fractions or [0]):.0f}" for extreme in (min, max)))
         sentences = [
-            f"This is a typical one of {len(fractions)} beats, which give {spread} %." if len(fractions) > 1 else "",
+            f"This is the mean of {len(fractions)} beats, which give {spread} %." if len(fractions) > 1 else "",
+            f"Left out, since their masks fail: {counted(self.beat.left_out, 'beat')}." if self.beat.left_out else "",
             PART_OF_A_BEAT if self.may_be_partial(case) else "",
             "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
             "right: check them.",
@@ -181,6 +188,7 @@ def ventricle(
     unlike: bool | str = False,
     coded: bool = False,
     estimate: Estimate | None = None,
+    survey: Callable[[int], Surroundings] = lambda frame: Surroundings(),
 ) -> Ventricle:
     """Measure the left ventricle of a video by the method of discs.
 
@@ -190,6 +198,7 @@ def ventricle(
         unlike: whether the video is unlike the model's training pictures, or else why its masks are not trusted.
         coded: whether the values get standard codes, which state that this is an A4C or A2C view by ultrasound.
         estimate: that of the cavity's masks, with which only trusted frames of one stretch count.
+        survey: returns what lies around the cavity in a frame.
     """
     doubts, cuts = (estimate.doubts, estimate.cuts) if estimate else ((), ())
     view, named = view_of(case), named_frames(case)
@@ -201,21 +210,25 @@ def ventricle(
         return _unmeasured(reason or unscaled)
     pixel = spacing or (1.0, case.shown_aspect)
     if named:
-        (large, fault), (small, other) = (outline(mask(frame), pixel) for frame in named)
+        (large, fault), (small, other) = (outline(mask(frame), pixel, survey(frame)) for frame in named)
         order = Reason.REVERSED if summed_discs(small, small) > summed_discs(large, large) else ""
         doubt = next(filter(None, (doubts[frame] for frame in named if doubts)), "")
         apart = Reason.APART if any(min(named) < cut <= max(named) for cut in cuts) else ""
-        beat = Beat(named, np.stack([large, small]), doubt or apart or fault or other or order)
+        both = np.stack([large, small])
+        beat = Beat(named, both, doubt or apart or fault or other or order, each=[(named, both)])
     else:
-        beat = find_beat(map(mask, range(case.frames)), pixel, duration(case), doubts, cuts)
+        frames = range(case.frames)
+        beat = find_beat(map(mask, frames), pixel, duration(case), doubts, cuts, map(survey, frames))
     if reason := beat.obstacle or ("" if view else shape_obstacle(elongation(mask(n), pixel) for n in beat.frames)):
         return _unmeasured(reason)
     in_mm = spacing is not None and not (estimate and any(cut <= beat.frames[0] for cut in list_changes(estimate)))
     function = of_discs(beat.discs, beat.discs, in_mm)
     if function.ef.reason:
         return _unmeasured(function.ef.reason)
+    if beat.fractions:
+        function = function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
     function = withheld(Reason.CHANGED)._replace(ef=function.ef) if spacing and not in_mm else function
-    return Ventricle(function, beat, in_mm)
+    return Ventricle(function, beat, in_mm, pixel)
 
 
 def list_changes(estimate: Estimate) -> list[int]:
@@ -231,6 +244,7 @@ def measure_cavity(
     unlike: bool | str,
     quality: Quality | None,
     coded: bool = False,
+    survey: Callable[[int], Surroundings] = lambda frame: Surroundings(),
 ) -> Ventricle:
     """Measure the class of predicted masks that is the left ventricle; see `ventricle`.
 
@@ -238,7 +252,7 @@ def measure_cavity(
     """
     estimate = quality.classes[label - 1] if quality and quality.classes else None
     unlike = False if quality and estimate and quality.doubt else unlike
-    return ventricle(case, lambda frame: read_mask(frame) == label, unlike, coded, estimate)
+    return ventricle(case, lambda frame: read_mask(frame) == label, unlike, coded, estimate, survey)
 
 
 def _place(mask: Callable[[int], Mask], frames: Sequence[int]) -> Mask:

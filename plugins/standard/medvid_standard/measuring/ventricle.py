@@ -5,7 +5,8 @@ al., Journal of the American Society of Echocardiography 2015). A mask does not 
 in mm:
 
 1. If there are several pieces, the largest is the ventricle.
-2. Base and apex lie on its first principal axis: the base is the blunter end, with more area in the outer quarter.
+2. Base and apex lie on its first principal axis: the base is the end that the caller points to, or else the
+   straighter one.
 3. The mitral plane ends in two corners, the pixels farthest towards the base and to either side: those for which height
    + `_SIDEWAYS` · width, and height - `_SIDEWAYS` · width, is largest, in coordinates of that axis. The plane may be
    tilted by 26 degrees. Its middle is the middle of the two corners.
@@ -55,20 +56,26 @@ def left_ventricle(output: OutputSpec) -> int:
     return found[0]
 
 
-def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float]) -> Floats:
+def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], towards_base: Floats | None = None) -> Floats:
     """Return the diameters of `DISCS` discs from base to apex, then the length of the long axis, [DISCS+1].
 
     Args:
         mask: the cavity, [H,W].
         spacing: size of a pixel (row, column), in the unit of the result.
+        towards_base: a rough direction from the apex to the base, as rows and columns.
 
     Returns:
         All NaN if the mask is empty.
     """
-    points = np.argwhere(largest_piece(mask)).astype(np.float64) * spacing
-    if not len(points):
+    piece = largest_piece(mask)
+    if not piece.any():
         return np.full(DISCS + 1, math.nan)
-    base, apex = _ends(points)
+    corners, apex = find_landmarks(piece, spacing, towards_base)
+    return cut_into_discs(np.argwhere(piece) * np.array(spacing, np.float64), corners.mean(0), apex, spacing)
+
+
+def cut_into_discs(points: Floats, base: Floats, apex: Floats, spacing: tuple[float, float]) -> Floats:
+    """Return the `discs` of the centres [N,2] of some pixels, along the axis from one point to another."""
     axis = apex - base
     length = float(np.hypot(*axis))
     along = axis / length if length else np.array([1.0, 0.0])
@@ -86,6 +93,13 @@ def summed_discs(one: Floats, other: Floats) -> float:
     """Return the volume in ml from the discs [DISCS+1] of two views in mm; a single view is given twice."""
     length = max(one[DISCS], other[DISCS])
     return float(math.pi / 4 * length / DISCS * (one[:DISCS] @ other[:DISCS])) / 1000
+
+
+def average_discs(beats: Floats) -> Floats:
+    """Return discs [2,DISCS+1] with the mean volumes and long axes of those of some beats [N,2,DISCS+1]."""
+    lengths = beats[..., DISCS:]
+    diameters = np.sqrt((beats[..., :DISCS] ** 2 * lengths).sum(0) / lengths.sum(0))
+    return np.concatenate([diameters, lengths.mean(0)], axis=1)
 
 
 def ejected(edv: _Volume, esv: _Volume) -> _Volume:
@@ -108,14 +122,26 @@ def largest_piece(mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
     return np.asarray(pieces == 1 + np.bincount(pieces.ravel())[1:].argmax()) if count > 1 else mask
 
 
-def _ends(points: Floats) -> tuple[Floats, Floats]:
-    """The middle of the mitral plane, and the apex, of points [N,2]."""
+def find_landmarks(
+    piece: npt.NDArray[np.bool_], spacing: tuple[float, float], towards_base: Floats | None
+) -> tuple[Floats, Floats]:
+    """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
+    points = np.argwhere(piece) * np.array(spacing, np.float64)
     centred = points - points.mean(0)
     up = np.linalg.eigh(centred.T @ centred)[1][:, 1]
     height = centred @ up
-    quarter = np.ptp(height) / 4
-    if (height > height.max() - quarter).sum() < (height < height.min() + quarter).sum():
-        height = -height
-    sideways = _SIDEWAYS * (centred @ np.array([-up[1], up[0]]))
-    base = (points[(height + sideways).argmax()] + points[(height - sideways).argmax()]) / 2
-    return base, points[((points - base) ** 2).sum(1).argmax()]
+    width = centred @ np.array([-up[1], up[0]])
+    if towards_base is None:
+        is_turned = _count_flat(height, width) < _count_flat(-height, width)
+    else:
+        is_turned = up @ (towards_base * spacing) < 0
+    height = -height if is_turned else height
+    corners = points[[(height + _SIDEWAYS * width).argmax(), (height - _SIDEWAYS * width).argmax()]]
+    return corners, points[((points - corners.mean(0)) ** 2).sum(1).argmax()]
+
+
+def _count_flat(height: Floats, width: Floats) -> int:
+    """Return how many pixels lie in a thin slab at the upper end, at the tilt at which that end is straightest."""
+    tilts = np.linspace(-0.55, 0.55, 13)[:, None]
+    heights = height * np.cos(tilts) + width * np.sin(tilts)
+    return int((heights > heights.max(1, keepdims=True) - 0.04 * np.ptp(height)).sum(1).max())

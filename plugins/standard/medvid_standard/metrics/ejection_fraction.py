@@ -28,16 +28,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid_core.arrays import Floats
-from medvid_core.data import Box, Case, is_same_scale
+from medvid_core.arrays import Array, Floats
+from medvid_core.data import UNLABELLED, Box, Case, frame_size, is_same_scale
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring import gate
+from medvid_standard.measuring._surroundings import Sector, Surroundings, find_sector, survey_frame
 from medvid_standard.measuring.beat import beat_obstacle, duration, named_frames, outline
 from medvid_standard.measuring.reasons import SWAPPED, WITHHELD, Reason
 from medvid_standard.measuring.ventricle import DISCS, elongation, largest_piece, left_ventricle
 from medvid_standard.measuring.ventricle import ejected as ejected
 from medvid_standard.measuring.ventricle import summed_discs as summed_discs
+from medvid_standard.metrics.gather import remembered
 from medvid_standard.stats.agreement import bias_and_half_width, slope, varies
 
 QUANTITIES = ("", "edv", "esv")
@@ -77,15 +79,15 @@ class EjectionFraction(Metric):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the discs [T,2,DISCS+1] and faults [T,2] of annotation and prediction, and all else for the gate."""
         phases, case, count = phases_of(frames), frames.case, len(frames.mask)
-        masks = torch.stack([frames.mask == self.number, (frames.predicted == self.number) & frames.valid], 1).numpy()
-        window = frames.window or Box(0, 0, *masks.shape[2:])
-        zoom = window.height / masks.shape[2], window.width / masks.shape[3]
-        pixel = frames.spacing or (zoom[0], zoom[1] * (case.shown_aspect if case else 1))
+        window = frames.window or Box(0, 0, *frames.mask.shape[1:])
+        zoom = window.height / frames.mask.shape[1], window.width / frames.mask.shape[2]
+        pixel = find_pixel(frames)
         measured, faults = np.full((count, 2, DISCS + 1), math.nan), np.zeros((count, 2))
         shapes = np.full(count, math.nan)
         for number in np.flatnonzero(phases):
-            for side, mask in enumerate(masks[number]):
-                measured[number, side], fault = outline(mask, pixel)
+            for side, (classes, around) in enumerate(survey_sides(frames, number, self.outputs[0])):
+                mask = classes == self.number
+                measured[number, side], fault = outline(mask, pixel, around)
                 if case and case.regions and not fault:
                     own = case.spacing_at(np.argwhere(largest_piece(mask)) * zoom + window[:2])
                     fits = (
@@ -94,7 +96,7 @@ class EjectionFraction(Metric):
                     fault = "" if fits else Reason.REGIONS
                 faults[number, side] = _REASONS.index(fault)
             if case and not gate.view_of(case):
-                shapes[number] = elongation(masks[number, 0], pixel)
+                shapes[number] = elongation(frames.mask_array[number] == self.number, pixel)
         clip = [_REASONS.index(gate.view_obstacle(case)), case.frames, duration(case) or math.nan] if case else [0] * 3
         found = {
             "discs": measured,
@@ -215,6 +217,47 @@ class AreaLengthEjectionFraction(EjectionFraction):
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
         areas = [each[:DISCS].sum() * each[DISCS] / DISCS for each in (one, other)]
         return float(8 * areas[0] * areas[1] / (3 * math.pi * min(one[DISCS], other[DISCS]))) / 1000
+
+
+class CamusEjectionFraction(EjectionFraction):
+    """The same as CAMUS computes it, which is about 8 points lower: both phases get the longest of all long axes.
+
+    If the data state an ejection fraction, the column ``stated`` has it.
+    """
+
+    def _functions(self, one: Floats, other: Floats, in_mm: bool) -> list[gate.Function]:
+        views = np.array([one, other])
+        views[..., DISCS] = views[..., DISCS].max((0, 1))
+        return super()._functions(views[0], views[1], in_mm)
+
+    def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
+        """Add the stated values."""
+        super().across(rows, cases)
+        for row, case in zip(rows, cases, strict=True):
+            if self.name in row and isinstance(stated := case.targets.get("ejection_fraction"), float):
+                row[f"{self.name}/stated"] = stated
+
+
+def find_pixel(frames: ScoredFrames) -> tuple[float, float]:
+    """Return the height and the width of a pixel of these arrays: in mm if known, and else in proportion."""
+    height, width = frames.mask_array.shape[1:]
+    window = frames.window or Box(0, 0, height, width)
+    aspect = frames.case.shown_aspect if frames.case else 1
+    return frames.spacing or (window.height / height, window.width / width * aspect)
+
+
+def survey_sides(frames: ScoredFrames, place: int, output: OutputSpec) -> list[tuple[Array, Surroundings]]:
+    """Return the classes [H,W] of a frame with their surroundings, in annotation and prediction."""
+    drawn = frames.mask_array[place]
+    predicted = frames.predicted_array[place] * (drawn != UNLABELLED)
+
+    def find() -> Sector | None:
+        is_apical = frames.case and "video" in frames.case.streams and not gate.view_obstacle(frames.case)
+        is_whole = is_apical and frames.case and frames.window in (None, Box(0, 0, *frame_size(frames.case)))
+        return find_sector(frames.case, drawn.shape) if is_whole else None
+
+    sector = remembered(frames, "sector", find)
+    return [(classes, survey_frame(classes, output, sector)) for classes in (drawn, predicted)]
 
 
 def agreement(column: str, pairs: Floats) -> dict[str, float]:

@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from medvid_core.arrays import Floats
-from medvid_core.data import Case
+from medvid_core.data import UNLABELLED, Case
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
+from medvid_standard.measuring._surroundings import find_class
 from medvid_standard.measuring.ventricle import left_ventricle
 from medvid_standard.metrics.ejection_fraction import ends_of_beat, phases_of
+from medvid_standard.metrics.gather import remembered
 from medvid_standard.metrics.segmentation import Dice
 from medvid_standard.metrics.surface import AverageSymmetricSurfaceDistance, Hausdorff
 
@@ -28,7 +32,7 @@ _BEAT = "//beat"  # no class is named so
 
 
 class AtPhase(Metric):
-    """Another metric, with all its parts, in one frame of each case.
+    """Another metric, with all its parts, in one frame of each case. The ``epicardium`` holds cavity and wall.
 
     Args:
         of: the metric.
@@ -43,6 +47,9 @@ class AtPhase(Metric):
         super().__init__(outputs)
         self.of, self.end = of(outputs), end
         self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+        self.wall = find_class(outputs[0], "myo")
+        self.of_epicardium = of((replace(outputs[0], classes=("epicardium",)),))
+        self.of_epicardium.name = "epicardium"
 
     @property
     def _measure(self) -> Metric:
@@ -54,7 +61,11 @@ class AtPhase(Metric):
         """Return the metric of every frame, and as ``beat`` [T,2] its phase and the area of the annotated ventricle."""
         area = (frames.mask == self.number).flatten(1).sum(1).double()
         beat = torch.stack([torch.from_numpy(phases_of(frames)), area.masked_fill(area == 0, math.nan)], 1)
-        return {**self._measure.per_frame(frames), self.name + _BEAT: beat}
+        columns = {**self._measure.per_frame(frames), self.name + _BEAT: beat}
+        if self.wall is not None:
+            joined = remembered(frames, "epicardium", lambda: _join_classes(frames, [self.number, self.wall]))
+            columns[f"{self.name}/epicardium"] = self.of_epicardium.per_frame(joined)["epicardium"]
+        return columns
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the values of the one frame; NaN if the case has none."""
@@ -66,6 +77,15 @@ class AtPhase(Metric):
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
         """Complete the rows as the other metric does."""
         self._measure.across(rows, cases)
+
+
+def _join_classes(frames: ScoredFrames, values: Sequence[int | None]) -> ScoredFrames:
+    """Return frames in which these classes are the one foreground."""
+    predicted = torch.from_numpy(np.isin(frames.predicted_array, values)).float()[:, None]
+    drawn = np.where(frames.mask_array == UNLABELLED, UNLABELLED, np.isin(frames.mask_array, values))
+    return ScoredFrames(
+        predicted, torch.from_numpy(drawn), frames.labelled, frames.spacing, frames.indices, frames.case
+    )
 
 
 build_dice_ed, build_dice_es, build_hausdorff_ed, build_hausdorff_es, build_assd_ed, build_assd_es = (

@@ -150,6 +150,14 @@ class SquaredCorrelation(_PerNumber):
         return {"": float((x @ y) ** 2 / ((x @ x) * (y @ y)))}
 
 
+class Correlation(_PerNumber):
+    """Pearson's correlation; NaN if either side is constant."""
+
+    def of_number(self, predicted: Floats, true: Floats, output: OutputSpec, number: int) -> dict[str, float]:
+        """Return the correlation, -1 to 1."""
+        return {"": float(np.corrcoef(predicted, true)[0, 1]) if varies(predicted) and varies(true) else math.nan}
+
+
 class BlandAltman(_PerNumber):
     """Limits of agreement (Bland & Altman, Lancet 1986): its value is their half width, 1.96 SD of the differences.
 

@@ -16,15 +16,18 @@ from medvid_standard.measuring.ventricle import left_ventricle
 LARGEST = 0.016
 """A larger d_t counts as an inconsistency: the threshold of Painchaud et al. for the area of the left ventricle."""
 
+_RANGE_OF_CAMUS = 2.2
+"""Their areas are scaled by the range in all of CAMUS, which is so many times a patient's largest area."""
+
 
 class TemporalConsistency(Metric):
     """Mean d_t of the area of the predicted left ventricle; lower is smoother (Painchaud et al., IEEE TMI 2022).
 
     d_t = \\|a_t - (a_(t-1) + a_(t+1)) / 2\\|, 0 in the first and the last frame, where a is the number of its pixels,
     scaled so that the minimum in the video is 0 and the maximum 1. Part ``inconsistent``: share of the frames with d_t
-    above `LARGEST`. It ignores the annotation: a prediction that never changes is perfectly smooth. NaN for videos with
-    fewer than three frames, or without a ventricle in any frame. Cases without any annotated frame are not included in
-    summaries.
+    above `LARGEST` on the scale of that threshold. It ignores the annotation: a prediction that never changes is
+    perfectly smooth. NaN for videos with fewer than three frames, or without a ventricle in any frame. Cases without
+    any annotated frame are not included in summaries.
     """
 
     every_frame = True
@@ -44,8 +47,10 @@ class TemporalConsistency(Metric):
 
     def per_case(self, values: Mapping[str, Floats]) -> dict[str, float]:
         """Return the mean of d_t, and the share of inconsistent frames."""
-        steps = inconsistency(values[self.name])
-        return {self.name: mean(steps), f"{self.name}/inconsistent": mean((steps > LARGEST).astype(np.float64))}
+        areas = values[self.name]
+        steps = inconsistency(areas)
+        is_large = steps * np.ptp(areas) > LARGEST * _RANGE_OF_CAMUS * areas.max()
+        return {self.name: mean(steps), f"{self.name}/inconsistent": mean(is_large.astype(np.float64))}
 
 
 def inconsistency(areas: Floats) -> Floats:

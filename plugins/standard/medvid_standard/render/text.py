@@ -32,6 +32,8 @@ _NAMES = {
     "instant-f1": "F1 of instants",
     "segmental-f1-foreground": "F1 of bouts",
     "pck": "PCK",
+    "longitudinal-strain": "Longitudinal strain error",
+    "atrial-volume": "Atrial volume error",
     "events-found": "Share of events found",
     "false-alarms": "False alarms an hour",
     "false-alarm-time": "Share of normal time under alarm",
@@ -63,7 +65,11 @@ _PARTS = {
     "edit-score": {"segment-ratio": "Predicted segments for each true one"},
     "detection-delay": {"seconds": "Detection delay, seconds", "missed": "Detection delay, share missed"},
 }
-_FROM_MASKS = {"ejection-fraction": "", "ejection-fraction-area-length": "by area and length"}
+_FROM_MASKS = {
+    "ejection-fraction": "",
+    "ejection-fraction-area-length": "by area and length",
+    "ejection-fraction-camus": "by CAMUS's formula",
+}
 BASELINES = {
     "untrained": "untrained network",
     "constant": "constant prediction",

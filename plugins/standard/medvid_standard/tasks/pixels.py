@@ -58,7 +58,20 @@ class Segmentation(Task):
         if not any((case.frames if case.labelled is None else len(case.labelled)) > 1 for case in drawn):
             return (*of_lesions, *_DISTANCES)
         volumes = all(_shows_long_axis(case, "la" in structures) for case in drawn)
-        return (*of_lesions, *_DISTANCES, *_AT_PHASES, *(("ejection-fraction",) if volumes else ()))
+        if not volumes:
+            return (*of_lesions, *_DISTANCES, *_AT_PHASES)
+        of_atrium = ("atrial-volume",) if structures.count("la") == 1 else ()
+        is_stated = any("ejection_fraction" in case.targets and case.view == "2CH" for case in drawn)  # as in CAMUS
+        of_camus = ("ejection-fraction-camus",) if is_stated else ()
+        return (
+            *of_lesions,
+            *_DISTANCES,
+            *_AT_PHASES,
+            "ejection-fraction",
+            *of_camus,
+            "longitudinal-strain",
+            *of_atrium,
+        )
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
         """Whether any frame has a mask."""

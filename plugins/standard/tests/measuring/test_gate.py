@@ -145,7 +145,7 @@ def test_several_beats_are_counted_with_their_spread():
     found = measure(volumes)
     assert found.beat.fractions == pytest.approx((50, 60, 70), abs=2.5)
     assert found.beat.frames == pytest.approx((24, 36), abs=1)
-    assert found.list_caveats(case(frames=72))[0].startswith("This is a typical one of 3 beats, which give ")
+    assert found.list_caveats(case(frames=72))[0].startswith("This is the mean of 3 beats, which give ")
 
 
 def test_no_extreme_is_taken_beside_doubted_frames():
@@ -172,7 +172,7 @@ def test_fast_and_slow_hearts_are_measured_at_any_frame_rate(rate, fps):
 
 
 def test_a_change_that_is_too_slow_or_too_fast_is_no_heartbeat():
-    assert [measure(VOLUMES, fps).function.ef.reason for fps in (10, 30, 150)] == [Reason.NO_BEAT, "", Reason.NO_BEAT]
+    assert [measure(VOLUMES, fps).function.ef.reason for fps in (4, 10, 150)] == [Reason.NO_BEAT, "", Reason.NO_BEAT]
 
 
 @pytest.mark.parametrize("fps", [15.0, 30.0, None])

@@ -2,14 +2,12 @@
 
 import math
 
-import numpy as np
 import pytest
 import torch
 
 from medvid import create_metric
 from medvid_core import OutputSpec
 from medvid_core.metrics.base import ScoredFrames
-from medvid_standard.metrics.temporal import LARGEST
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("background", "myo", "lv"))
 
@@ -38,12 +36,10 @@ def test_by_hand():
 
 
 def test_the_threshold():
-    """Within a straight line nothing is inconsistent; a step of 1.6 % is at the border."""
+    """It is 1.6 % of 2.2 times the largest area, which is 14 pixels here, however weakly the heart beats."""
     assert score([0, 100, 200, 300]) == {"temporal-consistency": 0, "temporal-consistency/inconsistent": 0}
-    areas = np.array([0, 125, 254, 375])  # scaled bends of 2 and 4 of 375, halved
-    bends = np.abs(np.diff(areas, 2)) / 2 / 375
-    assert score(areas)["temporal-consistency/inconsistent"] == (bends > LARGEST).sum() / 4
-    assert score([0, 125, 265, 375])["temporal-consistency/inconsistent"] == 0.5
+    shares = [score([400, 400 - bend, 400])["temporal-consistency/inconsistent"] for bend in (13, 15)]
+    assert shares == [0, 1 / 3]
 
 
 def test_a_ventricle_that_stands_still_is_smooth_and_none_is_undefined():

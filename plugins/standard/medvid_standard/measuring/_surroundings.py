@@ -1,0 +1,86 @@
+"""What lies around the left ventricle: atrium and wall tell where its base is, and the sector may cut it off."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+import cv2
+import numpy as np
+from scipy import ndimage
+
+from medvid_core.arrays import Array, Bools, Floats
+from medvid_core.data import Case, read_images
+from medvid_core.specs import OutputSpec
+from medvid_standard.measuring._sector import find_picture
+from medvid_standard.vocabulary import term
+
+_SIDE = 192
+"""The sector is sought in frames of this size."""
+
+
+@dataclass(frozen=True)
+class Sector:
+    """The part of the frames that shows echoes.
+
+    Attributes:
+        outside: the other pixels, [H,W].
+        edge: its own pixels beside these.
+        direction: away from the probe, as rows and columns.
+    """
+
+    outside: Bools
+    edge: Bools
+    direction: Floats
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """What is known around the cavity in one frame.
+
+    Attributes:
+        towards_base: a direction from the apex to the base, as rows and columns; None if only the shape can tell.
+        sector: None if the frames show none.
+    """
+
+    towards_base: Floats | None = None
+    sector: Sector | None = None
+
+
+def find_class(output: OutputSpec, name: str) -> int | None:
+    """Return the mask value of a structure of the vocabulary; None unless exactly one class has a name for it."""
+    values = [value for value, own in enumerate(output.mask_classes) if value and term(own) == term(name)]
+    return values[0] if len(values) == 1 else None
+
+
+def find_sector(case: Case | None, shape: tuple[int, ...]) -> Sector | None:
+    """Return the sector of a video, for masks of this shape that cover its whole frames."""
+    if case is None or "video" not in case.streams:
+        return None
+    zoom = min(1.0, _SIDE / max(shape))
+    size = max(1, round(shape[1] * zoom)), max(1, round(shape[0] * zoom))
+    numbers = np.unique(np.linspace(0, case.frames - 1, 8).round().astype(int)).tolist()
+    images = (read_images(case.streams["video"], [number])[0].max(2) for number in numbers)
+    picture = find_picture(np.stack([cv2.resize(image, size, interpolation=cv2.INTER_AREA) for image in images]))
+    if picture.direction_deg is None:
+        return None
+    outside = cv2.resize((~picture.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
+    edge = ndimage.binary_dilation(outside, iterations=math.ceil(2 / zoom)) & ~outside
+    angle = math.radians(picture.direction_deg)
+    return Sector(outside, edge, np.array([math.cos(angle), math.sin(angle)]))
+
+
+def survey_frame(classes: Array, output: OutputSpec, sector: Sector | None) -> Surroundings:
+    """Find the base in the classes [H,W] of a frame: at the atrium, where the wall is open, or far from the probe."""
+    cavity = classes == find_class(output, "lv")
+    if not cavity.any():
+        return Surroundings()
+    if sector and np.count_nonzero(~sector.outside) < 1.5 * cavity.sum():  # a lone bright shape is no sector
+        sector = None
+    beyond = classes == find_class(output, "la")
+    if not beyond.any() and (wall := classes == find_class(output, "myo")).any():
+        rim = cavity & ~ndimage.binary_erosion(cavity)
+        beyond = rim & ~ndimage.binary_dilation(wall, iterations=2)
+    if beyond.any():
+        return Surroundings(np.argwhere(beyond).mean(0) - np.argwhere(cavity).mean(0), sector)
+    return Surroundings(sector.direction if sector else None, sector)

@@ -1,0 +1,86 @@
+"""The strain of the left ventricle and the volume of the atrium, in predicted masks against drawn ones."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from medvid_core.arrays import Array, Floats
+from medvid_core.metrics import Metric, ScoredFrames
+from medvid_core.specs import OutputSpec
+from medvid_standard.measuring import gate
+from medvid_standard.measuring._chambers import measure_atrium, measure_wall
+from medvid_standard.measuring._surroundings import Surroundings
+from medvid_standard.measuring.beat import outline
+from medvid_standard.measuring.ventricle import left_ventricle, summed_discs
+from medvid_standard.metrics.ejection_fraction import agreement, ends_of_beat, find_pixel, phases_of, survey_sides
+
+
+class _AtEnds(Metric):
+    """The absolute error of a number that is measured at end diastole and end systole, with its `agreement`."""
+
+    def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
+        super().__init__(outputs)
+        self.cavity = left_ventricle(outputs[0])
+
+    def measure(self, classes: Array, frames: ScoredFrames, around: Surroundings) -> float:
+        """Return what is measured in the classes [H,W] of one frame; NaN if it is withheld."""
+        raise NotImplementedError
+
+    def combine(self, relaxed: Floats, contracted: Floats) -> Floats:
+        """Return the number, given what was measured at end diastole and at end systole."""
+        raise NotImplementedError
+
+    def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
+        """Return the phase, the drawn cavity's area, and the measurement in annotation and prediction, [T,4]."""
+        found = np.full((len(frames.mask_array), 4), math.nan)
+        found[:, 0] = phases_of(frames)
+        if not (frames.case and gate.view_obstacle(frames.case)):
+            for place in np.flatnonzero(found[:, 0]):
+                found[place, 1] = np.count_nonzero(frames.mask_array[place] == self.cavity) or math.nan
+                sides = survey_sides(frames, place, self.outputs[0])
+                found[place, 2:] = [self.measure(classes, frames, around) for classes, around in sides]
+        return {self.name: torch.from_numpy(found)}
+
+    def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
+        """Return the error, and the ``true`` and the ``predicted`` number."""
+        found = values.get(self.name, np.zeros((0, 4)))
+        ends = ends_of_beat(found[:, 0], found[:, 1])
+        true, predicted = self.combine(*found[list(ends), 2:]).tolist() if ends else (math.nan, math.nan)
+        return {self.name: abs(predicted - true), f"{self.name}/true": true, f"{self.name}/predicted": predicted}
+
+    def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
+        """Return the agreement over all cases."""
+        pairs = [[row.get(f"{self.name}/{side}", math.nan) for side in ("true", "predicted")] for row in rows]
+        return agreement(self.name, np.array(pairs, np.float64).reshape(-1, 2))
+
+
+class LongitudinalStrain(_AtEnds):
+    """Error of the shortening of the cavity's outline, in percentage points. This is not speckle tracking."""
+
+    def measure(self, classes: Array, frames: ScoredFrames, around: Surroundings) -> float:
+        """Return the length of the wall."""
+        cavity = classes == self.cavity
+        _, fault = outline(cavity, find_pixel(frames), around)
+        return math.nan if fault else measure_wall(cavity, find_pixel(frames), around)
+
+    def combine(self, relaxed: Floats, contracted: Floats) -> Floats:
+        """Return the strain in percent."""
+        return np.asarray(100 * (contracted / relaxed - 1))
+
+
+class AtrialVolume(_AtEnds):
+    """Error of the left atrium's volume at the ventricle's end systole, in ml, by the method of discs."""
+
+    def measure(self, classes: Array, frames: ScoredFrames, around: Surroundings) -> float:
+        """Return the volume, if the scale is known."""
+        discs, fault = measure_atrium(classes, self.outputs[0], find_pixel(frames), around)
+        return math.nan if fault or not frames.spacing else gate.judged("la_volume", summed_discs(discs, discs)).value
+
+    def combine(self, relaxed: Floats, contracted: Floats) -> Floats:
+        """Return the volume at end systole."""
+        return contracted
