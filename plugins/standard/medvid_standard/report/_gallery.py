@@ -12,10 +12,13 @@ from PIL import Image
 
 from medvid_core import Value
 from medvid_core.errors import counted
-from medvid_core.io import read_json, write_text
+from medvid_core.io import read_json, read_rows, write_text
+from medvid_standard.measuring._heart import Heartbeat
 from medvid_standard.measuring.reasons import IMPLAUSIBLE
+from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import UNDEFINED, as_float, document, esc, facts, section, table, tag
 from medvid_standard.report._assessment import read_values, render_assessment
+from medvid_standard.report._biplane import write_biplane
 from medvid_standard.report._playback import TIMELINE, render_playback
 from medvid_standard.report.embed import list_colours, player
 from medvid_standard.report.names import name_structure
@@ -47,6 +50,7 @@ def write_gallery(
     ]
     doubtful = sum(bool(caution) for _, caution in cases)
     parts = [
+        write_biplane(folder, rows),
         _render_overview({row["case_id"]: folder / row["folder"] for row in rows}),
         section(f"Check these first: {counted(doubtful, 'case')} with a caution", *cards[:doubtful]),
         section(
@@ -116,6 +120,7 @@ def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, 
         _show_legend(folder) if playback and not overlay else "",
         assessment,
         _show_curves(folder),
+        _show_beats(folder),
         tag("p", " · ".join(links)),
     ]
     return tag("article", overlay + tag("div", "".join(words)), id=f"case-{folder.name}")
@@ -145,6 +150,13 @@ def _show_curves(folder: Path) -> str:
         for name, alt in plots.items()
         if (folder / name).is_file()
     )
+
+
+def _show_beats(folder: Path) -> str:
+    """Return the table of a video's beats, if it has several."""
+    beats = list(read_rows(folder / Heartbeat.TABLE)) if (folder / Heartbeat.TABLE).is_file() else []
+    head = ["end diastole, frame", "end systole, frame", "at, s", "EF, %", "EDV, ml", "ESV, ml", "strain, %"]
+    return text_table(head, [[cell or UNDEFINED for cell in beat.values()] for beat in beats]) if len(beats) > 1 else ""
 
 
 def _link(folder: Path, name: str) -> str:

@@ -18,6 +18,7 @@ from medvid_core.io import write_rows
 from medvid_core.tasks import masks_of, task_of
 from medvid_standard.render import figures
 from medvid_standard.render.text import as_float, esc, section, side_by_side, tag
+from medvid_standard.report._heart_table import show_heart_table
 from medvid_standard.report._lesion_curve import show_lesion_curve
 from medvid_standard.report.evidence import Evidence
 from medvid_standard.report.names import name_number
@@ -27,7 +28,7 @@ from medvid_standard.tasks.figures import confusion_of, of_number, said
 
 def predictions_section(run: RunData, evidence: Evidence) -> str:
     """Return figures of predictions, output by output; empty for masks from which no number is measured."""
-    blocks = [*show_lesion_curve(run), *_plot_agreement(run, _list_measured(run)[:1])]
+    blocks = [*show_lesion_curve(run), *show_heart_table(run), *_plot_agreement(run, _list_measured(run)[:1])]
     if evidence.problem:
         return section("Predictions", tag("p", esc(f"Not shown: {evidence.problem}")), *blocks)
     for output in run.others if evidence.cases else ():

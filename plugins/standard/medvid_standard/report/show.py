@@ -30,6 +30,7 @@ from medvid_standard.mapping.match import Matched
 from medvid_standard.render.plots import write_figure
 from medvid_standard.render.text import as_float
 from medvid_standard.report._assessment import write_values
+from medvid_standard.report._biplane import keep_view
 from medvid_standard.report._closing import say_closing
 from medvid_standard.report._playback import TIMELINE, write_playback
 from medvid_standard.report._robustness import describe_changes, describe_findings, list_breaks
@@ -158,6 +159,7 @@ def show_predicted(predicted: Predicted) -> None:
     """Write the plot of a case's organ areas or course and, if requested, its video with the predictions."""
     if predicted.prediction is not None:
         write_values(predicted.prediction.values, predicted.folder)
+        keep_view(predicted.prediction, predicted.folder)
     has_organs = (masks := masks_of(predicted.outputs)) and len(masks.lesions) < len(masks.mask_classes) - 1
     if has_organs and predicted.masks and predicted.prediction is not None:
         write_figure(predicted.prediction.plot_curves(), predicted.folder / "areas.svg")
