@@ -23,6 +23,8 @@ from medvid.evaluation._exchanged import warn_of_exchanged_classes
 from medvid.evaluation._other_answers import score_live, score_single_frames
 from medvid.evaluation._own_test import compare_with_own_test
 from medvid.evaluation._pointing import pointing_of
+from medvid.evaluation._stated import FOLDER as STATED
+from medvid.evaluation._stated import Measured, list_stated, measure_stated
 from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
@@ -106,7 +108,17 @@ def score_model(
     check_settings(settings)
     predictor = Predictor.load(run_or_file, precision=precision)
     accelerator, loaded = predictor.accelerator, predictor.stored
-    plan = plan_evaluation(loaded, data, split, settings, by)
+    measured = None
+    try:
+        plan = plan_evaluation(loaded, data, split, settings, by)
+    except (ConfigError, DataError) as error:  # the data may still state what the model measures
+        try:
+            plan = plan_evaluation(loaded, data, split, settings, by, only_measures=True)
+        except (ConfigError, DataError):
+            raise error from None
+        if (stated := _measure(plan, predictor)) is None:
+            raise
+        plan, measured = stated
     check_processes_have_same_data(accelerator, plan.index.cases)
     copy = plan.info.calibration and loaded.file.name != MODEL_FILE
     name = _default_name(plan.composed, plan.part) + (f"-{loaded.file.stem}" if copy else "")
@@ -115,9 +127,11 @@ def score_model(
         out = from_main(accelerator, lambda: _first_free(loaded.home / name))
     with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
         try:
-            scored = _score(plan, predictor, folder)
+            scored = _score(plan, predictor, folder, measured)
             if accelerator.is_main_process:
                 _write(scored)
+            if not measured:
+                _compare_with_stated(plan, predictor, folder / STATED)
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return scored
@@ -169,8 +183,33 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
     return [row.scored for row in rows if row.scored], source
 
 
-def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
-    """Score the cases, saying what is done."""
+def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, Measured] | None:
+    """Return `measure_stated`, if the model measures anything and the data have numbers of real patients."""
+    can_measure = plan.info.preprocess or any(output.task == "segmentation" for output in plan.info.outputs)
+    is_prompted = plan.composed.config.evaluate.prompt != "none"
+    if is_prompted or plan.index.synthetic or not (can_measure and any(map(list_stated, plan.cases))):
+        return None
+    progress = Progress(predictor.accelerator.is_main_process)
+    scorer, videos, _ = _prepare(plan, predictor.accelerator, progress)
+    return measure_stated(plan, dataclasses.replace(predictor, progress=progress), videos, scorer.windows)
+
+
+def _compare_with_stated(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> None:
+    """Write a second evaluation if the data also state what the model measures. The first one stands in any case."""
+    try:
+        stated = _measure(plan, predictor)
+    except DataError as error:
+        Progress(predictor.accelerator.is_main_process).say(f"note     {error}")
+        return
+    if stated:
+        folder.mkdir(exist_ok=True)
+        compared = _score(stated[0], predictor, folder, stated[1])
+        if predictor.accelerator.is_main_process:
+            _write(compared)
+
+
+def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: Measured | None = None) -> Scored:
+    """Score the model's answers, or else what was measured in them, saying what is done."""
     accelerator, loaded, scan = predictor.accelerator, predictor.stored, predictor.scan
     progress = Progress(accelerator.is_main_process)
     scorer, videos, prepared = _prepare(plan, accelerator, progress)
@@ -195,7 +234,10 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
     _print_mapping(planned, progress)
     with progress:
         track = functools.partial(progress.track, what="evaluating")
-        rows = score_cases(loaded.model, cases, scorer, accelerator, track, cache)
+        rows = score_cases(measured or loaded.model, cases, scorer, accelerator, track, cache)
+    if measured:
+        for row in rows:
+            row |= measured.list_reasons(row["case_id"])
     set_alarms(rows, alarms)
     cautions = _find_cautions(plan, cases, dataclasses.replace(predictor, progress=progress), scorer)
     unlike = {name: caution for name, (caution, _) in cautions.items() if caution}
@@ -237,7 +279,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> Scored:
         folder=folder,
         trained=False,
         record=record,
-        model=loaded.model,
+        model=measured or loaded.model,
         cases=cases,
         rows=rows,
         scorer=scorer,
@@ -295,7 +337,8 @@ def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[
     for case, row in pairs:
         yield from unread_clips(case, row.scored)
     yield from problems(rows)
-    if bare := [row["case_id"] for row in rows if not row["scored_frames"] and "problem" not in row]:
+    explained = {row["case_id"] for row in rows if any(key.startswith(("problem", "withheld/")) for key in row)}
+    if bare := [row["case_id"] for row in rows if not row["scored_frames"] and row["case_id"] not in explained]:
         yield f"{counted(len(bare), 'case')} without a label or mask to score left out: {few(bare, 20)}"
     if unseen := unseen_classes(rows, outputs):
         yield f"no scored case holds {few(unseen)}: the result says nothing about it"
@@ -327,6 +370,7 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
         "weights_hash": weights_hash(loaded.model),
         **({"precision": "bf16"} if uses_bfloat16(loaded.model) else {}),
         **({"lesions": plan.info.lesions} if plan.info.lesions else {}),
+        **({"stated": plan.stated} if plan.stated else {}),
         "dataset": {
             "name": config.dataset.name,
             "root": config.data_root,

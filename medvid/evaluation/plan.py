@@ -15,7 +15,7 @@ from medvid.hub.runs import warn_if_unfinished
 from medvid.prediction.cautions import calibration_notes, on_rates, on_stage, on_weights
 from medvid.prediction.loading import Loaded
 from medvid.prediction.studies import describe_pooling, use_pooling, warn_of_other_views
-from medvid.prediction.videos import compose_for
+from medvid.prediction.videos import compose_for, list_videos
 from medvid.settings._adapt import STAGE, expand_stage_setting
 from medvid.settings.parsing import parse_overrides
 from medvid_core.config.resolved import ResolvedConfig
@@ -55,6 +55,7 @@ class EvaluationPlan:
         own: whether the data are the run's.
         learnt: ids of the cases that the model has learnt from.
         notes: what a reader of the result should know.
+        stated: if measurements are compared with stated values, the measured column for each of these.
     """
 
     info: ModelInfo
@@ -70,6 +71,7 @@ class EvaluationPlan:
     own: bool
     learnt: Sequence[str]
     notes: Sequence[str]
+    stated: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     def studies(self, videos: Sequence[Case]) -> list[Case]:
         """Return videos as they are scored: one case per study if answers are pooled."""
@@ -94,14 +96,24 @@ def check_other_data(info: ModelInfo, data: str, settings: Sequence[str]) -> Ind
 
 
 def plan_evaluation(
-    loaded: Loaded, data: str | None, split: str | None, settings: Sequence[str], by: Sequence[str]
+    loaded: Loaded,
+    data: str | None,
+    split: str | None,
+    settings: Sequence[str],
+    by: Sequence[str],
+    only_measures: bool = False,
 ) -> EvaluationPlan:
-    """Open the data and choose the cases; refuse early whatever can be refused."""
+    """Open the data and choose the cases; refuse early whatever can be refused.
+
+    If it ``only_measures``, the data need not hold anything that the model predicts.
+    """
     info = describe(loaded.model)
-    composed, index = _read(loaded, data, expand_stage_setting(settings, loaded.model))
+    composed, index = _read(loaded, data, expand_stage_setting(settings, loaded.model), only_measures)
     chosen = select_cases(composed, loaded, index, split, settings)
     at_home = data is None and bool(chosen.parts)
-    if matching := _match(info.outputs, dataclasses.replace(index, cases=tuple(chosen.cases)), composed, at_home):
+    scored = dataclasses.replace(index, cases=tuple(chosen.cases))
+    matching = None if only_measures else _match(info.outputs, scored, composed, at_home)
+    if matching:
         chosen = dataclasses.replace(chosen, cases=list(matching.cases))
     if chosen.own and (partial := composed.config.train.partial_classes):
         if matching:
@@ -150,12 +162,23 @@ def plan_evaluation(
     )
 
 
-def _read(loaded: Loaded, data: str | None, settings: Sequence[str]) -> tuple[ResolvedConfig, Index]:
+def _read(
+    loaded: Loaded, data: str | None, settings: Sequence[str], only_measures: bool
+) -> tuple[ResolvedConfig, Index]:
     """Return the settings and the cases. The run's own data are read as in training, even if they have been moved."""
     info, compose = describe(loaded.model), functools.partial(_compose, loaded, data)
     inheritance = Inheritance(info, data, settings, StoredRun.of_model(loaded.file).config_file)
     runs = [StoredRun(each) for each in loaded.runs] or [StoredRun.of_model(loaded.file)]
+    if only_measures:
+        return inheritance.read(compose, _index_any)
     return inheritance.read_copy(compose, runs) or inheritance.read(compose, index_data, info.outputs)
+
+
+def _index_any(composed: ResolvedConfig) -> Index:
+    try:
+        return index_data(composed)
+    except DataError:
+        return list_videos(composed)
 
 
 def _describe_unscored(index: Index, chosen: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
