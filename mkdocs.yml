@@ -86,6 +86,7 @@ nav:
       - Published weights: reference/weights.md
       - Settings of the data sets: reference/dataset-settings.md
       - Losses and metrics: reference/losses-and-metrics.md
+      - How a heart is measured: reference/cardiac-measurements.md
       - Python reference: reference/python-api.md
       - Plugin reference: reference/plugin-api.md
       - The selective scan: reference/scan.md

@@ -56,6 +56,9 @@ class Value:
 class Event:
     """Something that happens in a video, such as a beat. A subclass may add fields, and name its own `TABLE`.
 
+    It may also have a static method ``join_videos``, which gets a list of such events for each video of a study, and
+    returns the `Measurements` of them together. ``evaluate`` then compares these with a value that the study states.
+
     Attributes:
         label: what it is.
         start_frame: its first frame, counted from 0.

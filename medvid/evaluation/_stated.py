@@ -6,8 +6,9 @@ The measurements take the place of a model's numbers, so they get the metrics, p
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+import re
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -16,9 +17,9 @@ from torch import Tensor
 
 from medvid.evaluation.plan import EvaluationPlan
 from medvid.prediction.predictor import Predictor
-from medvid_core._measurements import Value
+from medvid_core._measurements import Measurements, Value
 from medvid_core.data.cases import Case
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, counted, few
 from medvid_core.inference.windows import Answers, Windows
 from medvid_core.models.info import ModelInfo
 from medvid_core.runtime.processes import create_waiting_group, gather_results
@@ -27,27 +28,44 @@ from medvid_core.specs import OutputSpec
 FOLDER = "stated"
 """Where the comparison lies within an evaluation that also has masks or labels to score."""
 
-_METRICS = ("mae", "bland-altman", "correlation", "rmse")
-_ALIASES = {"ef": "ejection_fraction", "lvef": "ejection_fraction", "lvedv": "edv", "lvesv": "esv"}
+_ALIASES = {
+    "ef": "ejection_fraction",
+    "lvef": "ejection_fraction",
+    "lvedv": "edv",
+    "lvesv": "esv",
+    "gls": "longitudinal_strain",
+}
+
+_UNITS = ("percent", "ml", "mm", "cm", "pixels")
+"""Those that the name of a column may end with."""
+
+_POSITIVE_UNITS = ("ml", "mm", "pixels", "bpm", "steps/min")
 
 
 class Measured(Answers):
-    """Answers with what was measured in each case. ``values`` holds that by case id, and by the stated name."""
+    """Answers with what was measured.
 
-    def __init__(self, info: ModelInfo, values: Mapping[str, Mapping[str, Value]]) -> None:
+    Attributes:
+        values: by case id, and by the stated name.
+        joined: the ids of the cases that stand for a whole study.
+    """
+
+    def __init__(self, info: ModelInfo, values: Mapping[str, Mapping[str, Value]], joined: Collection[str]) -> None:
         super().__init__()
         self.medvid = info
         self.values = values
+        self.joined = joined
 
     def answer(self, case: Case) -> dict[str, Tensor]:
         """Return NaN for what is withheld."""
         own = self.values[case.case_id]
         return {name: torch.tensor([math.nan if each.withheld else float(each.value)]) for name, each in own.items()}
 
-    def list_reasons(self, case_id: str) -> dict[str, str]:
-        """Return the columns that say why values of a case are withheld."""
+    def describe_case(self, case_id: str) -> dict[str, str]:
+        """Return the columns that say why values of a case are withheld, and whether they are those of its study."""
         own = self.values.get(case_id, {})
-        return {f"withheld/{name}": each.withheld for name, each in own.items() if each.withheld}
+        reasons = {f"withheld/{name}": each.withheld for name, each in own.items() if each.withheld}
+        return reasons | ({"biplane": "yes"} if case_id in self.joined else {})
 
 
 def list_stated(case: Case) -> dict[str, float]:
@@ -55,7 +73,7 @@ def list_stated(case: Case) -> dict[str, float]:
     found = {name: value for name, value in case.targets.items() if isinstance(value, float)}
     for name, text in case.metadata.items():
         with suppress(ValueError):
-            found.setdefault(name, float(text))
+            found.setdefault(name, float(text.removesuffix("%").replace(",", ".")))
     return {name: value for name, value in found.items() if math.isfinite(value) and not name.endswith("_frame")}
 
 
@@ -65,78 +83,138 @@ def measure_stated(
     """Measure the prepared videos as ``predict`` does, and return the plan of their comparison; None without one.
 
     Raises:
-        DataError: a share is stated as a fraction.
+        DataError: a column cannot be compared.
     """
     names = list(dict.fromkeys(name for case in videos for name in list_stated(case)))
-    known = next(filter(None, (_measure(predictor, case, windows) for case in videos[:3])), ()) if names else ()
+    probes = (_measure(predictor, case, windows).values for case in videos[:3])
+    known = next(filter(None, probes), ()) if names else ()
     columns = {name: value for name in names if (value := _find(name, known))}
     cases = [case for case in videos if list_stated(case).keys() & columns.keys()]
     if not cases:
         return None
     for name, value in columns.items():
-        if value.unit == "%" and all(abs(list_stated(case).get(name, 0)) <= 1 for case in cases):
-            raise DataError(f"The column {name} seems to hold fractions. State it in percent, as in 55.")
+        _check_column(name, value, [stated[name] for stated in map(list_stated, cases) if name in stated])
     processes = predictor.accelerator
     group = create_waiting_group(processes.num_processes)
-    values = {}
     with predictor.progress:
-        for case in predictor.progress.track(cases[processes.process_index :: processes.num_processes], "measuring"):
-            found = _measure(predictor, case, windows)
-            values[case.case_id] = {name: _choose(name, found) for name in columns}
-    return _plan_comparison(plan, columns, gather_results(values, processes.num_processes, group))
+        share = predictor.progress.track(cases[processes.process_index :: processes.num_processes], "measuring")
+        own = {case.case_id: _measure(predictor, case, windows) for case in share}
+    measured = gather_results(own, processes.num_processes, group)
+    joined = _join_studies(cases, measured, columns)
+    notes = [*plan.notes]
+    if others := [name for name in names if name not in columns]:
+        notes.append(f"no measurement has the name of these columns, so they are not compared: {few(others)}")
+    if joined:
+        notes.append(f"a study with two views enters once, with its biplane values ({len(joined)} in all)")
+    values = {case_id: {name: _choose(name, each.values) for name in columns} for case_id, each in measured.items()}
+    compared = _plan_comparison(replace(plan, notes=notes), columns, values)
+    return compared, Measured(compared.info, values, joined)
+
+
+def _check_column(name: str, measured: Value, numbers: Sequence[float]) -> None:
+    if measured.unit == "%" and all(abs(number) <= 1 for number in numbers):
+        raise DataError(f"The column {name} seems to hold fractions. State it in percent, as in 55.")
+    if measured.name == "longitudinal_strain" and min(numbers) > 0:
+        raise DataError(f"The column {name} seems to lack its sign. State a shortening as negative, as in -18.")
+    if _simplify(name).endswith("_cm"):
+        raise DataError(f"The column {name} is in cm. State it in mm, and name it so.")
+
+
+def _join_studies(cases: Sequence[Case], measured: dict[str, Measurements], names: Collection[str]) -> set[str]:
+    """Replace the measurements of videos that state the same values for one study; return the ids that stand for these.
+
+    A study keeps its single videos if their events cannot be joined, or give none of the stated values.
+    """
+    studies: dict[object, list[Case]] = defaultdict(list)
+    for case in cases:
+        if (study := case.study_id or case.study_uid) and measured[case.case_id].events:
+            studies[case.group_id, study, *map(list_stated(case).get, names)].append(case)
+    joined = set()
+    for first, *others in studies.values():
+        videos = [measured[case.case_id].events for case in (first, *others)]
+        together = videos[0][0].join_videos(videos)  # type: ignore[attr-defined]
+        if any(_find(name, together.values) for name in names if name in list_stated(first)):
+            measured[first.case_id] = Measurements([*together.values, *measured[first.case_id].values])
+            joined.add(first.case_id)
+            for case in others:
+                del measured[case.case_id]
+    return joined
 
 
 def _plan_comparison(
     plan: EvaluationPlan, columns: Mapping[str, Value], values: Mapping[str, Mapping[str, Value]]
-) -> tuple[EvaluationPlan, Measured]:
-    """Give each case its stated values as targets, unless the measured one is withheld. Notes count those."""
-    cases = [case for case in plan.cases if case.case_id in values]
-    notes = list(plan.notes)
+) -> EvaluationPlan:
+    """Give each case its stated values as targets, unless they cannot be compared. Notes count those."""
+    targets: dict[str, dict[str, float]] = defaultdict(dict)
+    notes = []
     for name, known in columns.items():
-        reasons = [values[case.case_id][name].withheld for case in cases if name in list_stated(case)]
         notes.append(f"the stated {name} is compared with the measured {known.column}")
+        unusable = []
+        reasons = []
+        for case in plan.cases:
+            number = list_stated(case).get(name)
+            if number is None or not _is_possible(known, number):
+                unusable += [case.case_id] if number is not None or case.metadata.get(name) else []
+            elif case.case_id in values:
+                reasons.append(values[case.case_id][name].withheld)
+                targets[case.case_id] |= {} if reasons[-1] else {name: number}
+        if unusable:
+            notes.append(f"{name} is no possible number in {counted(len(unusable), 'case')}, left out: {few(unusable)}")
         if withheld := Counter(filter(None, reasons)):
             each = "; ".join(f"{reason} ({count})" for reason, count in withheld.most_common())
             notes.append(
                 f"{name} is withheld in {withheld.total()} of {len(reasons)} cases, which enter no mean: {each}"
             )
+    if not any(targets.values()):
+        raise DataError("\n".join(["No stated value can be compared.", *notes]))
     outputs = tuple(OutputSpec(name=name, task="regression", classes=(name,)) for name in columns)
-    labelled = []
-    for case in cases:
-        given = {name for name, value in values[case.case_id].items() if not value.withheld}
-        targets = {name: number for name, number in list_stated(case).items() if name in given}
-        labelled.append(replace(case.restrict_to(outputs), targets=targets))
-    if not any(case.targets for case in labelled):
-        raise DataError("\n".join(["No stated value can be compared.", *notes[len(plan.notes) :]]))
-    info = replace(plan.info, outputs=outputs, pooling={}, form={}, calibration=(), depends_on_position=False)
+    cases = [case.restrict_to(outputs) for case in plan.cases if case.case_id in targets]
+    metrics = ("mae", "bland-altman", "correlation", "rmse")
+    if len(columns) > 1:  # the first metric is the headline, and errors in different units have no mean
+        metrics = ("correlation", "mae", "bland-altman", "rmse")
     settings = replace(plan.composed.config.evaluate, overlays=0, changed_cases=0, frames_alone=0)
-    compared = replace(
+    return replace(
         plan,
-        info=info,
-        composed=replace(plan.composed, config=replace(plan.composed.config, evaluate=settings, metrics=_METRICS)),
+        info=replace(plan.info, outputs=outputs, pooling={}, form={}, calibration=(), depends_on_position=False),
+        composed=replace(plan.composed, config=replace(plan.composed.config, evaluate=settings, metrics=metrics)),
         matching=None,
         outputs=outputs,
-        metrics=_METRICS,
-        cases=labelled,
-        notes=notes,
+        metrics=metrics,
+        cases=[replace(case, targets=targets[case.case_id]) for case in cases],
+        notes=[*plan.notes, *notes],
         stated={name: value.column for name, value in columns.items()},
     )
-    return compared, Measured(info, values)
 
 
-def _measure(predictor: Predictor, case: Case, windows: Windows) -> Sequence[Value]:
-    """Return nothing for a video that cannot be read."""
+def _is_possible(measured: Value, number: float) -> bool:
+    """Whether a stated number can be true at all. Tables often mark an unknown one with 0, -1 or 999."""
+    if measured.name == "ejection_fraction":
+        return 0 < number < 100
+    return number > 0 or measured.unit not in _POSITIVE_UNITS
+
+
+def _measure(predictor: Predictor, case: Case, windows: Windows) -> Measurements:
+    """Return the values of a video with its areas, and the events that can be joined; nothing if it cannot be read."""
     try:
-        return predictor.predict(case, windows).values
+        found = predictor.predict(case, windows)
     except DataError:
-        return ()
+        return Measurements()
+    areas = [
+        Value(_simplify(name), cell) for name, cell in found.row.items() if re.match("(larg|small)est_area_", name)
+    ]
+    return Measurements([*found.values, *areas], [event for event in found.events if hasattr(event, "join_videos")])
+
+
+def _simplify(name: str) -> str:
+    """Spell a column as medvid's tables do, so that ``EF (%)`` becomes ``ef_percent``."""
+    return "_".join(re.findall(r"[^\W_]+", name.lower().replace("%", " percent")))
 
 
 def _find(name: str, values: Iterable[Value]) -> Value | None:
     """Return the value that a column names, with or without a unit."""
-    word = name.strip().lower().replace(" ", "_").replace("-", "_")
-    words = {_ALIASES.get(each, each) for each in (word, word.removesuffix("_mm"))}
-    return next((value for value in values if value.column == word or value.name in words), None)
+    word = _simplify(name)
+    bare = re.sub(f"_({'|'.join(_UNITS)})$", "", word)
+    return next((value for value in values if value.column == word or value.name == _ALIASES.get(bare, bare)), None)
 
 
 def _choose(name: str, values: Sequence[Value]) -> Value:
@@ -144,6 +222,6 @@ def _choose(name: str, values: Sequence[Value]) -> Value:
     value = _find(name, values)
     if value is None:
         return Value(name, withheld="it was not measured" if values else "the video cannot be read")
-    if value.unit == "pixels" and not name.lower().endswith("pixels"):
-        return replace(value, withheld=value.withheld or "the pixel spacing is unknown")
+    if not value.withheld and (value.unit == "pixels") != _simplify(name).endswith("_pixels"):
+        return replace(value, withheld=f"it is measured in {value.unit}")
     return value

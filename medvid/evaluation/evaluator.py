@@ -116,7 +116,7 @@ def score_model(
             plan = plan_evaluation(loaded, data, split, settings, by, only_measures=True)
         except (ConfigError, DataError):
             raise error from None
-        if (stated := _measure(plan, predictor)) is None:
+        if any(case.mask_count for case in plan.index.cases) or (stated := _measure(plan, predictor)) is None:
             raise
         plan, measured = stated
     check_processes_have_same_data(accelerator, plan.index.cases)
@@ -128,10 +128,10 @@ def score_model(
     with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
         try:
             scored = _score(plan, predictor, folder, measured)
+            if not measured:
+                scored.record["notes"] += _compare_with_stated(plan, predictor, folder / STATED)
             if accelerator.is_main_process:
                 _write(scored)
-            if not measured:
-                _compare_with_stated(plan, predictor, folder / STATED)
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return scored
@@ -190,22 +190,26 @@ def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan
     if is_prompted or plan.index.synthetic or not (can_measure and any(map(list_stated, plan.cases))):
         return None
     progress = Progress(predictor.accelerator.is_main_process)
-    scorer, videos, _ = _prepare(plan, predictor.accelerator, progress)
+    scorer, videos, prepared = _prepare(plan, predictor.accelerator, progress)
+    lost = [Flaw.SKIPPED_CASES.mark(f"left out {name}: {reason}") for name, reason in prepared.skipped.items()]
+    plan = dataclasses.replace(plan, notes=[*plan.notes, *lost])
     return measure_stated(plan, dataclasses.replace(predictor, progress=progress), videos, scorer.windows)
 
 
-def _compare_with_stated(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> None:
-    """Write a second evaluation if the data also state what the model measures. The first one stands in any case."""
+def _compare_with_stated(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> list[str]:
+    """Write a second evaluation if the data also state what the model measures, and return a note for the first."""
     try:
         stated = _measure(plan, predictor)
     except DataError as error:
         Progress(predictor.accelerator.is_main_process).say(f"note     {error}")
-        return
-    if stated:
-        folder.mkdir(exist_ok=True)
-        compared = _score(stated[0], predictor, folder, stated[1])
-        if predictor.accelerator.is_main_process:
-            _write(compared)
+        return [str(error)]
+    if not stated:
+        return []
+    folder.mkdir(exist_ok=True)
+    compared = _score(stated[0], predictor, folder, stated[1])
+    if predictor.accelerator.is_main_process:
+        _write(compared)
+    return [f"the comparison with the stated {', '.join(stated[0].stated)} is in {folder.name}/evaluation.html"]
 
 
 def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: Measured | None = None) -> Scored:
@@ -237,7 +241,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
         rows = score_cases(measured or loaded.model, cases, scorer, accelerator, track, cache)
     if measured:
         for row in rows:
-            row |= measured.list_reasons(row["case_id"])
+            row |= measured.describe_case(row["case_id"])
     set_alarms(rows, alarms)
     cautions = _find_cautions(plan, cases, dataclasses.replace(predictor, progress=progress), scorer)
     unlike = {name: caution for name, (caution, _) in cautions.items() if caution}
@@ -265,7 +269,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
         "preprocess": prepared.record,
         "results": results,
         **score_live(rows, scorer),
-        "own_test": compare_with_own_test(plan, loaded, results),
+        "own_test": {} if measured else compare_with_own_test(plan, loaded, results),
         **baselines,
         "alarm_thresholds": alarms,
         "notes": notes,

@@ -155,7 +155,8 @@ def _read_stated(folder: StoredRun, rows: Sequence[Mapping[str, str]]) -> Iterat
         for row in rows:
             true, predicted = (float(row.get(f"{side}/{stated}") or math.nan) for side in ("true", "predicted"))
             if name in _OF_VENTRICLE and math.isfinite(true + predicted):
-                yield name, row["group_id"], true, predicted
+                is_biplane = row.get("biplane") and f"biplane/{name}" in _OF_VENTRICLE
+                yield f"biplane/{name}" if is_biplane else name, row["group_id"], true, predicted
 
 
 def _is_fair_test(folder: StoredRun) -> bool:

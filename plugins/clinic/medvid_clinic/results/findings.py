@@ -40,6 +40,7 @@ class Findings:
         in_pixels: whether the scale at the ventricle's place is unknown.
         ejection_fraction: the mean over the beats; None in the files of releases that measured only one.
         remarks: what else was measured of the heart, in words.
+        columns: the names of those values in the tables.
     """
 
     cines: list[str]
@@ -56,6 +57,7 @@ class Findings:
     in_pixels: bool = field(default=False, kw_only=True)
     ejection_fraction: float | None = field(default=None, kw_only=True)
     remarks: list[str] = field(default_factory=list, kw_only=True)
+    columns: list[str] = field(default_factory=list, kw_only=True)
 
 
 def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -> Findings:
@@ -102,9 +104,10 @@ def _add_ventricle(found: Findings, predicted: Predicted, declared: Case) -> Non
         found.beat_frames = [frame + 1 for frame in ef.frames]
         found.in_pixels = values["edv"].withheld in (Reason.NO_SCALE, Reason.CHANGED)
         found.ejection_fraction = ef.value
-        further = (value for value in prediction.values if value.title and value.name not in ("edv", "esv"))
+        further = [value for value in prediction.values if value.title and value.name not in ("edv", "esv")]
         found.remarks = [f"{value.title}: {value.describe()}." for value in further]
-        found.remarks += [*values["longitudinal_strain"].caveats, *filter(None, [ef.caution])]
+        found.remarks += dict.fromkeys(text for value in further for text in (*value.caveats, value.caution) if text)
+        found.columns = [value.column for value in further if not value.withheld]
 
 
 def list_notes(predicted: Predicted) -> list[str]:

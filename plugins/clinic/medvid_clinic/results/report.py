@@ -217,7 +217,8 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
         if not reading.reason:
             group.add_coded(quantity, round(reading.value, 1), method)
             given.append(f"biplane/{name}" if len(views) > 1 else name)
-    group.comments += warn_of_measurements(agreement, given)
+    given += views[0][0].columns if len(views) == 1 else []
+    group.comments += warn_of_measurements(agreement, dict.fromkeys(given))
     if edv.reason:
         group.comments.append(f"No {'ejection fraction or ' if ef.reason else ''}volumes: {edv.reason}.")
     for found, (cine,) in views:

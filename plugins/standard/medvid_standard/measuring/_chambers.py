@@ -24,13 +24,13 @@ def measure_wall(cavity: Bools, pixel: tuple[float, float], around: Surroundings
     piece = largest_piece(cavity)
     if piece.sum() < _SEGMENTS:
         return math.nan
-    corners, apex = find_landmarks(piece, pixel, around.towards_base)
+    corners, apex = find_landmarks(piece, pixel, around.bearings)
     (contour,), _ = cv2.findContours(piece.astype(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)
     points = contour[:, 0, ::-1] * np.array(pixel)
     first, last, top = (int(np.linalg.norm(points - each, axis=1).argmin()) for each in (*corners, apex))
     if (top - first) % len(points) > (last - first) % len(points):
         first, last = last, first
-    wall = np.roll(points, -first, axis=0)[: (last - first) % len(points) + 1]
+    wall = np.roll(points, -first, axis=0)[: (last - first - 1) % len(points) + 2]
     chosen = wall[np.linspace(0, len(wall) - 1, _SEGMENTS + 1).round().astype(int)]
     return float(np.linalg.norm(np.diff(chosen, axis=0), axis=1).sum())
 
@@ -47,7 +47,7 @@ def measure_atrium(
     if not (atrium.any() and cavity.any()):
         return np.full(DISCS + 1, math.nan), Reason.NO_ATRIUM
     points = np.argwhere(atrium) * np.array(pixel)
-    base = find_landmarks(cavity, pixel, around.towards_base)[0].mean(0)
+    base = find_landmarks(cavity, pixel, around.bearings)[0].mean(0)
     axis = points.mean(0) - base
     depths = (points - base) @ axis / max(axis @ axis, 1e-9)
     found = cut_into_discs(points, base + depths.min() * axis, base + depths.max() * axis, pixel)

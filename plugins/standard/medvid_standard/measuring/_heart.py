@@ -23,6 +23,9 @@ _STRAIN = Value(
 _RATE = Value("heart_rate", unit="bpm", title="Heart rate", decimals=0)
 _ATRIUM = Value("la_volume", unit="ml", title="Volume of the left atrium", decimals=0)
 _TOO_SLOW = "The heart beats less than 30 times a minute. If the clip is in slow motion, state its true frame rate."
+_UNEVEN = "One interval between beats is far longer than another: the rhythm is irregular, or a weak beat was not seen."
+
+BIPLANE_VIEWS = ("a2c", "a4c")
 
 _LONG_AXES = 0.1
 """The long axes of two views should differ by at most this share of the longer one, as the guideline asks."""
@@ -35,6 +38,7 @@ class Heartbeat(Event):
     Attributes:
         discs: those of both frames, [2,DISCS+1]; see `medvid_standard.measuring.ventricle.discs`.
         in_mm: whether they are in mm.
+        view: such as ``a4c``; empty if unknown.
         end_s: the time of end systole.
         strain: the change in the length of the outline, in percent.
     """
@@ -43,6 +47,7 @@ class Heartbeat(Event):
 
     discs: Floats = field(repr=False, compare=False)
     in_mm: bool
+    view: str
     end_s: float | None
     strain: float
 
@@ -59,6 +64,14 @@ class Heartbeat(Event):
             "esv_ml": round(esv, 1) if self.in_mm else None,
             "longitudinal_strain_percent": round(self.strain, 1),
         }
+
+    @staticmethod
+    def join_videos(videos: Sequence[Sequence[Heartbeat]]) -> Measurements:
+        """Return the biplane values of a study, given the beats of each video; nothing unless it has both views."""
+        usable = [beats for beats in videos if beats[0].in_mm]
+        discs = [summarise_beats(beats) for beats in usable]
+        pair = pair_views([beats[0].view for beats in usable], [each[0, DISCS] for each in discs])
+        return join_views(*(discs[place] for place in pair)) if pair else Measurements()
 
 
 def measure_ventricle(masks: PredictedMasks) -> Measurements:
@@ -123,6 +136,7 @@ def _list_beats(
             end_frame=int(frames[1]),
             discs=discs,
             in_mm=not measured.function.edv.reason,
+            view=gate.view_of(masks.case),
             end_s=None if np.isnan(end_s) else end_s,
             strain=100 * (contracted / relaxed - 1),
         )
@@ -138,7 +152,8 @@ def _measure_rate(beats: Sequence[Heartbeat], left_out: int) -> Value:
     if not len(intervals_s):
         return replace(_RATE, withheld="the frame rate is unknown")
     rate = 60 / float(np.quantile(intervals_s, 0.5, method="lower") if left_out else intervals_s.mean())
-    return replace(_RATE, value=round(rate, 1), caution=_TOO_SLOW if rate < 30 else "")
+    caution = _UNEVEN if intervals_s.max() > 1.7 * intervals_s.min() and not left_out else ""
+    return replace(_RATE, value=round(rate, 1), caution=_TOO_SLOW if rate < 30 else caution)
 
 
 def _measure_atrium(
@@ -163,6 +178,15 @@ def _measure_atrium(
 def summarise_beats(events: Sequence[Event]) -> Floats:
     """Return the mean discs [2,DISCS+1] of the beats among some events."""
     return average_discs(np.array([event.discs for event in events if isinstance(event, Heartbeat)]))
+
+
+def pair_views(views: Sequence[str], lengths: Sequence[float]) -> list[int]:
+    """Return the places of a study's two- and four-chamber view; nothing if it lacks one.
+
+    Of several videos of a view, the one with the longest axis is the least foreshortened.
+    """
+    longest = {views[place]: int(place) for place in np.argsort(lengths, kind="stable")}
+    return [longest[view] for view in BIPLANE_VIEWS] if longest.keys() >= {*BIPLANE_VIEWS} else []
 
 
 def join_views(one: Floats, other: Floats) -> Measurements:

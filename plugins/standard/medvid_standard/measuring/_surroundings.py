@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import cv2
 import numpy as np
@@ -13,10 +13,14 @@ from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data import Case, read_images
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring._sector import find_picture
+from medvid_standard.measuring.ventricle import Bearings, largest_piece
 from medvid_standard.vocabulary import term
 
 _SIDE = 192
 """The sector is sought in frames of this size."""
+
+_NARROWEST_VALVE = 0.35
+"""A shorter opening, relative to the square root of the cavity's area, does not show the mitral plane's direction."""
 
 
 @dataclass(frozen=True)
@@ -39,11 +43,11 @@ class Surroundings:
     """What is known around the cavity in one frame.
 
     Attributes:
-        towards_base: a direction from the apex to the base, as rows and columns; None if only the shape can tell.
+        bearings: how it lies.
         sector: None if the frames show none.
     """
 
-    towards_base: Floats | None = None
+    bearings: Bearings = field(default_factory=Bearings)
     sector: Sector | None = None
 
 
@@ -72,15 +76,25 @@ def find_sector(case: Case | None, shape: tuple[int, ...]) -> Sector | None:
 
 def survey_frame(classes: Array, output: OutputSpec, sector: Sector | None) -> Surroundings:
     """Find the base in the classes [H,W] of a frame: at the atrium, where the wall is open, or far from the probe."""
-    cavity = classes == find_class(output, "lv")
+    cavity = largest_piece(classes == find_class(output, "lv"))
     if not cavity.any():
         return Surroundings()
     if sector and np.count_nonzero(~sector.outside) < 1.5 * cavity.sum():  # a lone bright shape is no sector
         sector = None
-    beyond = classes == find_class(output, "la")
-    if not beyond.any() and (wall := classes == find_class(output, "myo")).any():
-        rim = cavity & ~ndimage.binary_erosion(cavity)
-        beyond = rim & ~ndimage.binary_dilation(wall, iterations=2)
-    if beyond.any():
-        return Surroundings(np.argwhere(beyond).mean(0) - np.argwhere(cavity).mean(0), sector)
-    return Surroundings(sector.direction if sector else None, sector)
+    rim = cavity & ~ndimage.binary_erosion(ndimage.binary_fill_holes(cavity))
+    atrium = largest_piece(classes == find_class(output, "la"))
+    opening = rim & ndimage.binary_dilation(atrium, iterations=3)
+    if not opening.any() and (wall := classes == find_class(output, "myo")).any():
+        opening = rim & ~ndimage.binary_dilation(wall, iterations=2)
+    if not opening.any():
+        return Surroundings(Bearings(sector.direction if sector else None), sector)
+    points = np.argwhere(opening)
+    return Surroundings(Bearings(points.mean(0) - np.argwhere(cavity).mean(0), _fit_plane(points, cavity)), sector)
+
+
+def _fit_plane(opening: Array, cavity: Bools) -> Floats | None:
+    """Return the direction of the pixels [N,2] at which a cavity opens; None unless they form a long, straight line."""
+    variances, axes = np.linalg.eigh(np.cov(opening.T, bias=True))
+    thickness, length = np.sqrt(12 * variances.clip(min=0))
+    is_plane = length > max(3 * thickness, _NARROWEST_VALVE * math.sqrt(cavity.sum()))
+    return axes[:, 1] if is_plane else None

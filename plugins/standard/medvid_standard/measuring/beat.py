@@ -80,7 +80,7 @@ def outline(
         return discs(piece, pixel), Reason.MISSING
     (box,) = ndimage.find_objects(piece.astype(np.uint8))
     filled = ndimage.binary_fill_holes(piece[box])  # papillary muscles count as cavity
-    found = discs(filled, pixel, around.towards_base)
+    found = discs(filled, pixel, around.bearings)
     if area < _IN_ONE_PIECE * mask.sum():
         return found, Reason.PIECES
     return found, Reason.CUT if is_cut_off(piece, around.sector) else ""

@@ -171,7 +171,9 @@ class Ventricle:
         spread = " to ".join(dict.fromkeys(f"{extreme(fractions or [0]):.0f}" for extreme in (min, max)))
         sentences = [
             f"This is the mean of {len(fractions)} beats, which give {spread} %." if len(fractions) > 1 else "",
-            f"Left out, since their masks fail: {counted(self.beat.left_out, 'beat')}." if self.beat.left_out else "",
+            f"Left out, since they cannot be measured: {counted(self.beat.left_out, 'beat')}."
+            if self.beat.left_out
+            else "",
             PART_OF_A_BEAT if self.may_be_partial(case) else "",
             "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
             "right: check them.",

@@ -5,8 +5,8 @@ al., Journal of the American Society of Echocardiography 2015). A mask does not 
 in mm:
 
 1. If there are several pieces, the largest is the ventricle.
-2. Base and apex lie on its first principal axis: the base is the end that the caller points to, or else the
-   straighter one.
+2. Base and apex lie on its first principal axis, and the base is the straighter end. The caller may know better: see
+   `Bearings`.
 3. The mitral plane ends in two corners, the pixels farthest towards the base and to either side: those for which height
    + `_SIDEWAYS` · width, and height - `_SIDEWAYS` · width, is largest, in coordinates of that axis. The plane may be
    tilted by 26 degrees. Its middle is the middle of the two corners.
@@ -20,7 +20,7 @@ side.
 from __future__ import annotations
 
 import math
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -34,6 +34,18 @@ from medvid_standard.vocabulary import term
 DISCS = 20
 _SIDEWAYS = 0.5
 _Volume = TypeVar("_Volume", float, Floats)
+
+
+class Bearings(NamedTuple):
+    """How a ventricle lies, as directions in rows and columns. What is None follows from its shape.
+
+    Attributes:
+        towards_base: roughly from the apex to the base.
+        along_base: that of the mitral plane.
+    """
+
+    towards_base: Floats | None = None
+    along_base: Floats | None = None
 
 
 def left_ventricle(output: OutputSpec) -> int:
@@ -56,13 +68,13 @@ def left_ventricle(output: OutputSpec) -> int:
     return found[0]
 
 
-def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], towards_base: Floats | None = None) -> Floats:
+def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], bearings: Bearings | None = None) -> Floats:
     """Return the diameters of `DISCS` discs from base to apex, then the length of the long axis, [DISCS+1].
 
     Args:
         mask: the cavity, [H,W].
         spacing: size of a pixel (row, column), in the unit of the result.
-        towards_base: a rough direction from the apex to the base, as rows and columns.
+        bearings: what its surroundings tell.
 
     Returns:
         All NaN if the mask is empty.
@@ -70,7 +82,7 @@ def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], towards_bas
     piece = largest_piece(mask)
     if not piece.any():
         return np.full(DISCS + 1, math.nan)
-    corners, apex = find_landmarks(piece, spacing, towards_base)
+    corners, apex = find_landmarks(piece, spacing, bearings or Bearings())
     return cut_into_discs(np.argwhere(piece) * np.array(spacing, np.float64), corners.mean(0), apex, spacing)
 
 
@@ -123,18 +135,22 @@ def largest_piece(mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
 
 
 def find_landmarks(
-    piece: npt.NDArray[np.bool_], spacing: tuple[float, float], towards_base: Floats | None
+    piece: npt.NDArray[np.bool_], spacing: tuple[float, float], bearings: Bearings
 ) -> tuple[Floats, Floats]:
     """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
     points = np.argwhere(piece) * np.array(spacing, np.float64)
     centred = points - points.mean(0)
-    up = np.linalg.eigh(centred.T @ centred)[1][:, 1]
+    if bearings.along_base is None:
+        up = np.linalg.eigh(centred.T @ centred)[1][:, 1]
+    else:
+        along = bearings.along_base * spacing
+        up = np.array([-along[1], along[0]]) / np.hypot(*along)
     height = centred @ up
     width = centred @ np.array([-up[1], up[0]])
-    if towards_base is None:
+    if bearings.towards_base is None:
         is_turned = _count_flat(height, width) < _count_flat(-height, width)
     else:
-        is_turned = up @ (towards_base * spacing) < 0
+        is_turned = up @ (bearings.towards_base * spacing) < 0
     height = -height if is_turned else height
     corners = points[[(height + _SIDEWAYS * width).argmax(), (height - _SIDEWAYS * width).argmax()]]
     return corners, points[((points - corners.mean(0)) ** 2).sum(1).argmax()]

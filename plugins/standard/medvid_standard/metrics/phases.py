@@ -47,7 +47,9 @@ class AtPhase(Metric):
         super().__init__(outputs)
         self.of, self.end = of(outputs), end
         self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
-        self.wall = find_class(outputs[0], "myo")
+        self.wall = (
+            None if "epicardium" in outputs[0].classes else find_class(outputs[0], "myo")
+        )  # a class keeps its part
         self.of_epicardium = of((replace(outputs[0], classes=("epicardium",)),))
         self.of_epicardium.name = "epicardium"
 

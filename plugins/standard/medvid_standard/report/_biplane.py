@@ -12,14 +12,15 @@ import numpy as np
 from medvid import Prediction
 from medvid.prediction import warn_of_measurements
 from medvid.system import hash_of
+from medvid_core import Case
 from medvid_core.io import read_json, write_json, write_rows
+from medvid_standard.formats.series import DICOM_READERS
 from medvid_standard.measuring import gate
-from medvid_standard.measuring._heart import join_views, summarise_beats
+from medvid_standard.measuring._heart import BIPLANE_VIEWS, join_views, pair_views, summarise_beats
 from medvid_standard.measuring.ventricle import DISCS
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import section
 
-_VIEWS = ("a2c", "a4c")
 _FILE = "ventricle.json"
 _COLUMNS = ("ejection_fraction_percent", "edv_ml", "esv_ml")
 
@@ -29,15 +30,28 @@ def keep_view(prediction: Prediction, folder: Path) -> None:
     case = prediction.case
     volume = next((value for value in prediction.values if value.name == "edv"), None)
     study = case.study_id or case.study_uid
-    if volume and study and gate.view_of(case) in _VIEWS:
+    if volume and study and gate.view_of(case) in BIPLANE_VIEWS:
         kept = {
-            "study": hash_of([case.group_id, study, case.metadata.get("stage", "")]),
+            "study": hash_of([case.group_id, study, case.metadata.get("stage") or _read_stress_stage(case)]),
             "view": gate.view_of(case),
             "discs": [] if volume.withheld else summarise_beats(prediction.events).tolist(),
             "withheld": volume.withheld,
+            "cautions": [*filter(None, [volume.caution]), *prediction.unused],
             "caveats": warn_of_measurements(prediction.agreement, [f"biplane/{name}" for name in _COLUMNS]),
         }
         write_json(folder / _FILE, kept)
+
+
+def _read_stress_stage(case: Case) -> str:
+    """Return what a DICOM file says of its place in a stress protocol. Views of different stages make no pair."""
+    source = case.streams["video"]
+    if source.reader not in DICOM_READERS:
+        return ""
+    import pydicom
+
+    header = pydicom.dcmread(source.paths[0], stop_before_pixels=True, force=True)
+    codes = [code.get("CodeValue") for code in header.get("StageCodeSequence") or ()]
+    return str([header.get("StageNumber"), header.get("StageName"), codes])
 
 
 def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> str:
@@ -46,16 +60,16 @@ def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> str:
     for row in rows:
         if kept := read_json(folder / row["folder"] / _FILE):
             studies[kept["study"], row.get("model", "")].append(kept | {"case_id": row["case_id"]})
-    lines = [_join(videos) for videos in studies.values() if len({each["view"] for each in videos}) == len(_VIEWS)]
+    lines = list(filter(None, map(_join, studies.values())))
     if not lines:
         return ""
     write_rows(folder / "biplane.csv", lines)
     head = ["two-chamber view", "four-chamber view", "ejection fraction, %", "EDV, ml", "ESV, ml", "remarks"]
     cells = [
         [
-            *(line[view] for view in _VIEWS),
+            *(line[view] for view in BIPLANE_VIEWS),
             *("withheld" if line[name] is None else f"{line[name]:.0f}" for name in _COLUMNS),
-            " ".join(line[kind] for kind in ("findings", "caveats")),
+            " ".join(line[kind] for kind in ("findings", "cautions", "caveats")),
         ]
         for line in lines
     ]
@@ -64,14 +78,18 @@ def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> str:
 
 
 def _join(videos: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Return the row of a study. Of several videos of a view, it takes the least foreshortened."""
-    by_length = sorted(videos, key=lambda each: each["discs"][0][DISCS] if each["discs"] else 0)
-    chosen = {each["view"]: each for each in by_length}
-    row = {view: chosen[view]["case_id"] for view in _VIEWS} | dict.fromkeys(_COLUMNS)
-    if reason := next(filter(None, (each["withheld"] for each in chosen.values())), ""):
-        return row | {"findings": f"No biplane values: in one view, {reason}.", "caveats": ""}
-    measured = join_views(*(np.array(chosen[view]["discs"]) for view in _VIEWS))
+    """Return the row of a study; nothing if it lacks a view."""
+    lengths = [each["discs"][0][DISCS] if each["discs"] else 0 for each in videos]
+    pair = [videos[place] for place in pair_views([each["view"] for each in videos], lengths)]
+    if not pair:
+        return {}
+    row = {each["view"]: each["case_id"] for each in pair} | dict.fromkeys(_COLUMNS)
+    if reason := pair[0]["withheld"] or pair[1]["withheld"]:
+        return row | {"findings": f"No biplane values: in one view, {reason}.", "cautions": "", "caveats": ""}
+    measured = join_views(*(np.array(each["discs"]) for each in pair))
     findings = measured.sentences
-    if len(videos) > len(_VIEWS):
+    if len(videos) > len(pair):
         findings.append("A view has several videos: check that these two are of the same stage of the examination.")
-    return row | measured.columns | {"findings": " ".join(findings), "caveats": " ".join(by_length[0]["caveats"])}
+    cautions = dict.fromkeys(caution for each in pair for caution in each["cautions"])
+    remarks = {"findings": findings, "cautions": cautions, "caveats": pair[0]["caveats"]}
+    return row | measured.columns | {kind: " ".join(texts) for kind, texts in remarks.items()}

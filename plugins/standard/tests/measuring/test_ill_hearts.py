@@ -14,6 +14,7 @@ from medvid_standard.measuring._heart import join_views, measure_ventricle, summ
 from medvid_standard.measuring._surroundings import survey_frame
 from medvid_standard.measuring.beat import outline
 from medvid_standard.measuring.reasons import Reason
+from medvid_standard.measuring.ventricle import find_landmarks
 
 OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "myo", "la"))
 ALONG = np.linspace(0, 1, 200)
@@ -92,6 +93,33 @@ def test_a_ventricle_that_shrinks_alike_in_all_directions_has_that_strain(angle)
     found = measure(masks, (0.6, 0.9), metadata={"ed_frame": "0", "es_frame": "1"})
     assert found.columns["longitudinal_strain_percent"] == pytest.approx(-18, abs=1.5)
     assert any("not speckle tracking" in sentence for sentence in found.sentences)
+
+
+@pytest.mark.parametrize("tilt_deg", [-40, -30, 35])
+def test_a_tilted_mitral_plane_leaves_the_strain_alone(tilt_deg):
+    rows, columns = np.indices((240, 240)) - 120
+    masks = []
+    for scale in (1, 0.82):
+        is_inside = np.hypot(rows / 90, columns / 40) < scale
+        is_beyond = rows > 35 * scale + columns * math.tan(math.radians(tilt_deg))
+        masks.append(np.uint8(is_inside * np.where(is_beyond, 3, 1)))
+    corners, _ = find_landmarks(masks[0] == 1, (1, 1), survey_frame(masks[0], OUTPUT, None).bearings)
+    assert np.linalg.norm(np.diff(corners, axis=0)) > 70
+    found = measure(masks, (0.7, 0.7), metadata={"ed_frame": "0", "es_frame": "1"})
+    assert found.columns["longitudinal_strain_percent"] == pytest.approx(-18, abs=1.5)
+
+
+def test_a_stray_piece_of_atrium_does_not_turn_the_ventricle_round():
+    mask = draw(USUAL, 90, 50, classes=(2,))
+    mask[3, 90] = 3
+    assert survey_frame(mask, OUTPUT, None).bearings.towards_base[0] > 0
+
+
+def test_a_beat_that_is_too_weak_to_be_seen_gives_the_rate_a_caution():
+    shares = contract([60, 60, 8, 60], [0.8] * 4, fps=15)
+    shapes = {share: draw(USUAL, 90 * share**0.2, 50 * share**0.4, 0, (2, 2), ()) for share in set(shares)}
+    found = measure([shapes[share] for share in shares], (2, 2), fps=15)
+    assert any("a weak beat was not seen" in sentence for sentence in found.sentences)
 
 
 @pytest.mark.parametrize(("length", "is_said"), [(86, False), (70, True)])
@@ -189,3 +217,19 @@ def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_coun
     assert any(
         f"ejection fraction was {results['bland-altman/bias']:.0f} points too high" in caveat for caveat in caveats
     )
+
+
+@pytest.mark.slow
+def test_a_study_is_compared_by_its_biplane_value_and_unusable_cells_are_named(run, tmp_path):
+    rows = ["file,group_id,study_id,view,fps,spacing_mm,age,EF (%)"]
+    for number, cell in enumerate(["48", "50%", "60-65", "999"]):
+        for view in ("a2c", "a4c"):
+            save(tmp_path / f"{view}{number}", film(number + (35 if view == "a2c" else 65))[0])
+            rows.append(f"{view}{number},p{number},s{number},{view},15,2,70,{cell}")
+    (tmp_path / "manifest.csv").write_text("\n".join(rows))
+    compared = medvid.evaluate(run, tmp_path, model=Bright())
+    assert [row["biplane"] for row in compared.table()] == ["yes", "yes"]
+    assert compared.record["results"]["mae"] < 3
+    notes = " ".join(compared.record["notes"])
+    assert "EF (%) is no possible number in 4 cases" in notes
+    assert "not compared: age" in notes
