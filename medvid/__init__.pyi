@@ -51,6 +51,7 @@ from .own.layers import FrameByFrame as FrameByFrame
 from .own.models import load_model as load_model
 from .own.models import save_model as save_model
 from .prediction._lesions import Lesion as Lesion
+from .prediction._remarks import Remark as Remark
 from .prediction._segments import Segment as Segment
 from .prediction.outcome import Prediction as Prediction
 from .prediction.predictor import Predictor as Predictor

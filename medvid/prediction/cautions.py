@@ -1,21 +1,25 @@
-"""Why a model's answer for a video may be wrong, whatever the model says. Each caution is a whole sentence."""
+"""The cautions and notes on a model's answers. The first three functions gather them for a prediction."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from itertools import zip_longest
 from typing import TYPE_CHECKING
 
+from medvid.prediction._forecasts import warn_of_horizon
+from medvid.prediction._remarks import Remark, make_remarks
+from medvid.prediction.outcome import Prediction
 from medvid_core.arrays import Floats
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, counted, few
 from medvid_core.inference.windows import CONFIDENCE
-from medvid_core.models.info import ModelInfo, answers_for
+from medvid_core.models.build import describe
+from medvid_core.models.info import NO_HEALTHY_FRAMES, ModelInfo, answers_for
 from medvid_core.plugins import registry
 from medvid_core.tasks import task_of
 
@@ -24,6 +28,40 @@ if TYPE_CHECKING:
 
 LEAST_CONFIDENCE = 0.5
 """A point with less confidence is doubtful."""
+
+
+def remark_on_model(cautions: Sequence[str]) -> list[Remark]:
+    """Return the model's cautions as remarks. A lack of healthy training frames speaks against no single mask."""
+    return [Remark("note" if text == NO_HEALTHY_FRAMES else "caution", text, of_model=True) for text in cautions]
+
+
+def remark_on_video(
+    model: nn.Module, found: Prediction, clip: ClipConfig, adaptations: Sequence[Adaptation]
+) -> list[Remark]:
+    """Say what the model did not see or could not use, what a preprocessor has found, and how the video was changed."""
+    case = found.case
+    assessments = [video.assessment for video in case.videos if video.assessment]
+    cautions = warn_of_unused(describe(model), case, clip, adaptations)
+    if found.scored:
+        cautions.append(warn_of_points(found.scored.predicted))
+        cautions += [caution for timeline in found.timelines for caution in timeline.list_cautions()]
+        cautions += warn_of_horizon(model, case, found.scored)
+    cautions += [caution for each in assessments for caution in each.cautions]
+    return [
+        *make_remarks("caution", cautions),
+        *make_remarks("finding", (finding for each in assessments for finding in each.findings)),
+        *make_remarks("note", (note_adapted(case, each.summary) for each in adaptations)),
+    ]
+
+
+def remark_on_trust(found: Prediction, difference: str) -> Iterator[Remark]:
+    """Yield what speaks against the answers as a whole; ``difference`` is the result of `unlike_training`."""
+    if difference and found.quality and not found.scored:  # the estimate decides, but it speaks only for masks
+        yield Remark("note", note_unlike(difference))
+    elif difference:
+        yield Remark("caution", difference, withholds=True)
+    if found.quality and found.quality.doubt:
+        yield Remark("caution", found.quality.caution, withholds=True)
 
 
 def unlike_in(aspects: Sequence[str], what: str = "The video") -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import io
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from html import escape
 from typing import TYPE_CHECKING, Any
@@ -18,6 +18,7 @@ from medvid.prediction._doubts import tabulate_quality
 from medvid.prediction._forecasts import Forecast, read_forecasts
 from medvid.prediction._lesions import Lesion
 from medvid.prediction._measuring import UNLIKE, ask_plugins
+from medvid.prediction._remarks import Kind, Remark, make_remarks
 from medvid.prediction._segments import Segment, Timeline, make_lesion_timeline
 from medvid.prediction.colours import palette
 from medvid_core._measurements import Event, Measurements, Value
@@ -73,6 +74,7 @@ class Prediction:
         lesions: each `Lesion` that the masks show, the surest first; none for a model of organs.
         values: each `Value` behind `measurements`, with its unit; also those that are withheld, with their reasons.
         events: each `Event` that was measured, such as a beat or a lesion.
+        remarks: each `Remark` behind `findings`, `caveats`, `cautions` and `notes`.
     """
 
     case: Case
@@ -95,6 +97,29 @@ class Prediction:
     lesions: tuple[Lesion, ...] = ()
     values: tuple[Value, ...] = ()
     events: tuple[Event, ...] = ()
+    remarks: tuple[Remark, ...] = ()
+
+    def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
+        """Return a copy with further remarks, whose texts also join the attribute of their kind."""
+        new = tuple(remarks)
+
+        def list_texts(kind: Kind) -> tuple[str, ...]:
+            return tuple(remark.text for remark in new if remark.kind == kind)
+
+        mild = (each.text for each in new if each.kind == "caution" and not (each.of_model or each.withholds))
+        return replace(
+            self,
+            remarks=(*self.remarks, *new),
+            findings=(*self.findings, *list_texts("finding")),
+            cautions=(*self.cautions, *list_texts("caution")),
+            notes=(*self.notes, *list_texts("note")),
+            unused=(*self.unused, *mild),
+        )
+
+    @property
+    def is_distrusted(self) -> bool:
+        """Whether a caution withholds measurements: the masks are doubtful, or the video is unfamiliar."""
+        return any(remark.withholds for remark in self.remarks)
 
     @property
     def event_tables(self) -> dict[str, list[dict[str, Any]]]:
@@ -154,14 +179,14 @@ class Prediction:
         answers = ask_plugins(masks, blocks)
         values = [value for answer in answers for value in answer.values]
         events = tuple(event for answer in answers for event in answer.events)
-        return replace(
+        measured = replace(
             self,
             values=(*self.values, *values),
             events=events,
             measurements={**self.measurements, **Measurements(values).columns},
-            findings=(*self.findings, *(" ".join(answer.sentences) for answer in answers if answer.sentences)),
             lesions=tuple(event for event in events if isinstance(event, Lesion)),
         )
+        return measured.add_remarks(make_remarks("finding", (" ".join(answer.sentences) for answer in answers)))
 
     def plot(self) -> Figure:
         """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""

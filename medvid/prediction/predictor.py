@@ -21,20 +21,20 @@ from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction._alarm_rule import describe_alarms
 from medvid.prediction._ensemble import Ensemble
-from medvid.prediction._forecasts import warn_of_constants, warn_of_horizon
+from medvid.prediction._forecasts import warn_of_constants
 from medvid.prediction._order import read_orders
+from medvid.prediction._remarks import make_remarks
 from medvid.prediction._segments import make_timelines
 from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
 from medvid.prediction.case_folders import CaseFolders, made_by
 from medvid.prediction.cautions import (
     calibration_notes,
-    note_adapted,
-    note_unlike,
     on_rates,
     on_stage,
+    remark_on_model,
+    remark_on_trust,
+    remark_on_video,
     unlike_training,
-    warn_of_points,
-    warn_of_unused,
 )
 from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
@@ -210,7 +210,7 @@ class Predictor:
             own = pointed.get(case.case_id)
             found = videos.predictor.predict(case, videos.windows, own, mask_probabilities=mask_probabilities)
         notes = (*videos.notes, *case.notes, *getattr(own, "notes", ()), *unread_clips(case, found.scored))
-        return replace(found, notes=(*notes, *found.notes))
+        return found.add_remarks(make_remarks("note", notes))
 
     def __repr__(self) -> str:
         outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)
@@ -405,45 +405,35 @@ class Predictor:
             blocks: the masks, after all have been taken.
             read_mask: returns the mask of a frame, for measurements.
         """
-        others, quality = without_masks(self.info.outputs), blocks.quality if blocks else None
         adaptations = [blocks.adaptation] if blocks and blocks.adaptation else self.adapt(case, windows)
-        adaptation = None if case.clips else adaptations[0]
-        scored = with_truth(case, others, self.answers(case, windows.with_adaptation(adaptation))) if others else None
-        scored = replace(scored, alarms=self.info.alarms) if scored else None
+        found = self._predict_others(case, windows, None if case.clips else adaptations[0])
         is_changed = any(each.streams for each in adaptations)
-        differs = unlike() if unlike and not is_changed else unlike_training(self.info, case, adaptations)
-        notes = [note_adapted(case, summary) for summary in dict.fromkeys(each.summary for each in adaptations)]
-        if quality and not others:  # the estimate speaks only for masks
-            notes, differs = [*notes, note_unlike(differs)], ""
-        elif quality and quality.doubt and differs:  # no class is trusted then, whatever its own estimate
-            quality = replace(quality, classes=())
-        cautions = tuple(filter(None, [differs, quality.caution if quality else ""]))
-        of_points = filter(None, [warn_of_points(scored.predicted) if scored else ""])
-        timelines = make_timelines(scored, others, read_orders(self.model), case.source_frames) if scored else []
-        of_segments = dict.fromkeys(caution for timeline in timelines for caution in timeline.list_cautions())
-        of_horizon = warn_of_horizon(self.model, case, scored) if scored else ()
-        unused = (*warn_of_unused(self.info, case, windows.clip, adaptations), *of_points, *of_segments, *of_horizon)
-        assessed = [video.assessment for video in case.videos if video.assessment]
-        unused += tuple(dict.fromkeys(caution for each in assessed for caution in each.cautions))
-        found = Prediction(
-            case=case,
-            outputs=self.info.outputs,
-            pixels=pixels,
-            scored=scored,
-            decisions=Decision.all_for(self.info, scored.predicted) if scored else (),
-            cautions=(*self.cautions(), *unused, *cautions),
-            unused=unused,
-            notes=tuple(filter(None, notes)),
-            quality=quality,
-            adaptation=adaptation,
-            timelines=timelines,
-            agreement=self.info.agreement,
-        )
-        findings = tuple(dict.fromkeys(sentence for each in assessed for sentence in each.findings))
-        found = replace(found, findings=findings)
+        difference = unlike() if unlike and not is_changed else unlike_training(self.info, case, adaptations)
+        quality = blocks.quality if blocks else None
+        if quality and quality.doubt and difference and found.scored:
+            quality = replace(quality, classes=())  # no class is trusted then, whatever its own estimate
+        found = replace(found, pixels=pixels, quality=quality)
+
+        found = found.add_remarks(remark_on_model(self.cautions()))
+        found = found.add_remarks(remark_on_video(self.model, found, windows.clip, adaptations))
+        found = found.add_remarks(remark_on_trust(found, difference))
+        if read_mask:
+            found = found.add_measurements(read_mask, found.is_distrusted, blocks)
+        return found.add_remarks(make_remarks("caveat", found.caveats))
+
+    def _predict_others(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
+        """Return the answers other than masks, with what the preprocessor has measured."""
+        found = Prediction(case=case, outputs=self.info.outputs, adaptation=adaptation, agreement=self.info.agreement)
         if case.assessment:
             found = replace(found, measurements=case.assessment.measurements, values=case.assessment.values)
-        return found.add_measurements(read_mask, unlike=bool(cautions), blocks=blocks) if read_mask else found
+        if not (others := without_masks(self.info.outputs)):
+            return found
+        answers = self.answers(case, windows.with_adaptation(adaptation))
+        scored = replace(with_truth(case, others, answers), alarms=self.info.alarms)
+        timelines = make_timelines(scored, others, read_orders(self.model), case.source_frames)
+        return replace(
+            found, scored=scored, decisions=Decision.all_for(self.info, scored.predicted), timelines=timelines
+        )
 
 
 @dataclass(frozen=True, eq=False)

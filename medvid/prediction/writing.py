@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,6 +21,7 @@ from medvid.own.network import Network
 from medvid.prediction._frame_table import write_frame_table
 from medvid.prediction._lesions import Lesion
 from medvid.prediction._positions import depends_on_position
+from medvid.prediction._remarks import Remark, make_remarks
 from medvid.prediction.case_folders import MADE, CaseFolders
 from medvid.prediction.cautions import group_remarks, unlike_lines
 from medvid.prediction.colours import palette
@@ -139,7 +141,7 @@ def predict(
         answered = [case for case, _ in ready.cases if not (case.assessment and case.assessment.refusal)]
         _check_positions(predictor, answered, videos.windows)
     windows = replace(videos.windows, watch=predictor.progress.frames)
-    job = _Job(predictor, windows, pointed, writer, video, _unlike_earlier(folders, left, predictor))
+    job = _Job(predictor, windows, pointed, writer, video, _recall_cautions(folders, left, predictor))
     _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
     predictor.leave_lineage(folders.out)
     job.finish(Path(out), unread)
@@ -151,8 +153,7 @@ class _Job:
     """Writes the predictions of one command, and keeps what is reported at its end.
 
     Attributes:
-        cautions: by case id, the cautions that concern this video alone.
-        notes: likewise, the notes.
+        remarks: by case id, those that concern this video alone.
         failed: the errors of plugins that could not show a prediction.
     """
 
@@ -161,8 +162,7 @@ class _Job:
     prompts: Mapping[str, Prompts]
     writer: Writer | None
     video: bool
-    cautions: dict[str, str]
-    notes: dict[str, tuple[str, ...]] = field(default_factory=dict)
+    remarks: dict[str, list[Remark]]
     failed: list[ReportError] = field(default_factory=list)
     reports: Observers = field(default_factory=lambda: Observers(registry()))
 
@@ -171,14 +171,12 @@ class _Job:
         if assessment := case.assessment:
             self._show("medvid_assessed", assessment=assessment, folder=folder, video=self.video)
             if assessment.refusal:
-                self.cautions[case.case_id] = own = " ".join(assessment.cautions)
-                cautions = " ".join([*self.predictor.cautions(), own])
+                self.remarks[case.case_id] = make_remarks("caution", assessment.cautions)
+                cautions = " ".join([*self.predictor.cautions(), *assessment.cautions])
                 write_rows(folder / TABLE, [assessment.row | {"cautions": cautions, "refused": "yes"}])
                 return
         predicted = self._write_files(case, folder)
-        if predicted.cautions != self.predictor.cautions():
-            self.cautions[case.case_id] = " ".join(predicted.cautions[len(self.predictor.cautions()) :])
-        self.notes[case.case_id] = (*predicted.prediction.notes, *predicted.prediction.caveats)
+        self.remarks[case.case_id] = [remark for remark in predicted.prediction.remarks if not remark.of_model]
         self.predictor.say("note", unread_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)
@@ -234,7 +232,7 @@ class _Job:
             decisions=found.decisions,
             cautions=found.cautions,
             synthetic=info.synthetic,
-            unlike=not {*found.cautions} <= {*self.predictor.cautions(), *found.unused},
+            unlike=found.is_distrusted,
             quality=found.quality,
             prediction=found,
         )
@@ -249,10 +247,13 @@ class _Job:
         if self.writer and processes.is_main_process:
             self.writer.finish()
         # this waits until all is written: a process that ends with an error ends all
-        own = {name: (self.notes.get(name, ()), self.cautions.get(name, "")) for name in (*self.notes, *self.cautions)}
-        remarks = gather_results(own, processes.num_processes, waiting)
-        self.predictor.say("note", group_remarks({name: notes for name, (notes, _) in remarks.items()}))
-        self.predictor.say("caution", unlike_lines({name: caution for name, (_, caution) in remarks.items()}))
+        remarks = gather_results(self.remarks, processes.num_processes, waiting)
+        notes = {name: [each.text for each in own if each.kind in ("note", "caveat")] for name, own in remarks.items()}
+        cautions = {
+            name: " ".join(each.text for each in own if each.kind == "caution") for name, own in remarks.items()
+        }
+        self.predictor.say("note", group_remarks(notes))
+        self.predictor.say("caution", unlike_lines(cautions))
         if (page := out / "predictions.html").is_file():
             self.predictor.progress.say(f"page     {page}")
         report_failed(unread)
@@ -296,14 +297,15 @@ def _say_start(predictor: Predictor, cases: int, left: int) -> None:
         predictor.progress.say(line)
 
 
-def _unlike_earlier(folders: CaseFolders, left: Opened, predictor: Predictor) -> dict[str, str]:
+def _recall_cautions(folders: CaseFolders, left: Opened, predictor: Predictor) -> dict[str, list[Remark]]:
     """Return by case id the cautions about single videos whose predictions are kept from an earlier command."""
     if not predictor.accelerator.is_main_process:
         return {}
-    new, always = {name for _, name in left.cases}, " ".join(predictor.cautions())
+    new = {name for _, name in left.cases}
+    of_model = re.compile("|".join(map(re.escape, predictor.cautions())))
     tables = {case.case_id: folders.out / name / TABLE for case, name in folders.opened.cases if name not in new}
     return {
-        case_id: (row.get("cautions") or "").removeprefix(always).strip()
+        case_id: make_remarks("caution", [of_model.sub("", row.get("cautions") or "").strip()])
         for case_id, table in tables.items()
         if table.is_file()
         for row in read_rows(table)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -41,7 +42,11 @@ def write_gallery(
     kind: str = "prediction",
 ) -> Path:
     """Write ``predictions.html``, or the page of another ``kind`` of result; see the hook ``medvid_listed``."""
-    cases = [(row, (row.get("cautions") or "").removeprefix(" ".join(cautions)).strip()) for row in rows]
+    of_model = re.compile("|".join(map(re.escape, cautions)))
+    caveats = {row["caveats"] for row in rows if row.get("caveats")}
+    shared_caveats = caveats if len(caveats) == 1 and len(rows) > 1 else set()
+    rows = [{**row, "caveats": ""} if shared_caveats else row for row in rows]
+    cases = [(row, of_model.sub("", row.get("cautions") or "").strip()) for row in rows]
     cases.sort(key=lambda case: (not case[1], -float(case[0].get("lesion_confidence") or 0)))
     models = list(dict.fromkeys(row["model"] for row in rows if "model" in row))
     cards = [
@@ -59,7 +64,7 @@ def write_gallery(
             lead="An answer can be wrong without a caution, too. Look at the video before you use its numbers.",
         ),
     ]
-    notes = [*cautions, *(f"No {kind} for {name}: {reason}" for name, reason in unread.items())]
+    notes = [*cautions, *shared_caveats, *(f"No {kind} for {name}: {reason}" for name, reason in unread.items())]
     title, subtitle = (
         f"{kind.capitalize()}s for {counted(len(rows), 'case')}",
         f"model {', '.join(models)}" * bool(models),

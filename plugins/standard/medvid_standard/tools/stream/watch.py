@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from medvid.prediction import unlike_in
 from medvid_core.arrays import Array
-from medvid_core.models import ModelInfo
+from medvid_core.models import NO_HEALTHY_FRAMES, ModelInfo
 from medvid_standard._adapting.form import read_form
 from medvid_standard._adapting.timeline import FLOW_CAUTION, shows_flow
 from medvid_standard.analysis.pictures import OF_FRAMES, differing, reduced, statistics
@@ -28,7 +28,9 @@ class Watch:
     """
 
     def __init__(self, info: ModelInfo, say: Callable[[str], object] = lambda _: None) -> None:
-        self.pictures, self.always, self.say = info.pictures, info.cautions(SO_FAR), say
+        self.pictures = info.pictures
+        self.always = tuple(text for text in info.cautions(SO_FAR) if text != NO_HEALTHY_FRAMES)
+        self.say = say
         self.recent, self.count, self.unlike = deque[Array](maxlen=3), 0, ""
         self._is_grey = bool(info.form) and read_form(info).is_grey
         self._flow, self._has_seen_flow = "", False
