@@ -1,7 +1,14 @@
 """How a run begins, resumes and ends.
 
-`request` turns the user's options into settings and initial weights. `trainer.train` then calls `setup` (with
-`pretrained`, `resume` and `advice`), the core's loop (`medvid_core.training.loop`), and `finish`.
+Start with `request.TrainingRequest.train`, which takes five steps:
+
+1. Look at the data (`_planner`). `_options` holds what the user has asked for, and composes the settings.
+2. Plan (`_planner`). A plugin makes the plan, and times this machine with `_rehearsal`.
+3. Fetch the weights (`_weights`).
+4. Build the session (`trainer.build_run`, and then `setup.open_session`).
+5. Train (`medvid_core.training.loop`), and then fit, score and report (`finish`).
+
+A stopped run begins at the fourth step, with its stored settings and `resume`.
 """
 
 import lazy_loader

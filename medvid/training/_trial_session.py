@@ -14,7 +14,7 @@ from medvid.cohort.preparation import Preparation
 from medvid.system import devices
 from medvid.training._description import model_info
 from medvid.training.inputs import epoch_items, plan_reading
-from medvid.training.setup import _build
+from medvid.training.setup import assemble_session, build_learner
 from medvid.training.start import Start
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
@@ -23,7 +23,6 @@ from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
 from medvid_core.errors import DataError
-from medvid_core.plugins import Observers
 from medvid_core.runs.record import Run
 from medvid_core.runtime.estimate import Clock
 from medvid_core.runtime.processes import Accelerator
@@ -46,23 +45,12 @@ def build_trial_session(composed: ResolvedConfig, cases: Sequence[Case]) -> Sess
         cases, prepared = _prepare_for_trial(preparation, cases, config, accelerator.device)
     if not (cases := [case for case in cases if _is_readable(case, clips)]):
         raise DataError("none of the videos that it tried can be used")
-    built = _build(
-        Start(composed=composed, registry=registry, directory=Path()), accelerator, info, clips, (), is_trial=True
-    )
-    built.network.to(accelerator.device)
-    session = Session(
-        **vars(built),
-        composed=composed,
-        registry=registry,
-        accelerator=accelerator,
-        run=Run(Path(), main=False),
-        data=Data(index, {"train": list(cases)}),
-        items=epoch_items(composed, cases, info, {}),
-        observers=Observers(registry, enabled=False),
-        progress=progress,
-        prepared=prepared,
-        notes=[],
-    )
+    start = Start(composed=composed, registry=registry, directory=Path())
+    learner = build_learner(start, accelerator, info, clips, (), is_trial=True)
+    learner.network.to(accelerator.device)
+    data = Data(index, {"train": list(cases)})
+    items = epoch_items(composed, cases, info, {})
+    session = assemble_session(start, accelerator, learner, data, items, prepared, progress)
     if config.train.checkpointing:  # making the strategy turns it on
         registry.manager.hook.medvid_strategy(session=session)
     share = int(config.train.batch_size) // accelerator.num_processes

@@ -1,11 +1,10 @@
-"""Build everything the training loop works with, and write the first record."""
+"""Build the session, which is everything that the training loop works with. `open_session` shows the order."""
 
 from __future__ import annotations
 
 import copy
 import dataclasses
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,26 +13,20 @@ from torch import nn
 
 from medvid.cohort._omitted import choose_omitted
 from medvid.cohort._partial import mark_unknown_classes
-from medvid.cohort._unlabelled import add_unlabelled, count_patients
-from medvid.cohort.drawn import count_masks
-from medvid.cohort.fingerprints import fingerprint, fingerprint_test, recordings
+from medvid.cohort._unlabelled import add_unlabelled
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
-from medvid.cohort.memory import Memory
 from medvid.cohort.preparation import prepare_index
-from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.evaluation._pointing import pointing_of
 from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
 from medvid.own.functions import FunctionLoss
-from medvid.settings._method import describe_method, summarise_method
 from medvid.system import devices
 from medvid.system._compiling import announce_first_call
 from medvid.system._signals import StopRequest
-from medvid.system.environment import describe_environment, get_command_line, now
-from medvid.system.nvidia import card_lines
 from medvid.training._checkpoint import load_training
 from medvid.training._description import model_info
 from medvid.training._dividing import BatchDivider
+from medvid.training._first_record import record_what_is_fitted, write_first_record
 from medvid.training._frozen import record_frozen_parts
 from medvid.training._loss_module import describe_loss_parameters, place_loss
 from medvid.training._pace import PaceWatcher
@@ -41,11 +34,11 @@ from medvid.training._partial_loss import MarginalLoss
 from medvid.training._precision import check_precision
 from medvid.training._stages import Stages
 from medvid.training._trial import try_own_code
-from medvid.training.advice import on_data, on_training
-from medvid.training.header import say_header, say_import
+from medvid.training.advice import on_training
+from medvid.training.header import say_import
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import OWN_WEIGHTS, base_of, fits_anew, initial_network
+from medvid.training.pretrained import OWN_WEIGHTS, base_of, initial_network
 from medvid.training.start import Start
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
@@ -53,17 +46,16 @@ from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
-from medvid_core.data.sharing import collector_paused
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
 from medvid_core.evaluation.scoring import Scorer, build_metrics
 from medvid_core.io import checkpoint
 from medvid_core.io.json import restored
 from medvid_core.losses.base import Loss, build_loss, segmentation_output
 from medvid_core.models.build import Base, build_model
-from medvid_core.models.info import OF_ANSWERS, ModelInfo
+from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Observers, Registry
 from medvid_core.runs.record import Run
-from medvid_core.runs.stored import FORMAT, StoredRun, initial_weights
+from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import TrackerSpec, check_tasks, resolve
@@ -100,34 +92,57 @@ def check_data(composed: ResolvedConfig, plugins: Registry) -> ModelInfo:
 def open_session(start: Start) -> Session:
     """Build everything the loop needs, and write the first record."""
     session = build_session(start)
-    accelerator, stages = session.accelerator, Stages(session)
-    session.strategy = start.registry.manager.hook.medvid_strategy(session=session) or Strategy(session)
+    stages = Stages(session)
+    _plan_steps(session, start)
+    _try_session(session, start)
+    # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
+    if start.past is not None:
+        _load_state(session)
+    write_first_record(session, is_new=start.past is None)
+    _add_completion(session, start)
+    _distribute(session, start, stages)
+    return session
+
+
+def _plan_steps(session: Session, start: Start) -> None:
+    """Set the session's ``strategy``, ``batches`` and ``method``. The hooks that choose them need the session."""
+    hook = start.registry.manager.hook
+    session.strategy = hook.medvid_strategy(session=session) or Strategy(session)
     recorded = None if start.past is None else StoredRun(start.directory).training_record.get("batch_size")
     size = recorded or session.strategy.choose_batch_size()
-    session.batches = session.plan_batches(size, accelerator.process_index, accelerator.num_processes)
-    session.method = start.registry.manager.hook.medvid_method(session=session) or session.method
+    session.batches = session.plan_batches(size, session.accelerator.process_index, session.accelerator.num_processes)
+    session.method = hook.medvid_method(session=session) or session.method
     session.optimizer.zero_grad()  # the search for a batch size leaves gradients in a loss that cannot be copied
+
+
+def _try_session(session: Session, start: Start) -> None:
+    """Collect the notes for the user, and try their own code. Only then may the loss be wrapped."""
     session.notes += on_training(session, start)
     if start.past is None:
         session.notes += [*describe_loss_parameters(session.loss), *try_own_code(session)]
     if unknown := {case.case_id: case.unknown_classes for case in session.data.splits["train"] if case.unknown_classes}:
         session.loss = MarginalLoss(session.loss, segmentation_output(session.info.outputs).name, unknown)
     session.notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
-    # everything that can be refused has been refused by now: a retry with the same --out finds no half-made run
-    if start.past is not None:
-        _load_state(session)
-    _write_start(session, new=start.past is None)
+
+
+def _add_completion(session: Session, start: Start) -> None:
+    """Set the session's ``completion``, record what follows from the initial weights, and show the notes."""
     if start.past is None:
         record_frozen_parts(session)
     if session.begun is not None:
         say_import(session.progress, session.begun, is_published=bool(start.source))
     session.completion = start.registry.manager.hook.medvid_completion(session=session) or session.completion
     if start.past is None:
-        _prepare_completion(session, start)
+        record_what_is_fitted(session, start)
     if session.base is not None:
         session.run.update(base=dataclasses.asdict(session.base))
     for line in session.notes:
         session.note(line)
+
+
+def _distribute(session: Session, start: Start, stages: Stages) -> None:
+    """Set the session's ``fit_into_memory`` and ``model``, which is the network as the processes train it together."""
+    accelerator = session.accelerator
     session.fit_into_memory = announce_first_call(BatchDivider(session, is_new=start.past is None), session.progress)
     accelerator.wait_for_everyone()
     session.model = stages.prepare_network()
@@ -137,28 +152,6 @@ def open_session(start: Start) -> Session:
                 weight.register_post_accumulate_grad_hook(_match_strides)  # type: ignore[no-untyped-call]
     if session.state.scaler and accelerator.scaler is not None:
         accelerator.scaler.load_state_dict(session.state.scaler)
-    return session
-
-
-def _prepare_completion(session: Session, start: Start) -> None:
-    """Record what a new run will fit again after training, and which weights it will keep."""
-    is_given = start.composed.origins["train.lesion_threshold"] != "default"
-    may_fit_threshold = session.config.train.lesion_threshold is None or not is_given
-    if may_fit_threshold and (lesions := getattr(session.begun, "lesions", None)):
-        session.run.update(earlier_lesions=lesions)
-    if fits_anew(start.composed, session.begun):
-        session.run.update(fits_anew=True)
-    elif start.weights and session.config.train.max_steps == 0:
-        earlier = StoredRun.of_model(start.weights).training_record
-        remarks = {key: earlier[key] for key in ("caveat", "fitted_on_validation") if key in earlier}
-        session.run.update(inherits=True, **remarks)
-        for fit in getattr(session.begun, "lost_fits", ()):
-            session.notes.append(f"not taken from --weights, since your classes or settings differ: the {fit}")
-    if session.completion.judges_network and session.config.train.patience:
-        session.notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")
-    elif session.completion.judges_network:
-        session.run.update(keeps_last=True)
-        session.notes.append("the last weights are kept, so that the validation patients can judge the network fairly")
 
 
 def _match_strides(weight: nn.Parameter) -> None:
@@ -179,26 +172,17 @@ def build_session(start: Start) -> Session:
     if start.past is None and start.composed.plan and (expected := start.composed.plan.timings.get("expected")):
         trackers["medvid:pace"] = PaceWatcher(expected, lambda line: session.note(line))
     progress = Progress(enabled=accelerator.is_main_process)
-    data, built, prepared = _open(start, accelerator, progress)
+    data, learner, prepared = _open(start, accelerator, progress)
     if config.train.unlabelled or (config.train.unlabelled is None and config.train.unlabelled_data):
         data = add_unlabelled(start.composed, data)
     if names := config.train.partial_classes:
-        splits = {part: mark_unknown_classes(cases, built.info.outputs, names) for part, cases in data.splits.items()}
+        splits = {part: mark_unknown_classes(cases, learner.info.outputs, names) for part, cases in data.splits.items()}
         data = dataclasses.replace(data, splits=splits)
     data, changes = (data, []) if start.past is None else start.past.restore_data(start.past.restore_unlabelled(data))
-    session = Session(
-        **vars(dataclasses.replace(built, scorer=dataclasses.replace(built.scorer, watch=progress.frames))),
-        composed=start.composed,
-        registry=registry,
-        accelerator=accelerator,
-        run=Run(start.directory, main=accelerator.is_main_process),
-        data=data,
-        items=_items(start, data, built.info),
-        observers=Observers(registry, enabled=False),
-        progress=progress,
-        prepared=prepared,
-        notes=[*on_precision, *changes],
+    session = assemble_session(
+        start, accelerator, learner, data, _list_clips(start, data, learner.info), prepared, progress
     )
+    session.notes += [*on_precision, *changes]
     session.stop = StopRequest()
     if accelerator.is_main_process:
         offered = registry.manager.hook.medvid_observer(session=session)
@@ -207,29 +191,55 @@ def build_session(start: Start) -> Session:
     return session
 
 
-def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[Data, _Built, Mapping[str, Any]]:
+def assemble_session(
+    start: Start,
+    accelerator: Accelerator,
+    learner: Learner,
+    data: Data,
+    items: Sequence[ClipItem],
+    prepared: Mapping[str, Any],
+    progress: Progress,
+) -> Session:
+    """Return the session of a run or of a trial. Only the process that shows its ``progress`` writes the record."""
+    scorer = dataclasses.replace(learner.scorer, watch=progress.frames)
+    return Session(
+        **vars(dataclasses.replace(learner, scorer=scorer)),
+        composed=start.composed,
+        registry=start.registry,
+        accelerator=accelerator,
+        run=Run(start.directory, main=progress.enabled),
+        data=data,
+        items=items,
+        observers=Observers(start.registry, enabled=False),
+        progress=progress,
+        prepared=prepared,
+        notes=[],
+    )
+
+
+def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[Data, Learner, Mapping[str, Any]]:
     """Open the data, build the network, and prepare the videos if it asks for that."""
     composed, parts = start.composed, start.past.parts if start.past is not None else None
     index = index_data(composed)
     check_processes_have_same_data(accelerator, index.cases)
     data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
-    info = _info(start, data)
+    info = _describe_model(start, data)
     omitted = start.past.omitted if start.past and parts else choose_omitted(data.splits, composed.config, info.outputs)
     clips, preparation = plan_reading(composed, info, data, start.registry)
-    built = _build(start, accelerator, info, clips, data.index.cases)
+    learner = build_learner(start, accelerator, info, clips, data.index.cases)
     if preparation is None:
-        return dataclasses.replace(data, omitted=omitted), built, {}
+        return dataclasses.replace(data, omitted=omitted), learner, {}
     # this may take hours: everything that can be refused without it has been refused
     index, found = prepare_index(data.index, composed, preparation, accelerator, progress, omitted)
     raw = {case.case_id: case for case in data.index.cases if case.case_id in omitted}
     data = dataclasses.replace(open_data(composed, index, {**raw, **found.cases}, parts), omitted=omitted)
-    left = _info(start, data)
+    left = _describe_model(start, data)
     if left.outputs != info.outputs:  # numbers are standardised over the training cases; some were left out
-        built = _build(start, accelerator, left, clips, data.index.cases)
-    return data, built, found.record
+        learner = build_learner(start, accelerator, left, clips, data.index.cases)
+    return data, learner, found.record
 
 
-def _items(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
+def _list_clips(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
     """Return the clips of an epoch."""
     items = epoch_items(start.composed, data.splits["train"], info, data.absent, data.omitted)
     if start.past is not None:
@@ -237,7 +247,7 @@ def _items(start: Start, data: Data, info: ModelInfo) -> Sequence[ClipItem]:
     return items
 
 
-def _info(start: Start, data: Data) -> ModelInfo:
+def _describe_model(start: Start, data: Data) -> ModelInfo:
     """Describe the model; a resumed run keeps the outputs and the way of reading that it began with."""
     info = plan_model(start.composed, data, start.registry)
     if start.composed.config.clip.adapt is not False:
@@ -249,8 +259,8 @@ def _info(start: Start, data: Data) -> ModelInfo:
 
 
 @dataclass(frozen=True)
-class _Built:
-    """Everything built from a model and its settings, whatever the videos contain."""
+class Learner:
+    """The network and all that trains and scores it, whatever the videos contain. The fields are those of `Session`."""
 
     network: nn.Module
     info: ModelInfo
@@ -265,14 +275,14 @@ class _Built:
     scorer: Scorer
 
 
-def _build(
+def build_learner(
     start: Start,
     accelerator: Accelerator,
     info: ModelInfo,
     clips: ClipPlan,
     cases: Sequence[Case],
     is_trial: bool = False,
-) -> _Built:
+) -> Learner:
     """Build the network, and everything that trains and scores it."""
     composed, config = start.composed, start.composed.config
     model, info, begun = initial_network(start, info)
@@ -292,7 +302,7 @@ def _build(
     # the factors of a short run may name layers that the user has left out
     optional = composed.method.short.settings.get("optimizer.lr_scale", ()) if composed.method else ()
     is_selection = config.train.trainable != "all"
-    return _Built(
+    return Learner(
         network=model,
         info=info,
         clips=learnt,
@@ -338,83 +348,3 @@ def _load_state(session: Session) -> None:
     except TypeError as error:
         raise CheckpointError(f"{path} is damaged or of another version: {error}.") from error
     run.forget_after(session.state.step)
-
-
-@collector_paused()
-def _write_start(session: Session, new: bool) -> None:
-    """Write configuration, splits and the record, and show the header."""
-    run, config, data = session.run, session.config, session.data
-    parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
-    unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
-    omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
-    others = unlabelled | ({"omitted": sorted(data.omitted)} if omitted else {})
-    run.begin(config.to_yaml(), parts | others, _identities(session), new)
-    parameters = list(session.network.parameters())
-    by_model, masks = count_masks(data.splits["train"])
-    method = run.record.get("method") or describe_method(session.composed)
-    variant = summarise_method(method) if method else session.info.variant
-    run.update(
-        format=FORMAT,
-        status="running",
-        directory=str(run.directory),
-        preset=config.preset,
-        **({"form": session.info.form} if session.info.form else {}),
-        **{name: True for name in OF_ANSWERS if getattr(session.info, name)},
-        seed=config.seed,
-        precision=config.train.precision,
-        batch_size=session.batches.batch_size,
-        started=run.record.get("started", now()),
-        model={
-            "name": session.info.name,
-            "version": session.info.version,
-            "parameters": sum(p.numel() for p in parameters),
-            "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
-            "trainable": session.config.train.trainable,
-            **({"variant": variant} if variant else {}),
-        },
-        **({"method": method} if method else {}),
-        dataset={
-            "name": config.dataset.name,
-            "root": config.data_root,
-            "synthetic": data.index.synthetic,
-            "cases": {part: len(cases) for part, cases in data.splits.items()},
-            **({"omitted": omitted} if omitted else {}),
-            "classes": list(session.info.outputs[0].classes),
-            "outputs": [output.to_dict() for output in session.info.outputs],
-            # a resumed run does not look at masks again
-            "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
-            "fingerprint": data.fingerprint or fingerprint(data.index),
-            "recordings": recordings(data.index),
-            "test_fingerprint": run.record.get("dataset", {}).get("test_fingerprint")
-            or fingerprint_test(data, session.info.outputs),
-            **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
-            **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
-        },
-        key_fingerprint="" if data.index.synthetic else key_fingerprint(),
-        weights=initial_weights(session.info.weights, run.record),
-        scan=session.backend,
-        preprocess=session.prepared,
-        metrics={metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics},
-        **describe_environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
-        # a resumed run keeps the command that began it
-        command=run.record.get("command", get_command_line()),
-        plan=run.record.get("plan", session.composed.plan and session.composed.plan.to_dict()),
-        origins=run.record.get("origins", session.composed.origins),
-        notes=run.record["notes"] if "notes" in run.record else on_data(session),
-    )
-    say_header(session.progress, run.record)
-    for line in card_lines(session.accelerator.device):
-        session.progress.say(line)
-    if session.state.step:
-        session.progress.say(f"resumes  at step {session.state.step}")
-
-
-def _identities(session: Session) -> Iterator[str]:
-    """Yield the JSON of what the run needs to recognise its cases later."""
-    splits = session.data.splits
-    clips = Counter(splits["train"][item.case].case_id for item in session.items)
-    cases = [case for part in splits.values() for case in part]
-    if session.data.unlabelled:
-        trained = {case.case_id for case in splits["train"]}
-        cases += [case for case in session.data.unlabelled if case.case_id not in trained]
-    yield from Memory.json_of(cases, clips, session.data.index.synthetic)

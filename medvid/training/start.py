@@ -1,4 +1,4 @@
-"""What a run starts from."""
+"""The arguments of the set-up."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from medvid_core.plugins import Registry
 
 @dataclass(frozen=True, kw_only=True)
 class Start:
-    """What a run starts from.
+    """Everything from which a session is built, once its settings are final.
 
     Attributes:
         composed: the settings of the run.

@@ -1,4 +1,4 @@
-"""A run from start to end: set up, train, finish, and say how to resume if it is interrupted."""
+"""The last two steps of a run: build its session, and train. An interrupted run says how to resume it."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from medvid.training.pretrained import start_of
 from medvid.training.resume import ResumeState
 from medvid.training.setup import open_session
 from medvid.training.start import Start
+from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.sharing import collector_restored
 from medvid_core.errors import CheckpointError, MedvidError, ReportError, StoppedError, quoted, trouble
@@ -29,8 +30,6 @@ from medvid_core.training.loop import train_loop
 from medvid_core.training.session import Session
 
 
-@collector_restored()
-@open_console("train")
 def train(
     composed: ResolvedConfig,
     registry: Registry,
@@ -40,7 +39,7 @@ def train(
     weights: Path | None = None,
     source: str | None = None,
 ) -> Run:
-    """Train, evaluate and report a model.
+    """Train, evaluate and report a model whose settings are already composed.
 
     Args:
         composed: the configuration.
@@ -57,24 +56,68 @@ def train(
     Raises:
         MedvidError: the data, the configuration or a checkpoint cannot be used.
     """
+    with build_run(composed, weights, source, out, expect_processes, resume, registry) as session:
+        train_and_finish(session)
+    return session.run
+
+
+@contextlib.contextmanager
+def build_run(
+    composed: ResolvedConfig,
+    weights: Path | None,
+    source: str | None,
+    out: Path | None,
+    expect_processes: int | None,
+    resume: Path | None = None,
+    registry: Registry | None = None,
+) -> Iterator[Session]:
+    """Reserve the folder of a run, and yield its session. The arguments are those of `train`.
+
+    The record and the observers are told how the block ends.
+    """
     composed = dataclasses.replace(composed, weights_file=weights)
     check_launcher(composed.settings, composed.origins.__getitem__)
-    accelerator = devices.create_accelerator(composed.config.train.precision)
-    wanted = resume or out or run_folder(composed.model.name, composed.dataset.name)
-    with reserved(accelerator, wanted, new=not (resume or out), check=None if resume else refuse_run) as directory:
-        devices.check_processes(accelerator.num_processes, expect_processes)
-        past = ResumeState.read(resume) if resume is not None else None
-        start = Start(
-            composed=composed, registry=registry, directory=directory, past=past, weights=weights, source=source
-        )
-        session = open_session(start)
-        try:
-            with keep_log(directory) if session.run.main else contextlib.nullcontext():
-                return _trained(session, weights, source, is_new=past is None)
-        except (CheckpointError, OSError, RuntimeError) as error:
-            if not (mishap := _mishap(error, directory)):
-                raise
-            raise MedvidError(f"{mishap} Then resume: {_resume(directory)}") from error
+    with collector_restored(), open_console("train"):
+        accelerator = devices.create_accelerator(composed.config.train.precision)
+        wanted = resume or out or run_folder(composed.model.name, composed.dataset.name)
+        with reserved(accelerator, wanted, new=not (resume or out), check=None if resume else refuse_run) as directory:
+            devices.check_processes(accelerator.num_processes, expect_processes)
+            start = Start(
+                composed=composed,
+                registry=registry or plugins.registry(),
+                directory=directory,
+                past=ResumeState.read(resume) if resume is not None else None,
+                weights=weights,
+                source=source,
+            )
+            session = open_session(start)
+            log = keep_log(directory) if session.run.main else contextlib.nullcontext()
+            with _explain_mishaps(directory), log, _record_outcome(session, start):
+                yield session
+
+
+def train_and_finish(session: Session) -> None:
+    """Run the loop, and then fit, score and report. Each phase has its own answer to a request to stop."""
+    stop = session.stop
+    stop.alone = session.accelerator.num_processes == 1
+    stop.sharded = session.config.train.shard and not stop.alone
+    stop.rescue = functools.partial(_rescue, session)
+    with stop:
+        with session.progress, _saved_if_interrupted(session), counting_failures(session):
+            train_loop(session)
+        stop.rescue = lambda _: _rescue(session, waiting=False)  # the best weights replace the last ones
+        with session.progress, stop.at_once(True):
+            finish(session)
+
+
+@contextlib.contextmanager
+def _explain_mishaps(directory: Path) -> Iterator[None]:
+    try:
+        yield
+    except (CheckpointError, OSError, RuntimeError) as error:
+        if not (mishap := _mishap(error, directory)):
+            raise
+        raise MedvidError(f"{mishap} Then resume: {_resume(directory)}") from error
 
 
 def _mishap(error: Exception, directory: Path) -> str:
@@ -92,21 +135,23 @@ def _mishap(error: Exception, directory: Path) -> str:
     return ""
 
 
-def _trained(session: Session, weights: Path | None, source: str | None, is_new: bool) -> Run:
-    """Carry out an open session, and tell the record and the observers how it has begun and ended."""
-    run, observers = session.run, session.observers
-    if run.main and is_new:
-        lineage = Lineage.of_start(weights, session.config.data_root)
-        if weights is not None or lineage.ancestors:
+@contextlib.contextmanager
+def _record_outcome(session: Session, start: Start) -> Iterator[None]:
+    """Tell the record and the observers that a run has begun, and how the block has ended."""
+    run = session.run
+    observers = session.observers
+    if run.main and start.past is None:
+        lineage = Lineage.of_start(start.weights, session.config.data_root)
+        if start.weights is not None or lineage.ancestors:
             lineage.write(run.stored)
-    if weights is not None:
-        run.update(begun_from=start_of(weights, source))
+    if start.weights is not None:
+        run.update(begun_from=start_of(start.weights, start.source))
         session.save()  # a run killed before its first checkpoint restarts from these
     cases = [case for part in session.data.splits.values() for case in part]
     observers.notify("medvid_run_started", run=run, cases=cases, clip=session.config.clip)
     status = "failed"
     try:
-        _train_and_finish(session)
+        yield
         status = "done"
     except ReportError:
         status = "done"
@@ -119,21 +164,6 @@ def _trained(session: Session, weights: Path | None, source: str | None, is_new:
         if run.main:
             observers.notify("medvid_run_ended", run=run, status=status)
     session.accelerator.wait_for_everyone()  # every process may go on to read the record
-    return run
-
-
-def _train_and_finish(session: Session) -> None:
-    """Go through both phases, each with its own answer to a request to stop."""
-    stop = session.stop
-    stop.alone = session.accelerator.num_processes == 1
-    stop.sharded = session.config.train.shard and not stop.alone
-    stop.rescue = functools.partial(_rescue, session)
-    with stop:
-        with session.progress, _saved_if_interrupted(session), counting_failures(session):
-            train_loop(session)
-        stop.rescue = lambda _: _rescue(session, waiting=False)  # the best weights replace the last ones
-        with session.progress, stop.at_once(True):
-            finish(session)
 
 
 def _stopped(session: Session) -> str:

@@ -11,7 +11,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid.training.going_on import list_data_settings
+from medvid.training._options import list_data_settings
 from medvid_core.errors import ConfigError
 from medvid_core.models import NO_HEALTHY_FRAMES
 from medvid_core.specs import OutputSpec

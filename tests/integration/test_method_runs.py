@@ -81,7 +81,7 @@ def test_a_row_may_leave_layers_out_and_further_training_keeps_the_method(medvid
     assert runs["no-Mamba"].record["origins"]["train.short_run"] == "command line"  # that of the first row
     assert "model.start=quick instead of published" in (tmp_path / "comparison.md").read_text("utf-8")
     further = TrainingRequest(weights=runs["vivim"].path, settings=["train.epochs=1"], print_config=True)
-    method = describe_method(further._composed()[0])
+    method = describe_method(further.preview_settings())
     assert method["name"] == "ovarian"
     assert method["differences"][0] == "the initial weights are those of a trained model instead of segformer-b3"
 
@@ -117,7 +117,9 @@ def offline(monkeypatch, tmp_path):
 
 def compose_walks(*words, weights=None):
     settings = ["dataset.patients=6", "train.measure=false", *words]
-    return TrainingRequest(model="two-stream", data="motion-phantom", settings=settings, weights=weights)._composed()[0]
+    return TrainingRequest(
+        model="two-stream", data="motion-phantom", settings=settings, weights=weights
+    ).preview_settings()
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ def plan(model, output, *words):
     """Return the settings of a planned command, and what its model says about itself."""
     data, size = PHANTOMS[output.task]
     request = TrainingRequest(model=model, data=data, settings=[size, *words], print_config=True)
-    composed = request._composed()[0]
+    composed = request.preview_settings()
     return composed, model_info(composed, plugins.registry(), (output,), ()).variant
 
 
@@ -87,7 +87,7 @@ def test_the_published_network_is_refused_where_it_cannot_be_planned():
 @pytest.mark.slow
 def test_the_published_network_takes_the_settings_of_the_user():
     words = ["dataset.cases=4", "train.published_network=true", "train.minutes=600", "model.details=8"]
-    composed = TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True)._composed()[0]
+    composed = TrainingRequest(model="vivim", data="echo-phantom", settings=words, print_config=True).preview_settings()
     assert (composed.config.train.method, composed.config.model.config.details) == ("paper", 8)
 
 

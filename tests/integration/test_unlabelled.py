@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 
 from medvid import FrameByFrame, open_dataset, train
 from medvid.settings import parse_overrides
-from medvid.training import Outset
+from medvid.training import PlanAndWeights
 from medvid.training._partial_loss import MarginalLoss
 from medvid_core import plugins
 from medvid_core.config import AugmentConfig
@@ -421,8 +421,8 @@ def test_the_next_round_through_annotate_keeps_the_test_patients_and_can_be_comp
 def test_folds_test_patients_seen_without_labels_rather_than_labelled_ones(taught, tmp_path):
     trained, weights = taught.run.splits["train"], taught.run.model_file
     cases = open_dataset(str(write_videos(tmp_path, [*trained, *OTHERS[:3], "n0a"]))).cases
-    assert Outset(weights).find_learnt(cases, str(tmp_path), folds=1) == {*trained, *OTHERS[:3]}
-    assert Outset(weights).find_learnt(cases, str(tmp_path), folds=3) == set(trained)
+    assert PlanAndWeights(weights).find_learnt(cases, str(tmp_path), folds=1) == {*trained, *OTHERS[:3]}
+    assert PlanAndWeights(weights).find_learnt(cases, str(tmp_path), folds=3) == set(trained)
 
 
 def test_the_report_names_videos_to_outline_and_the_command(taught, data):

@@ -37,9 +37,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``features``."""
-    registry, outset = plugins.registry(), TrainingRequest.of(arguments).initial_weights()
-    composed = compose(registry, arguments.model, arguments.data, arguments.settings, arguments.config, outset.listed)
-    fill_cache(outset.dry_session(composed, registry))
+    registry, settled = plugins.registry(), TrainingRequest.of(arguments).initial_weights()
+    composed = compose(registry, arguments.model, arguments.data, arguments.settings, arguments.config, settled.listed)
+    fill_cache(settled.dry_session(composed, registry))
 
 
 def fill_cache(session: Session) -> None:

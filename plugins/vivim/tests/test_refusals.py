@@ -19,7 +19,7 @@ def build(*words):
     """Return the network that a training with these settings would build, without its values."""
     data = ("dataset.cases=4", "dataset.frames=6", "dataset.size=[32,32]")
     request = TrainingRequest(model="vivim", data="echo-phantom", settings=(*data, *words), print_config=True)
-    config = request._composed()[0].config.model.config
+    config = request.preview_settings().config.model.config
     with torch.device("meta"):
         return create_model("vivim", outputs=[MASK], **asdict(config))
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from medvid.cohort import fingerprint, index_data, open_data
 from medvid.settings import as_word, choose_model, compose, parse_overrides
-from medvid.training import Outset, check_data
+from medvid.training import PlanAndWeights, check_data
 from medvid_core.config import ResolvedConfig
 from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.models import ModelInfo
@@ -39,7 +39,7 @@ class Contender:
     name: str
     model: str
     settings: Sequence[str]
-    outset: Outset = field(default_factory=Outset)
+    settled: PlanAndWeights = field(default_factory=PlanAndWeights)
 
 
 def train_missing(
@@ -50,7 +50,7 @@ def train_missing(
     out: Path,
     plugins: Registry,
     say: Callable[[str], None],
-    outsets: Mapping[str, Outset] | None = None,
+    outsets: Mapping[str, PlanAndWeights] | None = None,
 ) -> list[Path]:
     """Train every model with every seed into ``out/<model>/seed<k>``, except for runs that already exist.
 
@@ -74,7 +74,7 @@ def train_missing(
         ConfigError: a setting cannot be used, models predict different things, or an existing run has other settings.
     """
     names = [plugins.name_of("model", choose_model(plugins, model, settings, None)) for model in models]
-    outsets = outsets or dict.fromkeys(models, Outset())
+    outsets = outsets or dict.fromkeys(models, PlanAndWeights())
     rows = [Contender(name, model, settings, outsets[model]) for name, model in zip(names, models, strict=True)]
     check_folders(out, names)
     return [run for runs in train_rows(rows, data, seeds, out, plugins, say).values() for run in runs]
@@ -95,7 +95,7 @@ def train_rows(
     check_same_files(out, index_data(runs[0][2]).cases)
     for number, (row, directory, composed) in enumerate(runs, 1):
         name = f"{number} of {len(runs)}, {row.name} with seed {composed.config.seed}"
-        train_or_resume(directory, composed, name, plugins, say, row.outset.weights, row.outset.source)
+        train_or_resume(directory, composed, name, plugins, say, row.settled.weights, row.settled.source)
     return {name: list(of_row) for name, of_row in plans.items()}
 
 
@@ -142,14 +142,14 @@ def train_or_resume(
     try:
         if not StoredRun(directory).is_run:
             say(f"training run {name}")
-            Outset(weights, source).train(composed, plugins, out=directory)
+            PlanAndWeights(weights, source).train(composed, plugins, out=directory)
         elif StoredRun(directory).finished:
             say(f"kept     run {name}: {directory}")
         else:
             say(f"resuming run {name}")
             in_float32 = [f"{key}=no" for key in list_float32_overrides(directory, composed)]
             begun = as_begun(directory, plugins, [*places(composed), *in_float32, *moved])
-            Outset().train(begun, plugins, resume=directory)
+            PlanAndWeights().train(begun, plugins, resume=directory)
     except StoppedError as error:
         raise StoppedError(
             f"Stopped in {directory}. Resume with the same command: what is finished is kept."
@@ -171,9 +171,9 @@ def _plans(
     start = parse_overrides(rows[0].settings).get("seed", 0)
     plans: dict[str, dict[Path, ResolvedConfig]] = {}
     predicted: dict[str, tuple[OutputSpec, ...]] = {}
-    shared = _shared(compose(plugins, rows[0].model, data, rows[0].settings, plan=rows[0].outset.plan))
+    shared = _shared(compose(plugins, rows[0].model, data, rows[0].settings, plan=rows[0].settled.plan))
     for row in rows:
-        with_words = functools.partial(compose, plugins, row.model, weights=row.outset.listed, plan=row.outset.plan)
+        with_words = functools.partial(compose, plugins, row.model, weights=row.settled.listed, plan=row.settled.plan)
         info = check_data(with_words(overrides=[*row.settings, *shared]), plugins)
         check_model(info)
         predicted[row.name] = info.outputs
@@ -183,7 +183,7 @@ def _plans(
         }
         plans[row.name] = continued(asked, plugins, say)
         for directory, plan in plans[row.name].items():
-            check_settings(directory, plan, PLACES, row.outset.begun_from())
+            check_settings(directory, plan, PLACES, row.settled.begun_from())
             if has_moved(directory, plan):
                 _check_moved(directory, plan)
     first = next(iter(predicted))
@@ -232,7 +232,7 @@ def check_settings(
         directory: of the run; a run that has not started is skipped.
         composed: the current settings.
         but: keys that may differ, in addition to the trackers.
-        begun_from: the current initial weights, see `Outset.begun_from`; None for random ones.
+        begun_from: the current initial weights, see `PlanAndWeights.begun_from`; None for random ones.
 
     Raises:
         ConfigError: naming the first difference.

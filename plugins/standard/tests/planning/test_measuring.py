@@ -116,7 +116,11 @@ def stand_in(monkeypatch, tmp_path, vtus):
         monkeypatch.setattr(_rehearsal, "rehearse", rehearse)
         settings = [f"cache={tmp_path / 'cache'}", *words]
         weights = Path("random")
-        return TrainingRequest(model="unet", data=data, settings=settings, weights=weights, **options).outset().plan
+        return (
+            TrainingRequest(model="unet", data=data, settings=settings, weights=weights, **options)
+            .plan_and_fetch()
+            .plan
+        )
 
     return plan, rehearsed
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.settings import as_word, choose_model, parse_overrides
-from medvid.training import Outset, TrainingRequest
+from medvid.training import PlanAndWeights, TrainingRequest
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.plugins import registry
 from medvid_core.runs import StoredRun
@@ -81,19 +81,19 @@ def plan_contenders(table: Table, models: Sequence[str], request: TrainingReques
     ]
     begun = [min(runs_of(out, row.name).glob("seed*"), default=None) for row in rows]
     if not _is_planned(table, requests, begun):
-        starts = (Outset() if each.weights == Path(RANDOM) else each.initial_weights() for each in requests)
-        return [replace(row, outset=outset) for row, outset in zip(rows, starts, strict=True)]
+        starts = (PlanAndWeights() if each.weights == Path(RANDOM) else each.initial_weights() for each in requests)
+        return [replace(row, settled=settled) for row, settled in zip(rows, starts, strict=True)]
     clips: dict[tuple[str, object], list[str]] = {}
     planned = []
     for row, own, earlier in zip(rows, requests, begun, strict=True):
         kind = (row.model, own.given.get("train.method") or "")
         preset = ["preset=auto"] if own.weights or not own.wants_plan() else []
         settings = [*preset, *clips.get(kind, ()), *row.settings]
-        outset = replace(own, settings=settings).outset(earlier, searches=True)
-        choices = outset.plan.choices if outset.plan else ()
+        settled = replace(own, settings=settings).plan_and_fetch(earlier, searches=True)
+        choices = settled.plan.choices if settled.plan else ()
         chosen = {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED}
         clips.setdefault(kind, _spell(chosen))
-        planned.append(replace(row, settings=settings, outset=outset))
+        planned.append(replace(row, settings=settings, settled=settled))
     return planned
 
 

@@ -15,7 +15,7 @@ import torch
 
 from medvid.settings import compose
 from medvid.system import hash_of, peak_bytes
-from medvid.training import Outset, TrialStep
+from medvid.training import PlanAndWeights, TrialStep
 from medvid_core.data import ClipKey, collate, to_device
 from medvid_core.errors import is_out_of_memory
 from medvid_core.io import read_json, write_json, write_rows, write_text
@@ -69,7 +69,7 @@ def _measure_apart(row: Contender, data: str | None, file: Path) -> None:
 
 def _measure(row: Contender, data: str | None, file: Path) -> None:
     """Write the costs of a row to a file, those of inference first."""
-    session = Outset().dry_session(compose(registry(), row.model, data, row.settings), registry())
+    session = PlanAndWeights().dry_session(compose(registry(), row.model, data, row.settings), registry())
     device = session.accelerator.device
     found: dict[str, Any] = {"device": f"{device_name(device)}, threads: {torch.get_num_threads()}"}
     write_json(file, found)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from medvid.cli import add_options
 from medvid.settings import choose_model, compose_data
-from medvid.training import Outset, TrainingRequest
+from medvid.training import PlanAndWeights, TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, printable, quoted
 from medvid_core.runs import StoredRun
@@ -56,12 +56,12 @@ def run(arguments: argparse.Namespace) -> None:
     names_data = arguments.data or arguments.config or any(word.startswith("dataset") for word in arguments.settings)
     if arguments.weights and not names_data and StoredRun(arguments.weights).is_run:
         raise ConfigError("Add --data: cv does not take the data of the run in --weights, which has trained on them.")
-    registry, outset = plugins.registry(), _outset(arguments)
+    registry, settled = plugins.registry(), _plan_and_fetch(arguments)
     from medvid_standard.tools.cv.cv import CvOptions, cross_validate, explain
 
     if arguments.print_config:
         asked = arguments.model, arguments.data, arguments.settings
-        print(printable(explain(*asked, registry, arguments.config, outset.listed, outset.plan)))
+        print(printable(explain(*asked, registry, arguments.config, settled.listed, settled.plan)))
         return
     from medvid.system import create_accelerator
     from medvid_core.runtime import Progress
@@ -75,10 +75,10 @@ def run(arguments: argparse.Namespace) -> None:
         final_epochs=arguments.final_epochs,
         resamples=arguments.resamples,
         config_file=arguments.config,
-        weights=outset.weights,
-        source=outset.source,
-        listed=outset.listed,
-        plan=outset.plan,
+        weights=settled.weights,
+        source=settled.source,
+        listed=settled.listed,
+        plan=settled.plan,
     )
     progress = Progress(create_accelerator().is_main_process)
     out, found = cross_validate(
@@ -93,7 +93,7 @@ def run(arguments: argparse.Namespace) -> None:
     progress.say(f"wrote    {out / 'cv.html'}")
 
 
-def _outset(arguments: argparse.Namespace) -> Outset:
+def _plan_and_fetch(arguments: argparse.Namespace) -> PlanAndWeights:
     """Return weights and plan of all folds: planned for the first point of a grid, or as the folder was begun."""
     from medvid_standard.tools.cv.cv import usual_folder
     from medvid_standard.tools.cv.folds import DEFAULT_FOLDS
@@ -108,4 +108,4 @@ def _outset(arguments: argparse.Namespace) -> Outset:
         out = usual_folder(model.name, compose_data(plugins.registry(), arguments.data, words)[0].name)
     runs = [*StoredRun.find(out, "fold*"), *StoredRun.find(out, "grid/*/fold*")] if out else []
     first = replace(TrainingRequest.of(arguments), settings=words)
-    return first.outset(runs[0].path if runs else None, arguments.folds or DEFAULT_FOLDS, len(points) > 1)
+    return first.plan_and_fetch(runs[0].path if runs else None, arguments.folds or DEFAULT_FOLDS, len(points) > 1)

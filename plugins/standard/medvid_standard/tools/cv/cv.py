@@ -16,7 +16,7 @@ from typing import Any
 
 from medvid.settings import as_word, compose, explain_settings, read_config_file
 from medvid.system import create_accelerator, reserved
-from medvid.training import Outset, check_data
+from medvid.training import PlanAndWeights, check_data
 from medvid_core import plugins
 from medvid_core.config import ResolvedConfig
 from medvid_core.errors import ConfigError, DataError, MedvidError
@@ -159,7 +159,7 @@ def cross_validate(
                 "Settings are chosen by validation cases, and a fold has none. Give it some (a larger split.val, in "
                 "another --out), or give one value each."
             )
-        begun_from = Outset(options.weights, options.source).begun_from()
+        begun_from = PlanAndWeights(options.weights, options.source).begun_from()
         job = _Job(model, data, folder, plugins, options, progress.say, divided, begun_from)
         return folder, _validated(job, same, points, used)
 

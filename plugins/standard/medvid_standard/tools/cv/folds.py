@@ -22,7 +22,7 @@ from medvid.cohort import (
     prepare_index,
 )
 from medvid.system import create_accelerator
-from medvid.training import Outset
+from medvid.training import PlanAndWeights
 from medvid_core.config import ResolvedConfig
 from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, MedvidError
@@ -137,7 +137,7 @@ def _divided(
         count = DEFAULT_FOLDS if wanted is None else wanted
         none_drawn = not any(case.drop_model_labels().mask_count for case in cases if case.case_id in contents)
         by_model = config.evaluate.model_labelled or none_drawn
-        learnt = Outset(composed.weights_file).find_learnt(index.cases, config.data_root, count)
+        learnt = PlanAndWeights(composed.weights_file).find_learnt(index.cases, config.data_root, count)
         folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out, by_model, learnt)
         _write(path, folds)  # even if they are refused: then they can be edited
     check_classes(folds, contents, str(source), list_optional_classes(outputs))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from medvid.settings import accepts_settings, parse_overrides
-from medvid.training import Outset, TrainingRequest
+from medvid.training import PlanAndWeights, TrainingRequest
 from medvid_core import plugins
 from medvid_core.io import read_json, read_rows, write_json
 from medvid_core.plan import Choice, Plan
@@ -63,9 +63,11 @@ def test_rows_of_one_model_get_the_first_plans_clips_and_the_weights(monkeypatch
 
     def plan(request, earlier, searches):
         asked.append(request)
-        return Outset(plan=Plan((Choice("size", "", {"clip.size": (32 * len(asked),) * 2, "train.epochs": 3}),)))
+        return PlanAndWeights(
+            plan=Plan((Choice("size", "", {"clip.size": (32 * len(asked),) * 2, "train.epochs": 3}),))
+        )
 
-    monkeypatch.setattr(TrainingRequest, "outset", plan)
+    monkeypatch.setattr(TrainingRequest, "plan_and_fetch", plan)
     table = Table(summary="", rows=(Row("a"), Row("b", model="unet"), Row("c", {"model.state_size": 4})))
     request = TrainingRequest(data="echo-phantom", settings=["train.minutes=2"])
     plan_contenders(table, ["vivim"], replace(request, weights=Path("random")), tmp_path)

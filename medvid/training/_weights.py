@@ -1,0 +1,115 @@
+"""Find and download the weights that a run starts from. Imports no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from medvid.training._options import TrainingOptions
+from medvid_core import plugins
+from medvid_core.config.resolved import ResolvedConfig
+from medvid_core.config.settings import NO_PREPROCESSOR
+from medvid_core.errors import ConfigError
+from medvid_core.plan import Plan
+from medvid_core.specs import Settings, Weights
+
+if TYPE_CHECKING:
+    from medvid_core.data.cases import Case
+    from medvid_core.models.info import ModelInfo
+    from medvid_core.training.session import Session
+
+
+@dataclass(frozen=True)
+class PlanAndWeights:
+    """What must be settled before the settings of a run can be composed. Folds and seeds share it.
+
+    Attributes:
+        weights: the file of its initial weights; None for random ones.
+        source: the importer that reads it; None for a model file of medvid.
+        listed: their origin, terms and settings.
+        plan: of ``preset=auto``.
+        goes_on: whether the weights are a trained model that keeps its clips, while the rest may be planned.
+    """
+
+    weights: Path | None = None
+    source: str | None = None
+    listed: Weights | None = None
+    plan: Plan | None = None
+    goes_on: bool = False
+
+    def begun_from(self) -> dict[str, str | None] | None:
+        """Return the weights as a run records them; None for random ones."""
+        from medvid.training.pretrained import start_of
+
+        return start_of(self.weights, self.source)
+
+    def find_learnt(self, cases: Sequence[Case], root: str | None, folds: int = 1) -> set[str]:
+        """Return the ids of the cases, of the data at ``root``, that a run from these weights should not test."""
+        from medvid.cohort._lineage import Lineage
+
+        return Lineage.of_start(self.weights, root).find_untestable(cases, root, folds)
+
+    def train(
+        self,
+        composed: ResolvedConfig,
+        registry: plugins.Registry,
+        out: Path | None = None,
+        resume: Path | None = None,
+        expect_processes: int | None = None,
+    ) -> Path:
+        """Train, evaluate and report with settings that are already composed; return the folder of the run."""
+        from medvid.training.trainer import train
+
+        return train(composed, registry, out, resume, expect_processes, self.weights, self.source).directory
+
+    def dry_session(self, composed: ResolvedConfig, registry: plugins.Registry) -> Session:
+        """Return the data and the network that a training would start with, for work outside any run."""
+        from medvid.training.setup import build_session
+        from medvid.training.start import Start
+
+        composed = replace(composed, weights_file=self.weights)
+        return build_session(
+            Start(composed=composed, registry=registry, directory=Path(), weights=self.weights, source=self.source)
+        )
+
+
+def fetch_named_weights(options: TrainingOptions) -> PlanAndWeights:
+    """Find the weights that are named and, unless the settings are only printed, download them; make no plan.
+
+    Raises:
+        MedvidError: the weights cannot be found, read or downloaded.
+    """
+    if options.weights is None:
+        if options.source:
+            raise ConfigError("--source names the kind of the --weights file; give both.")
+        return PlanAndWeights()
+    model = options.model_spec
+    from medvid.hub.published import find
+
+    found = find([model], options.weights, options.source)
+    given = options.given
+    if found.trained and found.listed and options.config is None and not given.get("preset"):
+        settings = add_clips(found.listed.settings, found.trained, given)
+        return PlanAndWeights(found.path, None, replace(found.listed, settings=settings), goes_on=True)
+    return PlanAndWeights(found.path if options.print_config else found.fetch(options.yes), found.source, found.listed)
+
+
+def fetch_unlisted_weights(options: TrainingOptions, weights: Weights) -> Path:
+    """Return published weights that no model's card lists, after any download. CheckpointError: that has failed."""
+    from medvid.hub.published import Found
+    from medvid_core.weights import downloads
+
+    return Found(downloads() / weights.file, weights.source, weights, named=True).fetch(options.yes)
+
+
+def add_clips(of_network: Settings, trained: ModelInfo, given: Settings) -> Settings:
+    """Add the settings under which a trained model's clips were made, except for those that suit only its data."""
+    preprocess = {"name": NO_PREPROCESSOR, **trained.preprocess} if "preprocess.name" not in given else {}
+    settings = {f"clip.{key}": value for key, value in trained.clip_settings.items()}
+    settings |= {**{f"preprocess.{key}": value for key, value in preprocess.items()}, **of_network}
+    del settings["clip.windows"]
+    if trained.fan_crop == "mask":  # the new videos may have no fan masks
+        settings["clip.fan_crop"] = "auto"
+    return settings
