@@ -18,7 +18,7 @@ from medvid_core.data.training_clips import TrainingClips, build_loader
 from medvid_core.data.transforms import shift
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_standard.datasets.echo_phantom import index
+from medvid_standard.datasets._layouts.echo_phantom import index
 from medvid_standard.phantoms.echo import EchoPhantomConfig
 
 AUGMENT = AugmentConfig(horizontal_flip=0.5, rotation_deg=20, brightness=0.2, noise=0.02)

@@ -18,7 +18,7 @@ from medvid_standard._fitting.shrinkage_forecasts import add_interval, choose_fo
 from medvid_standard.analysis.shortcuts.columns import columns_of
 from medvid_standard.baselines.trivial import list_courses
 from medvid_standard.datasets import manifest
-from medvid_standard.datasets.manifest_config import ManifestConfig
+from medvid_standard.datasets._manifest.manifest_config import ManifestConfig
 from medvid_standard.stats._forecasting import Forecaster
 
 QUICK = {"preset": "tiny", "train.max_steps": 1, "train.workers": 0, "evaluate.overlays": 0, "train.shrink": True}

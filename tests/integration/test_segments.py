@@ -22,7 +22,7 @@ from medvid_core.data import CineInfo
 from medvid_core.evaluation import CaseRow
 from medvid_core.io import read_rows, write_rows
 from medvid_standard.analysis.finished import read_scored
-from medvid_standard.datasets.frame_labels import FrameCell
+from medvid_standard.datasets._manifest.frame_labels import FrameCell
 from medvid_standard.render import render_cards, render_timeline, time_frames
 
 OUTPUT = medvid.OutputSpec(name="phase", task="frame_classification", classes=("cut", "sew", "wash"))

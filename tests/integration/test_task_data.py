@@ -14,7 +14,7 @@ from PIL import Image
 
 from medvid_core.specs import OutputSpec
 from medvid_standard.analysis.finished import read_finished, read_scored
-from medvid_standard.datasets import motion_phantom
+from medvid_standard.datasets._layouts import motion_phantom
 from medvid_standard.metrics.anomaly import choose_alarms
 from medvid_standard.tools.compare.compare import compare
 

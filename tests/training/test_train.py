@@ -198,7 +198,7 @@ def plain_loop(words):
     from medvid_core.data.sampling import ClipKey, epoch_order, steps_per_epoch
     from medvid_core.data.training_clips import TrainingClips
     from medvid_core.training.step import compute_step_seed
-    from medvid_standard.datasets.echo_phantom import index
+    from medvid_standard.datasets._layouts.echo_phantom import index
 
     composed = compose(registry(), "unet", None, words)
     config = composed.config

@@ -36,7 +36,7 @@ from medvid_core.io.tables import read_rows, write_rows
 from medvid_deploy.serve.clips import Clip
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.trial import Trial
-from medvid_standard.datasets import unlabelled
+from medvid_standard.datasets._layouts import unlabelled
 from medvid_standard.formats import dicom, stored
 from medvid_standard.formats.burned_in import Marks
 from medvid_standard.metrics.findings import Finding

@@ -32,7 +32,8 @@ from medvid_core.inference import Quality
 from medvid_core.models.build import create_model, planned, save_model
 from medvid_core.models.info import Calibration, ModelInfo
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets import manifest, predicted
+from medvid_standard.datasets import manifest
+from medvid_standard.datasets._layouts import predicted
 from medvid_standard.prepare.staged import Staged
 from medvid_standard.prepare.stages import Made, Stage
 

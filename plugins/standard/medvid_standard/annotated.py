@@ -25,9 +25,9 @@ from medvid_core.io import read_json, upgraded, write_json
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tasks import masks_of
+from medvid_standard.datasets._layouts.videos import can_read as has_mask_files
 from medvid_standard.datasets.folders import make_index, require_folder
 from medvid_standard.datasets.manifest import NOTHING_TO_LEARN
-from medvid_standard.datasets.videos import can_read as has_mask_files
 
 if TYPE_CHECKING:
     from medvid_core.specs import DatasetSpec

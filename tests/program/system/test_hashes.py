@@ -36,7 +36,7 @@ def test_a_reader_may_move_within_its_package():
     assert plain(source) == {"reader": "lab:read", "options": {"seed": 3}}
     assert hash_of(source) == hash_of(replace(source, reader="lab.new:read"))
     assert hash_of(source) != hash_of(replace(source, reader="other.new:read"))
-    assert plain(Source(reader="medvid_standard.datasets.echo_phantom:read_echo")) == {"reader": "read_echo"}
+    assert plain(Source(reader="medvid_standard.datasets._layouts.echo_phantom:read_echo")) == {"reader": "read_echo"}
 
 
 def test_no_two_readers_of_ours_have_one_name():

@@ -12,7 +12,7 @@ from medvid_core.arrays import Floats
 from medvid_core.data import Case, pack_history
 from medvid_standard._fitting.patients import divide_patients
 from medvid_standard.baselines.trivial import list_courses
-from medvid_standard.datasets.visit_times import DAY_S
+from medvid_standard.datasets._manifest.visit_times import DAY_S
 from medvid_standard.stats._forecasting import COVERAGE, Forecaster, fit_mixed
 from medvid_standard.stats.mixed_model import Course
 from medvid_standard.tasks._shrinking import unpack_course

@@ -11,7 +11,7 @@ from medvid_core.errors import DataError, few
 from medvid_standard.annotations._skeletons import SEPARATOR
 from medvid_standard.annotations.shapes import Clicks
 from medvid_standard.annotations.videos import AnnotatedVideo
-from medvid_standard.datasets.points import keep_in_picture
+from medvid_standard.datasets._manifest.points import keep_in_picture
 
 _BY_MODEL = "points that a model has placed are learnt and scored like all others: check them in the annotation tool"
 

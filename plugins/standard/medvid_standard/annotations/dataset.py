@@ -33,13 +33,13 @@ from medvid_standard.annotations.videos import (
     holds_annotations,
     list_videos,
 )
-from medvid_standard.datasets import class_folders
-from medvid_standard.datasets._deeplabcut import BLOCKS, ONE_RECORDING, build_picture_cases
+from medvid_standard.datasets._layouts import class_folders
+from medvid_standard.datasets._layouts.deeplabcut import BLOCKS, ONE_RECORDING, build_picture_cases
+from medvid_standard.datasets._layouts.ovarian import read_cases
+from medvid_standard.datasets._manifest.manifest_rows import manifests_in
 from medvid_standard.datasets._stills import STILLS
 from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import make_index, require_folder
-from medvid_standard.datasets.manifest_rows import manifests_in
-from medvid_standard.datasets.ovarian import read_cases
 
 LAYOUT = "videos or folders of frames, and the files that an annotation tool has exported for them"
 READER = f"{__name__}:read_drawn"

@@ -25,7 +25,7 @@ from medvid_core.errors import DataError, few
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.picture_clips import CONTAINERS, UPLOAD_PREFIX, parse_picture_name
-from medvid_standard.datasets import mask_numbers
+from medvid_standard.datasets._masks import mask_numbers
 from medvid_standard.formats import series
 
 Name = tuple[str, ...]

@@ -11,8 +11,8 @@ from pathlib import Path
 from medvid_core.data import Case, stem
 from medvid_standard.annotations import cvat
 from medvid_standard.annotations.files import AnnotationFile, recognised
+from medvid_standard.datasets._manifest.manifest_rows import SPLITS
 from medvid_standard.datasets._stills import STILLS, find_numbered_folder
-from medvid_standard.datasets.manifest_rows import SPLITS
 from medvid_standard.datasets.media import Media
 
 CONTAINERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", "default", "data", *SPLITS))

@@ -14,7 +14,7 @@ from medvid_core.errors import DataError
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import Mask, Shape, Size
-from medvid_standard.datasets.mask_nrrd import grid_of, place_nrrd
+from medvid_standard.datasets._masks.mask_nrrd import grid_of, place_nrrd
 from medvid_standard.formats import nrrd
 from medvid_standard.formats.nrrd_segments import labelled, segments, time_axis
 from medvid_standard.formats.nrrd_storage import Header, header

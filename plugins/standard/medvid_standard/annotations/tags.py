@@ -12,10 +12,10 @@ from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
 from medvid_standard.annotations.drawings import Tag
 from medvid_standard.annotations.videos import AnnotatedVideo
-from medvid_standard.datasets._events.marks import SLACK_FRAMES, Mark, Track, join_marks, place_track
-from medvid_standard.datasets._events.outputs import label_frames
-from medvid_standard.datasets._events.spans import Span
-from medvid_standard.datasets._events.unmarked import NEARLY_ALL, MarkedVideo
+from medvid_standard.datasets._manifest.events.marks import SLACK_FRAMES, Mark, Track, join_marks, place_track
+from medvid_standard.datasets._manifest.events.outputs import label_frames
+from medvid_standard.datasets._manifest.events.spans import Span
+from medvid_standard.datasets._manifest.events.unmarked import NEARLY_ALL, MarkedVideo
 from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import class_order
 

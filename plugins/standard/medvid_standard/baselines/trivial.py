@@ -18,7 +18,7 @@ from medvid_core.errors import DataError
 from medvid_core.inference import Answers
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, task_of, without_masks
-from medvid_standard.datasets.visits import SERIES
+from medvid_standard.datasets._manifest.visits import SERIES
 from medvid_standard.stats._forecasting import extend_line
 from medvid_standard.stats.mixed_model import Course, fit
 

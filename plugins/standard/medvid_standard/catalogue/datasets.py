@@ -10,12 +10,13 @@ from medvid_standard.catalogue.common import DENSE_TASKS, LICENSE, TASKS
 @hookimpl
 def medvid_datasets() -> list[DatasetSpec]:
     """The built-in phantoms and the supported data layouts."""
-    module, drawn = "medvid_standard.datasets", "medvid_standard.annotations.dataset"
+    layouts = "medvid_standard.datasets._layouts"
+    drawn = "medvid_standard.annotations.dataset"
     return [
         DatasetSpec(
             name="echo-phantom",
             tasks=DENSE_TASKS,
-            index=f"{module}.echo_phantom:index",
+            index=f"{layouts}.echo_phantom:index",
             config="medvid_standard.phantoms.echo:EchoPhantomConfig",
             card=Card(
                 summary="Beating hearts in ultrasound, drawn on the fly: nothing to download", code_license="Apache-2.0"
@@ -24,7 +25,7 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="echo-landmarks",
             tasks=("points",),
-            index=f"{module}.echo_phantom:landmarks",
+            index=f"{layouts}.echo_phantom:landmarks",
             config="medvid_standard.phantoms.echo:EchoPhantomConfig",
             card=Card(
                 summary="The same hearts, with apex and mitral annulus of the left ventricle marked in every frame",
@@ -34,7 +35,7 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="segment-phantom",
             tasks=DENSE_TASKS,
-            index=f"{module}.echo_phantom:segments",
+            index=f"{layouts}.echo_phantom:segments",
             config="medvid_standard.phantoms.segments:SegmentPhantomConfig",
             card=Card(
                 summary="Hearts in which one wall segment may stand still; no single frame shows which one",
@@ -44,7 +45,7 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="motion-phantom",
             tasks=("classification", "regression", "anomaly", "frame_classification"),
-            index=f"{module}.motion_phantom:index",
+            index=f"{layouts}.motion_phantom:index",
             config="medvid_standard.phantoms.motion:MotionPhantomConfig",
             card=Card(
                 summary="Beating hearts with questions that only motion can answer: order of frames, ejection "
@@ -55,7 +56,7 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="gait-phantom",
             tasks=("classification",),
-            index=f"{module}.gait_phantom:index",
+            index=f"{layouts}.gait_phantom:index",
             config="medvid_standard.phantoms.gait:GaitPhantomConfig",
             card=Card(
                 summary="People who walk across a room, seen from the side: those with a spinal deformity lean "
@@ -66,9 +67,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="vtus",
             tasks=DENSE_TASKS,
-            can_read=f"{module}.vtus:can_read",
-            index=f"{module}.vtus:index",
-            config=f"{module}.vtus:VTUSConfig",
+            can_read=f"{layouts}.vtus:can_read",
+            index=f"{layouts}.vtus:index",
+            config=f"{layouts}.vtus:VTUSConfig",
             # few sweeps, each of one nodule in one place: without augmentation a network learns the place
             defaults={
                 "clip.sampling": "dense",
@@ -90,9 +91,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="buv",
             tasks=("segmentation", "classification"),
-            can_read=f"{module}.buv:can_read",
-            index=f"{module}.buv:index",
-            config=f"{module}.buv:BUVConfig",
+            can_read=f"{layouts}.buv:can_read",
+            index=f"{layouts}.buv:index",
+            config=f"{layouts}.buv:BUVConfig",
             card=Card(
                 summary="Breast ultrasound: rawframes/<diagnosis>/<case>/*.png, masks/<diagnosis>/<case>/*.png.",
                 paper="Li et al., Rethinking breast lesion segmentation in ultrasound, MICCAI 2022 (63 videos)",
@@ -102,9 +103,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="polyps",
             tasks=DENSE_TASKS,
-            can_read=f"{module}.polyps:can_read",
-            index=f"{module}.polyps:index",
-            config=f"{module}.polyps:PolypsConfig",
+            can_read=f"{layouts}.polyps:can_read",
+            index=f"{layouts}.polyps:index",
+            config=f"{layouts}.polyps:PolypsConfig",
             card=Card(
                 summary="Polyp videos: <video>/{Frame,GT}/*, or {Frame,GT}/<video>/* as CVC-612-TV and SUN-SEG.",
                 paper="Ji et al., PNS-Net, MICCAI 2021 (CVC-300-TV, CVC-612-V, CVC-612-T); Ji et al., Video polyp "
@@ -116,9 +117,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="ovarian",
             tasks=DENSE_TASKS,
-            can_read=f"{module}.ovarian:can_read",
-            index=f"{module}.ovarian:index",
-            config=f"{module}.ovarian:OvarianConfig",
+            can_read=f"{layouts}.ovarian:can_read",
+            index=f"{layouts}.ovarian:index",
+            config=f"{layouts}.ovarian:OvarianConfig",
             defaults={"clip.sampling": "all"},
             card=Card(
                 summary="One mask file per class: <case>/<number>_frame.png, <number>_<class>.png, fan.png.",
@@ -129,9 +130,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="vos",
             tasks=DENSE_TASKS,
-            can_read=f"{module}.vos:can_read",
-            index=f"{module}.vos:index",
-            config=f"{module}.vos:VOSConfig",
+            can_read=f"{layouts}.vos:can_read",
+            index=f"{layouts}.vos:index",
+            config=f"{layouts}.vos:VOSConfig",
             card=Card(
                 summary="Frames and sparse masks: JPEGImages/<case>/*, Annotations/<case>/*.png, ImageSets/*.txt.",
                 code_license="Apache-2.0",
@@ -140,11 +141,11 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="videos",
             tasks=DENSE_TASKS,
-            can_read=f"{module}.videos:recognises",
-            index=f"{module}.videos:index",
-            unlabelled=f"{module}.unlabelled:index",
-            loose=f"{module}.unlabelled:find_loose",
-            config=f"{module}.videos:VideosConfig",
+            can_read=f"{layouts}.videos:recognises",
+            index=f"{layouts}.videos:index",
+            unlabelled=f"{layouts}.unlabelled:index",
+            loose=f"{layouts}.unlabelled:find_loose",
+            config=f"{layouts}.videos:VideosConfig",
             card=Card(
                 summary="Video files, each with a mask video name_mask.* or a folder name_mask/ beside it.",
                 code_license="Apache-2.0",
@@ -153,11 +154,11 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="paired",
             tasks=DENSE_TASKS,
-            can_read=f"{module}._paired:can_read",
-            hint=f"{module}._boxes:explain_boxes",
-            index=f"{module}._paired:index",
-            unlabelled=f"{module}._paired:list_unlabelled",
-            config=f"{module}.videos:VideosConfig",
+            can_read=f"{layouts}.paired:can_read",
+            hint=f"{layouts}.boxes:explain_boxes",
+            index=f"{layouts}.paired:index",
+            unlabelled=f"{layouts}.paired:list_unlabelled",
+            config=f"{layouts}.videos:VideosConfig",
             card=Card(
                 summary="Stills, frames or videos with masks: images/ beside masks/, or NAME.png beside NAME_mask.png.",
                 code_license=LICENSE,
@@ -166,9 +167,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="predicted-masks",
             tasks=DENSE_TASKS,
-            can_read=f"{module}.predicted:can_read",
-            index=f"{module}.predicted:index",
-            config=f"{module}.predicted:PredictedConfig",
+            can_read=f"{layouts}.predicted:can_read",
+            index=f"{layouts}.predicted:index",
+            config=f"{layouts}.predicted:PredictedConfig",
             card=Card(
                 summary="The masks that medvid-run predict wrote, used as model-labelled masks of their videos.",
                 code_license=LICENSE,
@@ -177,11 +178,11 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="manifest",
             tasks=TASKS,
-            can_read=f"{module}.manifest:can_read",
-            hint=f"{module}.manifest:hint",
-            index=f"{module}.manifest:index",
-            unlabelled=f"{module}.manifest:unlabelled",
-            config=f"{module}.manifest:ManifestConfig",
+            can_read="medvid_standard.datasets.manifest:can_read",
+            hint="medvid_standard.datasets.manifest:hint",
+            index="medvid_standard.datasets.manifest:index",
+            unlabelled="medvid_standard.datasets.manifest:unlabelled",
+            config="medvid_standard.datasets.manifest:ManifestConfig",
             card=Card(
                 summary="A CSV table: file, mask, label, frame_labels, anomaly, points or numbers, group_id, split …",
                 code_license="Apache-2.0",
@@ -205,9 +206,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="deeplabcut",
             tasks=("points",),
-            can_read=f"{module}._deeplabcut:can_read",
+            can_read=f"{layouts}.deeplabcut:can_read",
             sidecars=True,
-            index=f"{module}._deeplabcut:index",
+            index=f"{layouts}.deeplabcut:index",
             card=Card(summary="The labelled pictures of a DeepLabCut or Lightning Pose project.", code_license=LICENSE),
         ),
         DatasetSpec(
@@ -236,8 +237,8 @@ def medvid_datasets() -> list[DatasetSpec]:
             can_read=f"{drawn}:can_read_class_folders",
             generic=True,
             index=f"{drawn}:index_class_folders",
-            unlabelled=f"{module}.class_folders:unlabelled",
-            config=f"{module}.class_folders:ClassFoldersConfig",
+            unlabelled=f"{layouts}.class_folders:unlabelled",
+            config=f"{layouts}.class_folders:ClassFoldersConfig",
             card=Card(
                 summary="One folder per class: <class>/<clip> or <class>/<patient>/<clip>, files or folders of frames.",
                 paper="Pogorelov et al., Nerthus, MMSys 2017 (bowel preparation, grades 0 to 3)",
@@ -247,17 +248,17 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="normal-videos",
             tasks=("anomaly",),
-            can_read=f"{module}._normal_videos:can_read",
+            can_read=f"{layouts}.normal_videos:can_read",
             generic=True,
-            index=f"{module}._normal_videos:index",
+            index=f"{layouts}.normal_videos:index",
             card=Card(summary="A folder of normal videos, to learn what is an anomaly.", code_license="Apache-2.0"),
         ),
         DatasetSpec(
             name="echonet-dynamic",
             tasks=("segmentation", "regression"),
-            can_read=f"{module}.echonet:can_read",
-            index=f"{module}.echonet:index",
-            config=f"{module}.echonet:EchoNetConfig",
+            can_read=f"{layouts}.echonet:can_read",
+            index=f"{layouts}.echonet:index",
+            config=f"{layouts}.echonet:EchoNetConfig",
             defaults={
                 "clip.frames": 32,
                 "clip.stride": 2,
@@ -279,9 +280,9 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="cardiac-udc",
             tasks=("segmentation", "classification"),
-            can_read=f"{module}.cardiac_udc:can_read",
-            index=f"{module}.cardiac_udc:index",
-            config=f"{module}.cardiac_udc:CardiacUDCConfig",
+            can_read=f"{layouts}.cardiac_udc:can_read",
+            index=f"{layouts}.cardiac_udc:index",
+            config=f"{layouts}.cardiac_udc:CardiacUDCConfig",
             card=Card(
                 summary="CardiacUDC: Site_*/patient-<id>-<view>_image.nii.gz with _label.nii.gz, label_all_frame/.",
                 paper="Yang et al., GraphEcho, ICCV 2023",
@@ -292,10 +293,10 @@ def medvid_datasets() -> list[DatasetSpec]:
         DatasetSpec(
             name="camus",
             tasks=("segmentation", "regression"),
-            can_read=f"{module}.camus:can_read",
-            index=f"{module}.camus:index",
-            unlabelled=f"{module}.camus:unlabelled",
-            config=f"{module}.camus:CAMUSConfig",
+            can_read=f"{layouts}.camus:can_read",
+            index=f"{layouts}.camus:index",
+            unlabelled=f"{layouts}.camus:unlabelled",
+            config=f"{layouts}.camus:CAMUSConfig",
             card=Card(
                 summary="CAMUS: patient*/patient*_{2CH,4CH}_half_sequence.nii.gz with _gt masks and Info_*.cfg.",
                 paper="Leclerc et al., Deep Learning for Segmentation Using an Open Large-Scale Dataset in 2D "

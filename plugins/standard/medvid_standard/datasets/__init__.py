@@ -1,7 +1,10 @@
-"""Adapters of data sets: each module turns one layout of files into an `Index`, opening as few files as possible.
+"""Adapters of data sets: each turns one layout of files into an `Index`, opening as few files as possible.
 
 Every adapter has a config dataclass, ``can_read(root)`` (file names only) and ``index(root, config)``. Reading frames
 is the job of `medvid_core.data.readers`.
+
+The adapters are ``manifest.py``, whose parts are in ``_manifest/``, and the modules in ``_layouts/``. They share
+``_masks/``, which gives each frame its mask, and the other modules here, which find and list clips.
 """
 
 import lazy_loader

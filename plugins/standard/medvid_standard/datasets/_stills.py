@@ -18,7 +18,7 @@ from medvid_core.arrays import Array
 from medvid_core.data import Case
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError
-from medvid_standard.datasets._mask_names import Words, are_parallel, split_words, strip_roles
+from medvid_standard.datasets._masks.mask_names import Words, are_parallel, split_words, strip_roles
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import list_folders
 

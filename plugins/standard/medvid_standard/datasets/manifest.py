@@ -35,22 +35,22 @@ from medvid.cohort import NewData, Remark, UnlabelledRemark, is_pseudonym
 from medvid_core.data import Case, CineInfo, Index, Source, Target, image_size, stem
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets._events.files import names_table
-from medvid_standard.datasets._frame_column import add_frame_labels
-from medvid_standard.datasets._joined_masks import join_masks
+from medvid_standard.datasets._manifest.events.files import names_table
+from medvid_standard.datasets._manifest.frame_column import add_frame_labels
+from medvid_standard.datasets._manifest.frame_labels import doubts
+from medvid_standard.datasets._manifest.labels import Column, find_columns, number_column
+from medvid_standard.datasets._manifest.manifest_config import ManifestConfig
+from medvid_standard.datasets._manifest.manifest_rows import FILE, KNOWN, Row, is_manifest, manifests_in, read_rows
+from medvid_standard.datasets._manifest.patients import notes_on_patients
+from medvid_standard.datasets._manifest.points import PointColumn, find_points
+from medvid_standard.datasets._manifest.visits import SERIES, Outlook, histories, name_series, next_output
+from medvid_standard.datasets._masks.joined_masks import join_masks
+from medvid_standard.datasets._masks.mask_places import ONE_PHASE
+from medvid_standard.datasets._masks.masks import MaskPlan, plan
+from medvid_standard.datasets._masks.matching import require_readable, settle, with_masks
 from medvid_standard.datasets._unused_settings import describe_unused
 from medvid_standard.datasets.folders import make_index
-from medvid_standard.datasets.frame_labels import doubts
-from medvid_standard.datasets.labels import Column, find_columns, number_column
-from medvid_standard.datasets.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_rows import FILE, KNOWN, Row, is_manifest, manifests_in, read_rows
-from medvid_standard.datasets.mask_places import ONE_PHASE
-from medvid_standard.datasets.masks import MaskPlan, plan
-from medvid_standard.datasets.matching import require_readable, settle, with_masks
 from medvid_standard.datasets.media import Media, locate_all, locate_masks, names_its_slices
-from medvid_standard.datasets.patients import notes_on_patients
-from medvid_standard.datasets.points import PointColumn, find_points
-from medvid_standard.datasets.visits import SERIES, Outlook, histories, name_series, next_output
 from medvid_standard.tables import Table, is_table, open_table
 from medvid_standard.tables.headers import Header, split_header
 from medvid_standard.vocabulary import term

@@ -1,6 +1,6 @@
 """Read masks that are not stored as their frames are: slices of a volume, pages of a TIFF file, and segments.
 
-`medvid_standard.datasets.matching` decides which stored picture belongs to which frame. These readers follow its
+`medvid_standard.datasets._masks.matching` decides which stored picture belongs to which frame. These readers follow its
 decision, which is in `Source.options`, and return class indices.
 """
 

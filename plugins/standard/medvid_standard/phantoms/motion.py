@@ -2,7 +2,8 @@
 
 The pictures are those of the echo phantom (`medvid_standard.phantoms.echo`), but what a single frame shows is drawn
 independently of the answer: the mean size of the heart, its wall, position, machine and rate do not depend on how much
-it ejects, and a clip starts anywhere in the beat. `medvid_standard.datasets.motion_phantom` makes the questions.
+it ejects, and a clip starts anywhere in the beat. `medvid_standard.datasets._layouts.motion_phantom` makes the
+questions.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ from medvid.settings.composition import compose
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
-from medvid_standard.datasets import buv
-from medvid_standard.datasets.buv import BUVConfig
+from medvid_standard.datasets._layouts import buv
+from medvid_standard.datasets._layouts.buv import BUVConfig
 
 
 def lesion(root: Path, name: str, frames: int = 3, masks: int | None = None) -> None:

@@ -11,8 +11,8 @@ import pytest
 
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
-from medvid_standard.datasets import cardiac_udc
-from medvid_standard.datasets.cardiac_udc import CardiacUDCConfig, fill_contours
+from medvid_standard.datasets._layouts import cardiac_udc
+from medvid_standard.datasets._layouts.cardiac_udc import CardiacUDCConfig, fill_contours
 
 SIZE = (6, 8)
 FRAMES = 4

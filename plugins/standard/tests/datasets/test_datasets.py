@@ -24,14 +24,15 @@ from PIL import Image
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import ConfigError, DataError, MedvidError
-from medvid_standard.datasets import echo_phantom, manifest, videos, vos, vtus
+from medvid_standard.datasets import manifest
+from medvid_standard.datasets._layouts import echo_phantom, videos, vos, vtus
+from medvid_standard.datasets._layouts.videos import VideosConfig
+from medvid_standard.datasets._layouts.vos import VOSConfig
+from medvid_standard.datasets._layouts.vtus import VTUSConfig
+from medvid_standard.datasets._manifest.manifest_config import ManifestConfig
+from medvid_standard.datasets._masks.masks import MaskConfig, plan
 from medvid_standard.datasets.folders import natural_key, pair
-from medvid_standard.datasets.manifest_config import ManifestConfig
-from medvid_standard.datasets.masks import MaskConfig, plan
 from medvid_standard.datasets.tables import UNKNOWN
-from medvid_standard.datasets.videos import VideosConfig
-from medvid_standard.datasets.vos import VOSConfig
-from medvid_standard.datasets.vtus import VTUSConfig
 from medvid_standard.phantoms.echo import EchoPhantomConfig
 from medvid_standard.tables.spellings import is_error
 from medvid_standard.tables.text import clean
@@ -984,6 +985,9 @@ def test_index_does_not_depend_on_the_order_of_the_file_system(objects, monkeypa
 
 @pytest.mark.slow
 def test_indexing_imports_no_torch():
-    modules = "vtus, vos, videos, manifest, echo_phantom, echonet, cardiac_udc, class_folders, unlabelled"
-    code = f"import sys; from medvid_standard.datasets import {modules}; sys.exit('torch' in sys.modules)"
+    modules = "vtus, vos, videos, echo_phantom, echonet, cardiac_udc, class_folders, unlabelled"
+    code = (
+        f"import sys, medvid_standard.datasets.manifest; from medvid_standard.datasets._layouts import {modules}; "
+        "sys.exit('torch' in sys.modules)"
+    )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0

@@ -22,8 +22,9 @@ from medvid_core.data.loader import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.runtime.progress import Progress
-from medvid_standard.datasets import class_folders, manifest, ovarian, videos, vos, vtus
-from medvid_standard.datasets.unlabelled import find_cases
+from medvid_standard.datasets import manifest
+from medvid_standard.datasets._layouts import class_folders, ovarian, videos, vos, vtus
+from medvid_standard.datasets._layouts.unlabelled import find_cases
 from medvid_standard.formats import dicom_seg, nifti, series
 from medvid_standard.tools.check.look import check_data
 from medvid_standard.tools.check.page import lines

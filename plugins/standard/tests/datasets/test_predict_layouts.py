@@ -9,9 +9,10 @@ import pytest
 from PIL import Image
 
 from medvid_core import OutputSpec, create_model, save_model
-from medvid_standard.datasets import manifest, videos
-from medvid_standard.datasets.manifest_config import ManifestConfig
-from medvid_standard.datasets.unlabelled import find_cases
+from medvid_standard.datasets import manifest
+from medvid_standard.datasets._layouts import videos
+from medvid_standard.datasets._layouts.unlabelled import find_cases
+from medvid_standard.datasets._manifest.manifest_config import ManifestConfig
 
 CLASSES = ("background", "solid", "non-solid")
 

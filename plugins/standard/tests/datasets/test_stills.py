@@ -16,9 +16,9 @@ from medvid_core.data import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io.tables import read_rows
 from medvid_core.runtime import Progress
-from medvid_standard.datasets import _paired
+from medvid_standard.datasets._layouts import paired
+from medvid_standard.datasets._layouts.videos import VideosConfig
 from medvid_standard.datasets._stills import GUESSED
-from medvid_standard.datasets.videos import VideosConfig
 from medvid_standard.layers.pyramid import Pyramid
 from medvid_standard.tools.check.look import check_data
 
@@ -149,7 +149,7 @@ def test_numbers_alone_pair_nothing_unless_all_match(data):
     save_stills(data, "images/scan{}.png", "masks/p{}.png")
     (data / "masks/p0.png").rename(data / "masks/p9.png")
     with pytest.raises(DataError, match="No picture was found for 8 masks"):
-        _paired.index(data, VideosConfig())
+        paired.index(data, VideosConfig())
 
 
 @pytest.mark.parametrize(("file", "text"), [("masks/10.png", "No picture was found"), ("gt/1.png", "several places")])

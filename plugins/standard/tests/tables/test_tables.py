@@ -19,8 +19,8 @@ from medvid_core.errors import DataError
 from medvid_standard import limits
 from medvid_standard.analysis.shortcuts.columns import MOST_COLUMNS, columns_of
 from medvid_standard.datasets import manifest
-from medvid_standard.datasets.manifest_config import ManifestConfig
-from medvid_standard.datasets.manifest_rows import read_rows
+from medvid_standard.datasets._manifest.manifest_config import ManifestConfig
+from medvid_standard.datasets._manifest.manifest_rows import read_rows
 from medvid_standard.datasets.tables import read_table
 from medvid_standard.tables import TableColumn, open_table
 

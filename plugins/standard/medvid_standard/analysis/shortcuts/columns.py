@@ -13,7 +13,7 @@ from medvid_core.arrays import Floats, Integers
 from medvid_core.data import Case, image_size
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.manifest_rows import MOST_COLUMNS
+from medvid_standard.datasets._manifest.manifest_rows import MOST_COLUMNS
 from medvid_standard.vocabulary import term
 
 BANDS = 4

@@ -31,11 +31,11 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 from medvid_standard._lesions.classes import find_lesion_classes, has_empty_frames
 from medvid_standard.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
-from medvid_standard.datasets._joined_masks import is_declared_healthy
-from medvid_standard.datasets._mask_names import find_owners
+from medvid_standard.datasets._layouts.unlabelled import is_loose
+from medvid_standard.datasets._masks.joined_masks import is_declared_healthy
+from medvid_standard.datasets._masks.mask_names import find_owners
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.lookalikes import masks_among
-from medvid_standard.datasets.unlabelled import is_loose
 from medvid_standard.formats.dicom_notes import name_notes, patient_id_notes, text_notes
 from medvid_standard.formats.placed_masks import NIFTI_FILES, SEGMENTS, SLICES
 from medvid_standard.tools.check._copies import describe_near_copies

@@ -27,7 +27,7 @@ from medvid_core.io import parse_json
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress, create_waiting_group, gather_results
 from medvid_core.specs import DatasetSpec, resolve
-from medvid_standard.datasets.unlabelled import is_loose
+from medvid_standard.datasets._layouts.unlabelled import is_loose
 from medvid_standard.formats.dicom_notes import name_notes
 from medvid_standard.shards.dataset import suggested
 from medvid_standard.shards.layout import (

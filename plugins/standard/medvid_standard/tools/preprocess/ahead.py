@@ -26,7 +26,7 @@ from medvid_core.plan import Plan
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
 from medvid_core.specs import PreprocessorSpec, resolve
-from medvid_standard.datasets.unlabelled import is_loose
+from medvid_standard.datasets._layouts.unlabelled import is_loose
 from medvid_standard.planning._options import choose_from_videos
 from medvid_standard.prepare import Staged
 from medvid_standard.report._assessment import write_assessment

@@ -1,0 +1,159 @@
+"""The layouts of polyp videos: those of PNS-Net and Vivim (CVC-300, CVC-612, ASU-Mayo, Kvasir), and SUN-SEG.
+
+Frames are in folders ``Frame``, masks in ``GT`` next to them, nested in one of two orders, at a depth of up to four
+folders:
+
+| order | as in |
+| --- | --- |
+| ``<video>/Frame/*.jpg`` with ``<video>/GT/*.png`` | ``Train/<video>`` of Vivim |
+| ``Frame/<video>/*.jpg`` with ``GT/<video>/*.png`` | ``CVC-ClinicDB-612-Test``, ``CVC-ColonDB-300``, SUN-SEG |
+
+Folders whose name begins with ``Train`` hold training videos. If there are any, everything else is for testing.
+SUN-SEG's ``TestEasyDataset`` and ``TestHardDataset`` each contain ``Seen`` and ``Unseen``: seen are other clips of the
+polyps used in training, which are left out unless ``dataset.seen=true``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from medvid.cohort import NewData, UnlabelledRemark
+from medvid_core.data import Case, Index
+from medvid_core.data.readers.frames import SUFFIXES
+from medvid_core.errors import together
+from medvid_standard.datasets._masks.masks import MaskConfig, MaskPlan, plan
+from medvid_standard.datasets._masks.matching import settle
+from medvid_standard.datasets.folders import (
+    labelled_frames,
+    list_files,
+    list_folders,
+    make_index,
+    pair,
+    require_folder,
+)
+
+LAYOUT = "<video>/Frame/*.jpg with <video>/GT/*.png, or Frame/<video>/*.jpg with GT/<video>/*.png"
+_DEPTH = 4
+_LOOKED_INTO = 20
+_SUN_CLIP = re.compile(r"case(\d+)(_\d+)?", re.IGNORECASE)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PolypsConfig(MaskConfig):
+    """Masks are 0 and 255, or any grey: anything not black is the polyp.
+
+    Attributes:
+        seen: test on SUN-SEG's clips of polyps that also occur in training, rather than on its clips of new polyps.
+            Every clip then counts as a separate patient, so the result says nothing about new patients.
+    """
+
+    classes: tuple[str, ...] = ("polyp",)
+    mask_nonzero: bool = True
+    seen: bool = False
+
+
+@dataclass(frozen=True)
+class _Video:
+    """One folder of frames, with its masks and the path that names it."""
+
+    frames: Path
+    masks: Path
+    name: Path
+
+
+def can_read(root: Path) -> bool:
+    """Whether a pair of folders ``Frame`` and ``GT`` exists; of many folders, only the first are searched."""
+    return root.is_dir() and next(_pairs(root, _DEPTH, _LOOKED_INTO), None) is not None
+
+
+def _pairs(folder: Path, depth: int, most: int | None = None) -> Iterator[Path]:
+    """Yield the folders that contain ``Frame`` and ``GT``."""
+    if (folder / "Frame").is_dir() and (folder / "GT").is_dir():
+        yield folder
+    elif depth:
+        for inside in list_folders(folder)[:most]:
+            yield from _pairs(inside, depth - 1, most)
+
+
+def index(root: Path | None, config: PolypsConfig) -> Index:
+    """List the cases; no file is opened.
+
+    The group of a SUN-SEG clip is its polyp (``case3_1`` and ``case3_2`` show the same one), else the case. The
+    pictures of Kvasir are stills: each is a case.
+
+    Raises:
+        DataError: if the folder is missing or empty, masks and frames do not match, or no clip is usable.
+        ConfigError: if class names and mask values do not fit.
+    """
+    root = require_folder(root, LAYOUT)
+    masks = plan(config)
+    videos = [video for folder in _pairs(root, _DEPTH) for video in _videos(folder, root)]
+    divided = any(_trains(video.name) for video in videos)
+    skipped: dict[str, str] = {}
+    unwanted: dict[str, str] = {}
+    cases: list[Case] = []
+    with together() as checked:
+        for video in videos:
+            parts = {part.lower() for part in video.name.parts}
+            if ("seen" in parts and not config.seen) or ("unseen" in parts and config.seen):
+                unwanted[video.name.as_posix()] = f"the polyps were {'not ' * config.seen}used in training"
+                continue
+            frames = list_files(video.frames, SUFFIXES)
+            if not frames:
+                skipped[video.name.as_posix()] = f"{video.frames} holds no images"
+                continue
+            if not video.masks.is_dir() and not NewData.get_current():
+                skipped[video.name.as_posix()] = UnlabelledRemark(f"it has no masks: there is no folder {video.masks}")
+                continue
+            split = ("train" if _trains(video.name) else "test") if divided else None
+            with checked():
+                cases += _cases(video, frames, split, masks, config.seen)
+    cases, outputs = settle(cases, masks, config)
+    return make_index(cases, tuple(outputs), skipped, root, LAYOUT, unwanted)
+
+
+def _videos(folder: Path, root: Path) -> list[_Video]:
+    """The videos of a pair of folders: the one whose frames are in ``Frame``, or all whose folders are."""
+    inside = list_folders(folder / "Frame")
+    if not inside:
+        return [_Video(folder / "Frame", folder / "GT", folder.relative_to(root))]
+    return [_Video(video, folder / "GT" / video.name, folder.relative_to(root) / video.name) for video in inside]
+
+
+def _trains(name: Path) -> bool:
+    return any(part.lower().startswith("train") for part in name.parts)
+
+
+def _cases(video: _Video, frames: list[Path], split: str | None, masks: MaskPlan, alone: bool) -> list[Case]:
+    """One case, or one per picture for stills."""
+    name = video.name.as_posix() if video.name.parts else video.frames.parent.name
+    paths = pair(
+        frames, list_files(video.masks, SUFFIXES) if video.masks.is_dir() else [], str(video.masks), sparse=True
+    )
+    if "kvasir" in name.lower():
+        return [
+            _case(f"{name}/{frame.stem}", "", [frame], (mask,), split, masks)
+            for frame, mask in zip(frames, paths, strict=True)
+            if mask
+        ]
+    polyp = _SUN_CLIP.fullmatch(video.name.name)
+    group = f"case{polyp[1]}" if polyp and not alone else name
+    return [_case(name, group, frames, paths, split, masks)]
+
+
+def _case(
+    name: str, group: str, frames: list[Path], paths: tuple[str, ...], split: str | None, masks: MaskPlan
+) -> Case:
+    """One video; its origin is kept, so that parts of the test can be distinguished."""
+    return Case(
+        case_id=name,
+        group_id=group or name,
+        frames=len(frames),
+        split=split,
+        labelled=labelled_frames(paths),
+        metadata={"part": name.rpartition("/")[0]},
+        streams=masks.streams(frames, paths),
+    )
