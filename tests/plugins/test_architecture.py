@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import tomllib
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,11 @@ MOST_CORE_LINES = 9000
 SHIPPED = {
     path.parent.name: path.parent for path in sorted((ROOT / "plugins").glob("*/*/plugin.py"))
 }  # import name → package folder
+STANDARD = SHIPPED["medvid_standard"]
+MOST_FILES = 35
+"""A folder of the source that would hold more files directly is divided into packages."""
+CROWDED = {"plugins/standard/medvid_standard/report": 38}
+"""The folders that are still to be divided, with their numbers of files. Never add one, and never raise a number."""
 SHARED = ("medvid_scan", "medvid_standard", "medvid_encoders", "medvid_annotate", "medvid_clinic", "medvid_deploy")
 PLUGINS = {name: folder for name, folder in SHIPPED.items() if name not in SHARED}
 
@@ -61,6 +67,17 @@ def imports(path):
 
 def files(folder):
     return sorted(path for path in folder.rglob("*.py"))
+
+
+def count_files(package):
+    """Return the number of files that lie directly in each folder of a package."""
+    paths = [path for path in package.rglob("*") if path.is_file() and not path.name.startswith(".")]
+    return Counter(path.parent for path in paths if "__pycache__" not in path.parts)
+
+
+def read_guide(package):
+    """Return the first lines of ``__init__.py``, which lead newcomers through the rest."""
+    return ast.get_docstring(ast.parse((package / "__init__.py").read_text("utf-8")))
 
 
 def where(path):
@@ -113,6 +130,11 @@ def test_only_lines_of_code_are_counted():
 def test_the_core_stays_small():
     sources = [path.read_text("utf-8") for path in (*files(CORE), *CORE.rglob("*.pyi"))]
     assert sum(map(count_code_lines, sources)) <= MOST_CORE_LINES
+
+
+def test_no_folder_of_the_source_is_crowded():
+    counts = [each for package in (CORE, PROGRAM, *SHIPPED.values()) for each in count_files(package).items()]
+    assert {where(folder): count for folder, count in counts if count > MOST_FILES} == CROWDED
 
 
 def test_the_core_imports_neither_the_program_nor_its_libraries():
@@ -198,10 +220,22 @@ def test_public_modules_hide_nothing_a_plugin_needs():
         assert [m for m, _ in imports(path) if under(m, "medvid_core") and m not in PUBLIC] == [], where(path)
 
 
-@pytest.mark.parametrize("package", [CORE, PROGRAM], ids=lambda path: path.name)
+@pytest.mark.parametrize("package", [CORE, PROGRAM, STANDARD], ids=lambda path: path.name)
 def test_the_guide_to_a_package_names_files_that_exist(package):
-    """The first lines of ``__init__.py``, which lead newcomers through the rest."""
-    guide = ast.get_docstring(ast.parse((package / "__init__.py").read_text("utf-8")))
-    named = re.findall(r"``([\w/]+(?:\.py|/))``", guide)
+    named = re.findall(r"``([\w/]+(?:\.py|/))``", read_guide(package))
     assert len(named) > 10
     assert [name for name in named if not (package / name).exists()] == []
+
+
+def test_the_guide_to_standard_names_every_folder_and_top_module():
+    folders = [f"{folder.relative_to(STANDARD).as_posix()}/" for folder in count_files(STANDARD) if folder != STANDARD]
+    modules = [path.name for path in STANDARD.glob("*.py") if path.stem != "__init__"]
+    guide = read_guide(STANDARD)
+    assert [name for name in (*folders, *modules) if f"``{name}``" not in guide] == []
+
+
+def test_the_places_to_edit_in_the_guide_to_standard_exist():
+    places = re.findall(r"``(\w+)``\s+in\s+``([\w/]+\.py)``", read_guide(STANDARD))
+    assert len(places) > 5
+    for name, file in places:
+        assert re.search(rf"^(def )?{name}\b", (STANDARD / file).read_text("utf-8"), re.MULTILINE), (name, file)

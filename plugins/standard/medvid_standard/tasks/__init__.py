@@ -1,1 +1,1 @@
-"""The eight built-in tasks."""
+"""The built-in tasks."""
