@@ -20,8 +20,6 @@ SHIPPED = {
 STANDARD = SHIPPED["medvid_standard"]
 MOST_FILES = 35
 """A folder of the source that would hold more files directly is divided into packages."""
-CROWDED = {"plugins/standard/medvid_standard/report": 38}
-"""The folders that are still to be divided, with their numbers of files. Never add one, and never raise a number."""
 SHARED = ("medvid_scan", "medvid_standard", "medvid_encoders", "medvid_annotate", "medvid_clinic", "medvid_deploy")
 PLUGINS = {name: folder for name, folder in SHIPPED.items() if name not in SHARED}
 
@@ -134,7 +132,7 @@ def test_the_core_stays_small():
 
 def test_no_folder_of_the_source_is_crowded():
     counts = [each for package in (CORE, PROGRAM, *SHIPPED.values()) for each in count_files(package).items()]
-    assert {where(folder): count for folder, count in counts if count > MOST_FILES} == CROWDED
+    assert {where(folder): count for folder, count in counts if count > MOST_FILES} == {}
 
 
 def test_the_core_imports_neither_the_program_nor_its_libraries():

@@ -8,7 +8,8 @@ Commands and pages:
 - ``tools/`` has a folder for each command: ``tools/board/``, ``tools/calibrate/``, ``tools/compare/``, ``tools/cv/``,
   ``tools/explain/``, ``tools/preprocess/``, ``tools/report/`` and ``tools/stream/``. ``tools/check/`` is the command
   ``data``, ``tools/pack/`` is ``data pack``, and ``tools/checklist/`` fills in the checklists of ``report``.
-- ``report/`` writes the pages of a run, of an evaluation and of predictions.
+- ``report/`` writes the pages of a run, of an evaluation and of predictions. ``report/_live/`` shows a training
+  while it lasts.
 - ``analysis/`` finds intervals, contrasts and subgroups in scored cases. ``analysis/shortcuts/`` looks for columns
   that predict a label without the video.
 

@@ -14,8 +14,8 @@ from medvid_core.io import write_text
 from medvid_core.training import Session
 from medvid_standard.render.text import document, duration, esc, section, side_by_side, tag
 from medvid_standard.report import curves
-from medvid_standard.report._notebook import NotebookOutput
-from medvid_standard.report._snapshots import TrainingPictures, ValidationPictures
+from medvid_standard.report._live.notebook import NotebookOutput
+from medvid_standard.report._live.snapshots import TrainingPictures, ValidationPictures
 from medvid_standard.report.appendix import describe_plan, notices
 from medvid_standard.report.html import run_title, subtitle
 from medvid_standard.report.rundata import RunData
