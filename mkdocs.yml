@@ -85,6 +85,7 @@ nav:
       - Settings and presets of the models: reference/model-settings.md
       - Published weights: reference/weights.md
       - Settings of the data sets: reference/dataset-settings.md
+      - Fitting after training: reference/fitting.md
       - Losses and metrics: reference/losses-and-metrics.md
       - How a heart is measured: reference/cardiac-measurements.md
       - Python reference: reference/python-api.md
