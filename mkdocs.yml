@@ -35,6 +35,7 @@ nav:
   - Start:
       - First model: index.md
       - Install: install.md
+      - Upgrading: upgrading.md
       - "Which model?": results.md
       - Troubleshooting: troubleshooting.md
   - Systems:

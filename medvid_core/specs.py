@@ -57,7 +57,7 @@ __all__ = [
 ]
 
 PLUGIN_API = (2, 9)
-"""The version (major, minor) of this core's plugin API; docs/reference/compatibility.md says what each adds."""
+"""The version (major, minor) of this core's plugin API; CHANGELOG.md says what each adds."""
 
 RANDOM = "random"
 """The name that stands for random initial weights, in ``--weights`` and in a run's record."""
