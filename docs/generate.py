@@ -93,16 +93,16 @@ INTERNAL_MEMBERS = {
     "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
-    "Prediction": "stills unused timelines shown_timelines add_measurements add_remarks is_distrusted event_tables",
+    "Prediction": "stills unused timelines shown_timelines add_measurements event_tables row frame_rows",
     "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
-    "adapt conclude",
+    "adapt conclude is_ensemble notes cautions unlike say",
     "Quality": "caution columns",
     "Run": "has_begun begin add_damaged forget_after",
     "Scored": "among rows_alone unlabelled prepare_again write_summary",
     "ScoredCase": "clips weights uncalibrated label_anomalies",
     "ScoredFrames": "mask_array predicted_array",
     "Segment": "span length",
-    "Lesion": "TABLE list_columns",
+    "Lesion": "TABLE list_columns name row describe_size",
     "Source": "configured",
     "StoredRun": "of_model is_run require_run require_finished require_resumable how_to_resume how_to_rescore "
     "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding",
@@ -247,31 +247,30 @@ def dataset_settings() -> str:
 
 
 def model_settings() -> str:
-    """Return a section for every model, with its settings and, if it has any, its presets."""
+    """Return a section for every model, with its settings and any presets of its own."""
     explained: Explained = {}
-    listed: dict[tuple[str, str], str] = {}
     parts = []
     for name in (entry.spec.name for entry in _list_ours("model")):
-        parts += [f"## {name}", settings("model", name, explained), presets(name, listed)]
+        parts += [f"## {name}", settings("model", name, explained), presets(name)]
     return "\n\n".join(filter(None, parts))
 
 
 def all_weights() -> str:
     """Return the published weights, in one section for each group of models that accepts the same ones.
 
-    Weights with the same data, terms and kind of download share a row.
+    Weights with the same data and terms share a row.
     """
     models = defaultdict(list)
     for entry in _list_ours("model"):
         for each in entry.spec.card.weights:
-            models[f"`{each.name}`", each.trained_on, each.terms, each.download].append(entry.spec.name)
+            models[f"`{each.name}`", each.trained_on, each.terms].append(entry.spec.name)
     sections: dict[str, dict[tuple[str, ...], list[str]]] = defaultdict(dict)
     for (name, *about), users in models.items():
         sections[", ".join(users)].setdefault(tuple(about), []).append(name)
     parts = []
     for users, groups in sections.items():
         rows = [(", ".join(names), *about) for about, names in groups.items()]
-        parts += [f"## For {users}", table(("name", "trained on", "terms", "download"), rows)]
+        parts += [f"## For {users}", table(("name", "trained on", "terms"), rows)]
     return "\n\n".join(parts)
 
 
@@ -282,7 +281,7 @@ def python_api() -> str:
     names = [name for name in names if name not in errors.__all__]
     paths = [f"medvid.{name}" for name in names]
     paths += [f"medvid_core.errors.{name}" for name in errors.__all__ if "Error" in name]
-    return describe_objects(paths)
+    return describe_objects(paths, is_brief=True)
 
 
 def plugin_api() -> str:
@@ -293,12 +292,12 @@ def plugin_api() -> str:
     return describe_objects(names)
 
 
-def describe_objects(paths: Iterable[str]) -> str:
+def describe_objects(paths: Iterable[str], is_brief: bool = False) -> str:
     """Return a section for each dotted path, without the internal members, and the card that all specs share."""
     sections = []
     for path in paths:
         internal = INTERNAL_MEMBERS.get(path.rpartition(".")[2], "").split()
-        sections.append(describe_object(path, [*internal, "card"]))
+        sections.append(describe_object(path, [*internal, "card"], is_brief))
     return "\n\n".join(sections)
 
 
@@ -346,22 +345,12 @@ def _spell(settings: Settings) -> str:
     return ", ".join(f"`{key}={format_value(value)}`" for key, value in settings.items())
 
 
-def presets(name: str, listed: dict[tuple[str, str], str]) -> str:
-    """Return what a model's recipe and presets set, except the presets for trials.
-
-    `listed` says under which model the page has already shown a preset with these values, and gains the new ones.
-    """
+def presets(name: str) -> str:
+    """Return a sentence that names a model's presets besides the usual ones; empty if it has no others."""
     spec = find("model", name)
     assert isinstance(spec, ModelSpec)
-    lines = []
-    for title, values in {"recipe": spec.recipe, **spec.presets}.items():
-        typed = _spell(values)
-        if title in ("tiny", "small") or not typed:
-            continue
-        if (first := listed.setdefault((title, typed), name)) != name:
-            typed = f"as for [{first}](#{first})"
-        lines.append(f"- **{title}:** {typed}")
-    return "\n".join(lines)
+    own = [code(title) for title in spec.presets if title not in ("tiny", "small", "full")]
+    return f"It also has the preset{'s' if own[1:] else ''} {', '.join(own)}." if own else ""
 
 
 def listing(kind: str) -> str:

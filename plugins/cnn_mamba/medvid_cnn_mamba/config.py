@@ -188,8 +188,8 @@ class R2Plus1DConfig:
     """R(2+1)D-18, as EchoNet-Dynamic uses it.
 
     Attributes:
-        width: channels of the stem and of the first stage; each later stage has twice as many. 64 is the original.
-        blocks: residual blocks of each stage. (2, 2, 2, 2) is the original.
+        width: channels of the stem and of the first level; each later level has twice as many. 64 is the original.
+        blocks: residual blocks of each level. (2, 2, 2, 2) is the original.
         dropout: dropout probability before the heads.
     """
 
@@ -211,8 +211,8 @@ class SNNConfig:
     """A convolutional spiking network; a frame of the video is a time step of the neurons.
 
     Attributes:
-        widths: channels of each stage; each halves height and width.
-        depth: convolutions of a stage.
+        widths: channels of each level; each halves height and width.
+        depth: convolutions of a level.
         width: neurons of the last layer, which sees the whole frame.
         recurrent: the last layer also sees its own spikes from the previous frame.
         tau: time constant of the membrane voltage, in frames; it must be above 1.
@@ -244,10 +244,10 @@ class SNNConfig:
 
 @dataclass
 class CNNSNNConfig(SNNConfig):
-    """A spiking network whose first stages are analog: convolution, normalisation and ReLU on each frame.
+    """A spiking network whose first levels are analog: convolution, normalisation and ReLU on each frame.
 
     Attributes:
-        analog_stages: number of analog (non-spiking) stages; at least one spiking stage must remain.
+        analog_stages: number of analog (non-spiking) levels; at least one spiking level must remain.
     """
 
     analog_stages: int = 1

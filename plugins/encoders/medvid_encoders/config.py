@@ -121,7 +121,7 @@ class SegmenterConfig(EncoderConfig):
 
     Attributes:
         width: channels of the decoder, a multiple of 16.
-        details: whether the decoder's last stage also sees the frame itself, to find edges finer than a token.
+        details: whether the decoder's last level also sees the frame itself, to find edges finer than a token.
     """
 
     width: int = 64

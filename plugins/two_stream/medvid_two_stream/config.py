@@ -84,9 +84,9 @@ class TrunkConfig:
     Attributes:
         trunk: ``slow_r50``, ``slow_r101``, ``slow_r152`` (PyTorchVideo's layout), torchvision's ``r3d_18``,
             ``r2plus1d_18``, ``mvit_v2_s`` or ``swin3d_t``; or ``resnet18``, which looks at each frame alone.
-        width: channels of the stem of a ``slow_…`` trunk; its stages have 4, 8, 16 and 32 times as many. Published
+        width: channels of the stem of a ``slow_…`` trunk; its levels have 4, 8, 16 and 32 times as many. Published
             weights need 64.
-        blocks: residual blocks of the four stages of a ``slow_…`` trunk; empty: the usual numbers for that trunk.
+        blocks: residual blocks of the four levels of a ``slow_…`` trunk; empty: the usual numbers for that trunk.
         scratch: build a ``slow_…`` trunk as PyTorchVideo does for training from scratch: its stem spans three frames,
             and with ``compat`` its head pools 4 frames instead of 8.
         dropout: dropout probability before the classifier.

@@ -45,35 +45,35 @@ VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingPr
 
 @dataclass
 class VivimConfig:
-    """Vivim: a SegFormer encoder with Mamba layers over the whole clip at the end of every stage, and an MLP decoder.
+    """Vivim: a SegFormer encoder with Mamba layers over the whole clip at the end of every level, and an MLP decoder.
 
     The defaults are the original's network.
 
     Attributes:
         variant: SegFormer encoder, ``mit_b0`` to ``mit_b5``; it gives depths, widths and decoder width.
         in_channels: image channels.
-        depths: number of SegFormer blocks in each of the four stages; empty: the variant's.
-        widths: channels of each stage; empty: the variant's.
-        heads: attention heads of each stage; each must divide the stage's width.
-        reductions: factor per stage by which the grid is reduced for attention's keys and values.
+        depths: number of SegFormer blocks in each of the four levels; empty: the variant's.
+        widths: channels of each level; empty: the variant's.
+        heads: attention heads of each level; each must divide the level's width.
+        reductions: factor per level by which the grid is reduced for attention's keys and values.
         decoder_width: channels in the decoder; null: the variant's (256 for b0 and b1, 768 for the others).
-        mamba_depths: number of Mamba layers at the end of each stage.
+        mamba_depths: number of Mamba layers at the end of each level.
         state_size: number of states N of the selective scan.
         conv_width: kernel size of the causal convolution before the scan.
-        expansion: inner width of a Mamba layer, in multiples of the stage's width.
+        expansion: inner width of a Mamba layer, in multiples of the level's width.
         encoder_drop_path: probability that the last SegFormer block is skipped for a frame in training. The probability
             rises linearly from 0 at the first block to this value.
         mamba_drop_path: the same for the Mamba layers, per clip. (The original has such an argument, without effect.)
         mamba_drop_path_by: how that probability rises. ``layer``: from each Mamba layer to the next. ``stage``: all
-            layers of stage i get the probability that layer i would have, so it stays well below ``mamba_drop_path``,
+            layers of level i get the probability that layer i would have, so it stays well below ``mamba_drop_path``,
             as in Vivim's ovarian extension.
-        map_dropout: dropout of each stage's feature map before the decoder fuses the maps. In each training batch, it
+        map_dropout: dropout of each level's feature map before the decoder fuses the maps. In each training batch, it
             is applied to each map with probability 1/2. Vivim's ovarian extension uses 0.15.
         decoder_dropout: dropout of the fused decoder features in training. The ovarian extension applies 0.1 twice,
             which equals 0.19.
         channel_dropout: probability that a whole channel of these features is dropped afterwards. The ovarian extension
             has 0.3.
-        edge: also predict object edges from the first stage, as output ``edge`` [B,T,C,H,W].
+        edge: also predict object edges from the first level, as output ``edge`` [B,T,C,H,W].
         edge_head: ``released``: one 1x1 convolution with one output channel, as in the original code; ``paper``: three
             convolutions with two output channels, for "no edge" and "edge".
         details: channels of the detail branch, which the published network lacks; 0: no branch. The branch sharpens the

@@ -94,7 +94,7 @@ def medvid_models() -> list[ModelSpec]:
             shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck", "ConvNeXtBlock"),
             card=Card(
                 summary=(
-                    "Masks of every frame, with Mamba layers over time. The published network has them in each stage "
+                    "Masks of every frame, with Mamba layers over time. The published network has them in each level "
                     "of a SegFormer. Plans use medvid's variant: a U-Net on a ResNet or, for lesions, a ConvNeXt, with "
                     "light Mamba layers."
                 ),

@@ -1,1 +1,1 @@
-"""The built-in tasks."""
+"""The nine built-in tasks."""
