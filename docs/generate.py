@@ -34,7 +34,7 @@ OUR_LICENCE = "Apache-2.0"
 """The licence that the page of models names once, at its top."""
 _MAIN_COMMANDS = ("train", "predict")
 _OPTION_COLUMNS = ("argument", "meaning")
-_SETTING_COLUMNS = ("key", "type", "default", "meaning")
+_SETTING_COLUMNS = ("key", "default", "meaning")
 _ADDRESS = re.compile(r"https://\S*[\w/]")
 
 Explained = dict[tuple[str, str, str], tuple[str, str]]
@@ -209,7 +209,7 @@ def key_rows(prefix: str, config_class: type) -> list[tuple[str, str, str, str]]
 
 def keys(section: str) -> str:
     """Return every key of one of core's sections."""
-    return table(_SETTING_COLUMNS, key_rows(section, SECTIONS[section]))
+    return table(_SETTING_COLUMNS, [(key, *about) for key, _, *about in key_rows(section, SECTIONS[section])])
 
 
 def find(kind: str, name: str) -> Spec:
@@ -229,7 +229,7 @@ def settings(kind: str, name: str, explained: Explained | None = None) -> str:
     for key, type_name, default, meaning in key_rows(section, resolve(find(kind, name).config)):
         first, first_default = explained.setdefault((key, type_name, meaning), (name, default))
         if first == name:
-            own.append((key, type_name, default, meaning))
+            own.append((key, default, meaning))
         else:
             shared[first].append(key if default == first_default else f"{key} (default {default})")
     parts = [table(_SETTING_COLUMNS, own)] if own else []
@@ -320,24 +320,16 @@ def card(kind: str, name: str) -> str:
 
 def methods(model: str, *names: str) -> str:
     """Return the settings of published methods, and how runs differ from them."""
-    parts, previous = [], ""
+    parts = []
     for name in names:
-        composed = compose(plugins.registry(), model, overrides=[f"train.method={name}"], plan=Plan())
-        method = composed.method
+        method = compose(plugins.registry(), model, overrides=[f"train.method={name}"], plan=Plan()).method
         assert method is not None
-        published = {**composed.settings, **method.settings, "weights": method.network.weights}
-        short = {"weights": method.short.weights, **method.short.settings}
-        changes = _spell({key: value for key, value in short.items() if value != published[key]})
-        changes = changes.replace("`weights=", "`--weights ")
         parts += [
             f"`train.method={name}` starts from `{method.network.weights}`, and sets {_spell(method.settings)}. "
             f"Runs differ from {method.source} in these ways:",
-            "\n".join(f"- {each[0].upper()}{each[1:]}." for each in method.departures)
-            + "\n- The plan fits the epochs and the precision to the machine. "
-            + "A short run also has other clips, and sets "
-            + ("what is listed above." if changes == previous else f"{changes}."),
+            "\n".join(f"- {each[0].upper()}{each[1:]}." for each in method.departures),
         ]
-        previous = changes
+    parts.append("The plan also fits the run to the machine. `--print-config` lists what that changes.")
     return "\n\n".join(parts)
 
 
