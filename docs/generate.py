@@ -93,7 +93,8 @@ INTERNAL_MEMBERS = {
     "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
-    "Prediction": "stills unused timelines shown_timelines add_measurements event_tables row frame_rows",
+    "Prediction": "stills unused timelines shown_timelines add_measurements event_tables row frame_rows "
+    "scored adaptation agreement",
     "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
     "adapt conclude is_ensemble notes cautions unlike say",
     "Quality": "caution columns",
@@ -102,10 +103,11 @@ INTERNAL_MEMBERS = {
     "ScoredCase": "clips weights uncalibrated label_anomalies",
     "ScoredFrames": "mask_array predicted_array",
     "Segment": "span length",
-    "Lesion": "TABLE list_columns name row describe_size",
+    "Lesion": "TABLE list_columns name row describe_size calipers",
     "Source": "configured",
     "StoredRun": "of_model is_run require_run require_finished require_resumable how_to_resume how_to_rescore "
-    "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding",
+    "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding "
+    "model_name unlabelled omitted config_file",
     "Task": "is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits is_finding estimate_confidence "
     "find_lesions follow_lesions logits conclude choose_alarms heads cells about_positive",
     "Videos": "opened study_notes folders prepare",
