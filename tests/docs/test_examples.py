@@ -23,23 +23,30 @@ SMALL_PHANTOM = ["dataset.cases=5", "dataset.frames=3", "dataset.size=[48,48]"]
 
 
 def write_clips(root: Path, patients: int, seed: int) -> None:
-    """Write frames and masks in the layout that the home page shows; the middle frame has no mask."""
+    """Write the layout that the home page shows: a manifest whose first row is a video, and the others frames."""
     rng = np.random.default_rng(seed)
-    mask = np.pad(np.full((16, 16), 255, np.uint8), 8)
-    for patient in range(1, patients + 1):
-        frames, masks = (root / kind / f"patient{patient:02d}" for kind in ("JPEGImages", "Annotations"))
-        frames.mkdir(parents=True)
-        masks.mkdir(parents=True)
+    mask, rows = np.pad(np.full((16, 32), 255, np.uint8), 8), ["file,mask,group_id"]
+    for patient, name in enumerate("abcde"[:patients], 1):
+        file = f"videos/{name}.mp4" if patient == 1 else f"frames/{name}"
+        rows.append(f"{file},masks/{name},patient{patient}")
+        (root / "masks" / name).mkdir(parents=True)
         for number in range(3):
-            Image.fromarray(mask // 2 + rng.integers(0, 99, mask.shape, np.uint8)).save(frames / f"{number:04d}.jpg")
-            if number != 1:
-                Image.fromarray(mask).save(masks / f"{number:04d}.png")
+            Image.fromarray(mask).save(root / f"masks/{name}/{number:04d}.png")
+        if patient == 1:
+            (root / "videos").mkdir()
+            write_video(root / file, frames=3, seed=seed)
+            continue
+        (root / file).mkdir(parents=True)
+        for number in range(3):
+            picture = mask // 2 + rng.integers(0, 99, mask.shape, np.uint8)
+            Image.fromarray(picture).save(root / file / f"{number:04d}.jpg")
+    (root / "manifest.csv").write_text("\n".join(rows), "utf-8")
 
 
-def write_video(path: Path, frames: int = 4, rate: int = 25) -> None:
+def write_video(path: Path, frames: int = 4, rate: int = 25, seed: int = 0) -> None:
     with av.open(str(path), "w") as container:
         stream = container.add_stream("mpeg4", rate=rate, width=48, height=32)
-        for frame in np.random.default_rng(0).integers(0, 255, (frames, 32, 48, 3), np.uint8):
+        for frame in np.random.default_rng(seed).integers(0, 255, (frames, 32, 48, 3), np.uint8):
             container.mux(stream.encode(av.VideoFrame.from_ndarray(frame, "rgb24")))
         container.mux(stream.encode())
 
@@ -96,7 +103,13 @@ def test_the_walk_through_writes_what_the_home_page_says(docs, walked):
     assert (walked / "masks/video/overlay.webm").is_file()
     assert [Image.open(path).size for path in (walked / "masks/video/masks").iterdir()] == [(48, 32)] * 4
     (table,) = (walked / "runs/mine").glob("evaluation-*/cases.csv")
-    assert [row["case_id"] for row in read_rows(table)] == ["patient01", "patient02"]
+    assert [row["case_id"] for row in read_rows(table)] == ["videos/a", "frames/b"]
+
+
+def test_the_readme_and_the_home_page_teach_the_same_layout(docs, tmp_path):
+    write_clips(tmp_path, patients=2, seed=0)
+    for page in ("README.md", "docs/index.md"):
+        assert docs.text(page).blocks("text")[-1].strip() == (tmp_path / "manifest.csv").read_text("utf-8")
 
 
 def test_the_table_of_phases_passes_the_check(docs, medvid, tmp_path, monkeypatch, capsys):
