@@ -213,7 +213,14 @@ def test_a_model_that_saw_no_healthy_frame_says_so(tmp_path, capsys):
     assert "Add healthy videos" in " ".join(capsys.readouterr().out.split())
     run = medvid.train(Bright(), data, QUICK, out=tmp_path / "run")
     assert "Add healthy videos" in run.report.read_text("utf-8")
-    assert NO_HEALTHY_FRAMES in medvid.Predictor.load(run, model=Bright())(tmp_path / "0.png").cautions
+    found = medvid.Predictor.load(run, model=Bright())(tmp_path / "0.png")
+    assert medvid.Remark("note", NO_HEALTHY_FRAMES, of_model=True) in found.remarks
+    assert not found.cautions
+    capsys.readouterr()
+    medvid.predict(run, data, tmp_path / "out", video=False, model=Bright())
+    assert " ".join(capsys.readouterr().err.split()).count("Add healthy videos") == 1
+    assert (tmp_path / "out/predictions.html").read_text("utf-8").count("Add healthy videos") == 1
+    assert "Add healthy videos" not in (tmp_path / "out/predictions.csv").read_text("utf-8")
 
 
 @pytest.mark.slow
