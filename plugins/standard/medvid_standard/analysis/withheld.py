@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from medvid_core.errors import counted, few
-from medvid_standard.measuring.reasons import SWAPPED, WITHHELD, Reason
+from medvid_standard.measuring.reasons import BY_CAMUS, SWAPPED, WITHHELD, Reason
 from medvid_standard.metrics._lesions import SPECKS
 from medvid_standard.render.text import as_float, metric_name
 
@@ -36,6 +36,8 @@ def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     for row in cases:
         for metric, reason in reasons_of(row).items():
             found.setdefault(metric, Counter())[reason] += 1
+    if "ejection-fraction" in found:  # the same cases would be named twice
+        found.pop(BY_CAMUS, None)
     lines = []
     for metric, reasons in found.items():
         each = "; ".join(f"{reason} ({count})" for reason, count in reasons.most_common())

@@ -2,6 +2,9 @@
 
 from enum import StrEnum
 
+BY_CAMUS = "ejection-fraction-camus"
+"""The metric that repeats the ejection fraction by CAMUS's formula."""
+
 WITHHELD = "withheld/"
 """With the name of a metric, the column of ``cases.csv`` that says what was withheld and why."""
 IMPLAUSIBLE = "implausible/"

@@ -6,6 +6,7 @@ import math
 
 import numpy as np
 
+from medvid_standard.measuring.reasons import BY_CAMUS
 from medvid_standard.metrics.ejection_fraction import agreement
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import as_float, esc, number, tag
@@ -13,7 +14,6 @@ from medvid_standard.report.rundata import RunData
 from medvid_standard.vocabulary import term
 
 _OF_OUTLINES = {"dice": "Dice", "assd": "Mean distance", "hausdorff": "Hausdorff distance"}
-_CAMUS = "ejection-fraction-camus"
 
 
 def show_heart_table(run: RunData) -> list[str]:
@@ -36,13 +36,13 @@ def show_heart_table(run: RunData) -> list[str]:
         "End-diastolic volume, ml": (f"ejection-fraction{planes}/edv", ""),
         "End-systolic volume, ml": (f"ejection-fraction{planes}/esv", ""),
         "Ejection fraction by the guideline, %": (f"ejection-fraction{planes}", ""),
-        "Ejection fraction by CAMUS's formula, %": (f"{_CAMUS}{planes}", ""),
-        "The same against the stated value, %": (f"{_CAMUS}{planes}", f"{_CAMUS}/stated"),
+        "Ejection fraction by CAMUS's formula, %": (f"{BY_CAMUS}{planes}", ""),
+        "The same against the stated value, %": (f"{BY_CAMUS}{planes}", f"{BY_CAMUS}/stated"),
     }
     if rows := [[title, *cells] for title, pair in pairs.items() if (cells := _compare(run, *pair))]:
         head = ["biplane" if planes else "single plane", "cases", "correlation", "bias", "SD", "mean absolute error"]
         shown.append(text_table(head, rows))
-    if run.values(_CAMUS):
+    if run.values(BY_CAMUS):
         words = "CAMUS gives both phases the longest axis, so its ejection fraction is about 8 points lower."
         shown.append(tag("p", esc(words), class_="lead"))
     return shown

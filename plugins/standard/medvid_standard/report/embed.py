@@ -11,6 +11,7 @@ from PIL import Image
 
 from medvid.prediction import foreground, palette, to_hex
 from medvid_core.errors import counted
+from medvid_standard.measuring.reasons import BY_CAMUS
 from medvid_standard.render.draw import as_webp, data_uri
 from medvid_standard.render.text import as_float, esc, metric_name, number, section, tag
 from medvid_standard.render.video import read_picture
@@ -166,8 +167,8 @@ def _list_measurements(run: RunData, case_id: str) -> str:
     row, said = next((row for row in run.rows if row.get("case_id") == case_id), {}), []
     for column in (column for column in row if column.endswith("/true") and "/biplane" not in column):
         drawn, predicted = as_float(row[column]), as_float(row.get(column.removesuffix("true") + "predicted"))
-        if not math.isnan(drawn):
-            name = name_number(run, column).replace(", true", "")
+        if not math.isnan(drawn) and not column.startswith(BY_CAMUS):
+            name = name_number(run, column).replace(", true", "").replace(" error", "")
             said.append(f"{name}: {number(predicted, 1)} predicted, {number(drawn, 1)} drawn")
     return tag("ul", "".join(tag("li", esc(line)) for line in said), class_="legend") if said else ""
 

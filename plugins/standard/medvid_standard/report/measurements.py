@@ -8,6 +8,7 @@ from pathlib import Path
 
 from medvid_core.io import write_rows
 from medvid_standard.analysis.measurements import Measurement, Range, measurements_of
+from medvid_standard.measuring.reasons import BY_CAMUS
 from medvid_standard.render.tables import Table, table_section, text_table
 from medvid_standard.render.text import esc, in_brackets, metric_name, number, tag
 from medvid_standard.report.names import name_number
@@ -18,9 +19,9 @@ def _title(found: Measurement) -> str:
     return f"{metric_name(found.name).replace(' error', '')} from masks" if found.from_masks else found.name
 
 
-def _is_volume(found: Measurement) -> bool:
-    """Whether it is one of the volumes behind an ejection fraction: these are in the tables only."""
-    return found.from_masks and found.name.endswith(("/edv", "/esv"))
+def _is_minor(found: Measurement) -> bool:
+    """Whether it is only for the tables: a volume behind an ejection fraction, or a value by CAMUS's formula."""
+    return found.from_masks and (found.name.endswith(("/edv", "/esv")) or found.name.startswith(BY_CAMUS))
 
 
 def _slope(found: Measurement) -> str:
@@ -33,14 +34,14 @@ def measurement_lines(measurements: Sequence[Measurement]) -> list[str]:
         f"{_title(each)}: slope of predicted on true {_slope(each)}, mean absolute error {number(each.overall.mae, 2)}"
         + (f"; by true value: {', '.join(f'{_span(r)}: {number(r.mae, 2)}' for r in each.ranges)}" * bool(each.ranges))
         for each in measurements
-        if not _is_volume(each)
+        if not _is_minor(each)
     ]
 
 
 def measurement_warnings(measurements: Sequence[Measurement]) -> list[str]:
     """Return a warning for each number whose extremes are pulled to the mean."""
     lines = []
-    for each in (each for each in measurements if each.pulled_to_mean and not _is_volume(each)):
+    for each in (each for each in measurements if each.pulled_to_mean and not _is_minor(each)):
         evidence = f"The slope of predicted on true is {_slope(each)}, not 1."
         if each.ranges:
             low, high = each.ranges[0], each.ranges[-1]
@@ -79,7 +80,7 @@ def measurement_tables(
     ranges = [
         Table(f"{title(each)}, by true value", ["true value", *head], [[_span(r), *_cells(r)] for r in each.ranges])
         for each in measurements
-        if each.ranges and not _is_volume(each)
+        if each.ranges and not _is_minor(each)
     ]
     return [slopes, *ranges] if measurements else []
 
