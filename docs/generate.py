@@ -93,8 +93,8 @@ INTERNAL_MEMBERS = {
     "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
-    "Prediction": "stills unused timelines shown_timelines add_measurements add_remarks is_distrusted event_tables row frame_rows "
-    "scored adaptation agreement",
+    "Prediction": "stills unused timelines shown_timelines add_measurements add_remarks is_distrusted event_tables "
+    "row frame_rows scored adaptation agreement",
     "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
     "adapt conclude is_ensemble notes cautions unlike say",
     "Quality": "caution columns",

@@ -19,7 +19,7 @@ from medvid_standard.measuring import gate
 from medvid_standard.measuring._heart import BIPLANE_VIEWS, join_views, pair_views, summarise_beats
 from medvid_standard.measuring.ventricle import DISCS
 from medvid_standard.render.tables import text_table
-from medvid_standard.render.text import section
+from medvid_standard.render.text import esc, section, tag
 
 _FILE = "ventricle.json"
 _COLUMNS = ("ejection_fraction_percent", "edv_ml", "esv_ml")
@@ -64,17 +64,19 @@ def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> str:
     if not lines:
         return ""
     write_rows(folder / "biplane.csv", lines)
-    head = ["two-chamber view", "four-chamber view", "ejection fraction, %", "EDV, ml", "ESV, ml", "remarks"]
+    head = ["two-chamber view", "four-chamber view", "ejection fraction, %", "EDV, ml", "ESV, ml"]
     cells = [
         [
             *(line[view] for view in BIPLANE_VIEWS),
             *("withheld" if line[name] is None else f"{line[name]:.0f}" for name in _COLUMNS),
-            " ".join(line[kind] for kind in ("findings", "cautions", "caveats")),
         ]
         for line in lines
     ]
     lead = "By the method of discs in two planes, which the guideline prefers. The numbers are in biplane.csv."
-    return section("Biplane values", text_table(head, cells), lead=lead)
+    own = {line["a4c"]: " ".join((line["findings"], line["cautions"])).strip() for line in lines}
+    remarks = [f"{name}: {text}" for name, text in own.items() if text]
+    remarks += dict.fromkeys(line["caveats"] for line in lines if line["caveats"])
+    return section("Biplane values", text_table(head, cells), *(tag("p", esc(text)) for text in remarks), lead=lead)
 
 
 def _join(videos: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
