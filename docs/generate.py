@@ -7,6 +7,7 @@ Such a part stands between the lines ``<!-- medvid: KIND ARGUMENTS -->`` and ``<
 from __future__ import annotations
 
 import argparse
+import ast
 import dataclasses
 import re
 from collections import defaultdict
@@ -45,51 +46,35 @@ PLUGIN_TYPES = {
     "DatasetSpec LossSpec MetricSpec PreprocessorSpec TaskSpec CommandSpec ReaderSpec WriterSpec TrackerSpec "
     "PoolingSpec BaselineSpec",
     "medvid_core.data.cases": "Batch Index Case Source",
-    "medvid_core.losses": "Loss ChecksTraining",
+    "medvid_core.losses": "Loss",
     "medvid_core.metrics": "Metric ScoredFrames CaseMetric ScoredCase",
     "medvid_core.tasks": "Task",
-    "medvid_core.weights": "load_strictly ImportReport",
+    "medvid_core.weights": "load_strictly",
     "medvid_core.plan": "Choice",
-    "medvid_core.models.info": "ModelInfo",
     "medvid_core.data.readers": "read_images",
-    "medvid_core.data.readers.formats": "Format",
-    "medvid_core.data.readers.info": "CineInfo",
     "medvid_core.runs.record": "Run",
     "medvid_core.evaluation.scored": "Scored",
     "medvid_core.data": "ChosenClip",
     "medvid_core._measurements": "Measurements Value Event",
-    "medvid_core.inference": "Quality",
-    "medvid_core.inference.results": "PredictedMasks Predicted Request Writer",
+    "medvid_core.inference.results": "PredictedMasks Predicted",
     "medvid_core.inference.windows": "Answers",
-    "medvid_core.training": "TrainingMethod Completion",
-    "medvid.system.devices": "Placeable",
+    "medvid_core.training": "TrainingMethod",
     "medvid_core.runtime.transfers": "send on_host",
     "medvid.cli.options": "add_device",
     "medvid_standard.prepare": "Stage Work Made",
 }
 """What plugins exchange with medvid, by module."""
 
-STANDARD_HOOKS = (
-    "unlisted match match_names plan augmentation strategy frame_caches calibration shrinkage pictures unlike reading "
-    "harmonise form adapt judge"
-)
-"""The hooks through which medvid's own packages supply their machinery. The plugin guide only names them."""
-
 INTERNAL_MEMBERS = {
     "AsVolume": "forward",
     "Batch": "problem is_unavailable",
     "Candidate": "if_still span_s trained_side encoder_stride is_fallback encoder_share least_passes least_windows "
-    "refine segments",
+    "refine segments output_stride patches allows_patches for_lesions switch",
     "Case": "header_timing source_frames study_uid recording public_name unknown_classes shown_aspect stated_timing "
     "mask_count drop_model_labels only_model_labelled annotated select_frames restrict_to",
-    "CineInfo": "UNSCALED PLACEHOLDER",
     "DatasetSpec": "loose urls origin sidecars",
     "FrameByFrame": "forward",
-    "ImportReport": "problems check",
     "Measurements": "columns tables sentences",
-    "ModelInfo": "padding fan_crop blend black_out windows overlap pooling preprocess pictures form alarms shrinkage "
-    "alarm_curves depends_on_position blends_passes locates_peaks clip_settings assumed_fps thin_videos cautions "
-    "clip_config as_weights to_dict to_header from_header from_dict",
     "OutputSpec": "to_dict from_dict",
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
@@ -97,7 +82,6 @@ INTERNAL_MEMBERS = {
     "row frame_rows scored adaptation agreement",
     "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
     "adapt conclude is_ensemble notes cautions unlike say",
-    "Quality": "caution columns",
     "Run": "has_begun begin add_damaged forget_after",
     "Scored": "among rows_alone unlabelled prepare_again write_summary",
     "ScoredCase": "clips weights uncalibrated label_anomalies",
@@ -109,11 +93,11 @@ INTERNAL_MEMBERS = {
     "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding "
     "model_name unlabelled omitted config_file",
     "Task": "is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits is_finding estimate_confidence "
-    "find_lesions follow_lesions logits conclude choose_alarms heads cells about_positive",
+    "find_lesions follow_lesions logits conclude choose_alarms heads cells about_positive to_recording mark",
     "Videos": "opened study_notes folders prepare",
     "Weights": "address download",
 }
-"""The members that serve medvid's own code, by class. The manual leaves them to their docstrings."""
+"""The members that hardly any code but medvid's own needs, by class. The manual leaves them to their docstrings."""
 
 
 def renew(page: str) -> str:
@@ -287,11 +271,31 @@ def python_api() -> str:
 
 
 def plugin_api() -> str:
-    """Return the documentation of the hooks, and of the types that they exchange."""
-    names = [f"{module}.{name}" for module, names in PLUGIN_TYPES.items() for name in names.split()]
-    hooks = [name.removeprefix("medvid_") for name in vars(hookspecs) if name.startswith("medvid_")]
-    names += [f"medvid_core.hookspecs.medvid_{hook}" for hook in hooks if hook not in STANDARD_HOOKS.split()]
-    return describe_objects(names)
+    """Return the documentation of the types that plugins exchange with medvid."""
+    return describe_objects(f"{module}.{name}" for module, names in PLUGIN_TYPES.items() for name in names.split())
+
+
+def hooks(kind: str) -> str:
+    """Return an entry for each hook of a kind; see `classify_hook`."""
+    entries = []
+    for name in vars(hookspecs):
+        if name.startswith("medvid_") and classify_hook(name) == kind:
+            section = describe_object(f"{hookspecs.__name__}.{name}").replace(f"{hookspecs.__name__}.", "", 1)
+            when = " It is called when the plugin loads." if kind == "providers" else ""
+            entries.append(f"#{section}{when}")
+    return "\n\n".join(entries)
+
+
+def classify_hook(name: str) -> str:
+    """Return the kind of a hook, according to what medvid does with its answers."""
+    hook = getattr(hookspecs, name)
+    if name in dict(plugins.KINDS.values()):
+        return "providers"
+    if name in plugins.REPORTS:
+        return "reports"
+    if hook.medvid_spec["firstresult"]:
+        return "deciders"
+    return "observers" if hook.__annotations__["return"] == "None" else "contributors"
 
 
 def describe_objects(paths: Iterable[str], is_brief: bool = False) -> str:
@@ -378,9 +382,14 @@ def _summary(spec: Spec) -> str:
     return (resolve(spec.build).__doc__ or "").partition("\n")[0]
 
 
-def file(name: str) -> str:
-    """Return a file of the plugin that ``medvid-run plugins new`` writes."""
-    return f"```python\n# {name}\n{(TEMPLATE / name).read_text('utf-8')}```"
+def file(name: str, function: str = "") -> str:
+    """Return a file of the plugin that ``medvid-run plugins new`` writes, or only one function of that file."""
+    source = (TEMPLATE / name).read_text("utf-8")
+    if function:
+        (node,) = [each for each in ast.parse(source).body if getattr(each, "name", "") == function]
+        source = "".join(source.splitlines(keepends=True)[node.lineno - 1 : node.end_lineno])
+    language = "toml" if name.endswith(".toml") else "python"
+    return f"```{language}\n# {name}\n{source}```"
 
 
 RENDERERS: dict[str, Callable[..., str]] = {
@@ -390,6 +399,7 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "settings": settings,
     "dataset-settings": dataset_settings,
     "plugin-api": plugin_api,
+    "hooks": hooks,
     "card": card,
     "methods": methods,
     "python-api": python_api,

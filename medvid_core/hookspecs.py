@@ -150,15 +150,20 @@ def medvid_baselines() -> Iterable[BaselineSpec]:
 
 @hookspec(firstresult=True)
 def medvid_unlisted(kind: str, name: str) -> Spec | None:
-    """Return the spec for a name that no plugin lists, such as that of a network which a notebook has brought."""
+    """Return the spec for a name that no plugin lists, such as that of a network which a notebook has brought.
+
+    It is called whenever such a name is looked up. ``kind`` is ``model``, for example.
+    """
 
 
 @hookspec(firstresult=True)
 def medvid_match(outputs: Sequence[OutputSpec], index: Index, composed: ResolvedConfig) -> Matching | None:
-    """Say how ``evaluate`` compares a model's ``outputs`` with data whose classes or units differ from the model's.
+    """Say how to compare a model's ``outputs`` with data whose classes or units differ from the model's.
 
-    ``index`` holds the cases to score, and ``composed`` the settings. Return None if there is nothing to convert, and
-    raise a `ConfigError` if the two cannot be compared. Every process calls it.
+    ``index`` holds the cases, and ``composed`` the settings. Return None if there is nothing to convert, and raise a
+    `ConfigError` if the two cannot be compared.
+
+    It is called in every process, before ``evaluate`` or ``medvid.clips`` uses other data or classes than the run's.
     """
 
 
@@ -167,21 +172,27 @@ def medvid_match_names(names: Sequence[str], known: Sequence[str], numbers: bool
     """Map the data's names of outputs or classes to those that a model knows, so that fine-tuning keeps their weights.
 
     Leave out names without a match. The names of ``numbers`` may end in a unit.
+
+    It is called when fine-tuning starts, and when the setting ``outputs`` names one that the data lack.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_plan(request: PlanRequest) -> Plan | None:
-    """Choose the settings of ``preset=auto``. Every process calls it, and all must get the same plan."""
+    """Choose the settings of ``preset=auto``.
+
+    It is called before a new run, in every process, and all must get the same plan.
+    """
 
 
 @hookspec(firstresult=True)
 def medvid_crop(case: Case, clip: ClipConfig) -> Box | None:
     """Return the rectangle to which all frames of a video are cropped, or None to leave that to other plugins.
 
-    It is asked only if ``clip.fan_crop`` is not ``none``, and medvid itself answers last, with the ultrasound sector.
-    It is called for every clip, from any thread or loader worker. The answer may depend only on the case and on
+    medvid itself answers last, with the ultrasound sector. The answer may depend only on the case and on
     ``clip.fan_crop``, because reports and caches must find the same rectangle.
+
+    It is called for every clip, from any thread or loader worker, unless ``clip.fan_crop`` is ``none``.
     """
 
 
@@ -191,17 +202,25 @@ def medvid_augmentation(config: AugmentConfig) -> nn.Module | None:
 
     Like those of torchvision, it maps the video, the mask and any other streams to a tuple of the same. It must draw
     from PyTorch's generator alone, and it is pickled for the loader's workers.
+
+    It is called before training clips are loaded, unless the backend is ``torchvision``.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_strategy(session: Session) -> Strategy | None:
-    """Say how the processes train the session's network, or return None for plain data parallelism."""
+    """Say how the processes train the session's network, or return None for plain data parallelism.
+
+    It is called in every process before training, and for a plan's trial steps with ``train.checkpointing``.
+    """
 
 
 @hookspec(firstresult=True)
 def medvid_method(session: Session) -> TrainingMethod | None:
-    """Return what chooses clips for the session's steps and changes their batches, or None for the usual training."""
+    """Return what chooses clips for the session's steps and changes their batches, or None for the usual training.
+
+    It is called in every process before training, and may also be called for a plan's trial steps.
+    """
 
 
 @hookspec(firstresult=True)
@@ -218,32 +237,44 @@ def medvid_frame_caches(
     It yields one cache for the ``training`` cases and one for the ``validation`` cases, or None if nothing is kept.
     ``epochs`` is the number of epochs still to come, and ``say`` shows a message to the user. All processes of the
     ``accelerator`` enter the context together; if that is None, this process is alone.
+
+    It is called before training, before a plan's trial steps, and by ``medvid.clips``.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_completion(session: Session) -> Completion | None:
-    """Before training, return what completes the model afterwards.
+    """Return what completes the model after training.
 
     That of medvid-standard calls ``after_training`` and the hooks for pictures, form, shrinkage and calibration.
+
+    It is called in every process before training.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_calibration(session: Session, cases: Sequence[ScoredCase]) -> Sequence[Calibration] | None:
-    """Fit what ``train.calibrate`` asks for to the scored validation ``cases``. Every process calls it."""
+    """Fit the calibration of the probabilities to the scored validation ``cases``.
+
+    It is called in every process after training, if ``train.calibrate`` asks for it.
+    """
 
 
 @hookspec(firstresult=True)
 def medvid_shrinkage(session: Session) -> Mapping[str, Any] | None:
-    """Fit what ``train.shrink`` asks for, and return `ModelInfo.shrinkage`. Every process calls it."""
+    """Fit how far numbers are shrunk towards their baseline, and return `ModelInfo.shrinkage`.
+
+    It is called in every process after training, if ``train.shrink`` asks for it.
+    """
 
 
 @hookspec(firstresult=True)
 def medvid_pictures(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, Any] | None:
-    """Summarise what the training ``videos`` look like, for `ModelInfo.pictures`. Every process calls it.
+    """Summarise what the training ``videos`` look like, for `ModelInfo.pictures`.
 
     The summary is published with the model, so it must be plain data from which no patient can be recognised.
+
+    It is called in every process after training, unless the model keeps the summary of its initial weights.
     """
 
 
@@ -252,49 +283,66 @@ def medvid_unlike(model: ModelInfo, video: Case) -> Sequence[str] | None:
     """Name the aspects, such as ``colour``, in which a video differs from those that the model was trained on.
 
     These are summarised in `ModelInfo.pictures`. Return None if another plugin has made that summary.
+
+    It is called on the same occasions as ``medvid_cautions``, if the model has a summary.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_reading(model: ModelInfo, videos: Sequence[Case]) -> Mapping[str, Any] | None:
-    """Before training, settle how files are read. The answer gives the first entries of `ModelInfo.form`.
+    """Settle how files are read. The answer gives the first entries of `ModelInfo.form`.
 
-    ``videos`` are those of all parts, so that folds agree: look only at how they are stored, never at their labels.
-    In fine-tuning, ``model.form`` is that of the initial weights.
+    ``videos`` are those of all parts, so that folds agree: look only at how they are stored, never at their labels. In
+    fine-tuning, ``model.form`` is that of the initial weights.
+
+    It is called before the network is built for training, unless ``clip.adapt=false``.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_harmonise(model: ModelInfo, videos: Sequence[Case]) -> Sequence[Case] | None:
-    """Return the training videos as these entries say, with their labels. ``medvid_adapt`` does so for all others."""
+    """Return the ``videos``, with their labels, as they are to be read according to ``model.form``.
+
+    It is called for the videos that a model learns from. ``medvid_adapt`` does this job for all others.
+    """
 
 
 @hookspec(firstresult=True)
 def medvid_form(session: Session, videos: Sequence[Case]) -> Mapping[str, Any] | None:
-    """Record what the next two hooks need to know of the training ``videos`` and the trained ``session.network``.
+    """Record what adapting and judging need to know of the training ``videos`` and the trained ``session.network``.
 
-    The answer joins `ModelInfo.form`, and is published with the model: it must be plain data from which no patient
-    can be recognised. Never look at test cases. Every process calls it, and the answer of the first counts.
+    The answer joins `ModelInfo.form`, and is published with the model: it must be plain data from which no patient can
+    be recognised. Never look at test cases. The answer of the first process counts.
+
+    It is called in every process after ``medvid_pictures``, unless ``clip.adapt=false``.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_adapt(model: ModelInfo, video: Case, preview: Preview | None) -> Adaptation | None:
-    """Choose how a video is brought into the form of the training videos, before the network sees it.
+    """Choose how a video is brought into the form of the training videos.
 
-    ``preview`` shows masks under any adaptation. It is None if no masks are predicted, or if they follow prompts. The
-    hook is asked if the model has a form, or with ``clip.adapt=true``, and never with ``clip.adapt=false``.
+    ``preview`` shows masks under any adaptation. It is None if no masks are predicted, or if they follow prompts.
+
+    It is called before the network sees a video, if the model has a form or ``clip.adapt=true``, and never with
+    ``clip.adapt=false``.
     """
 
 
 @hookspec(firstresult=True)
 def medvid_judge(model: ModelInfo, video: Case) -> Judge | None:
-    """Return what estimates the quality of a video's masks. It is asked if the model has a form, or ``clip.adapt``."""
+    """Return what estimates the quality of a video's masks.
+
+    It is called for each video that is segmented, if the model has a form or ``clip.adapt=true``.
+    """
 
 
 @hookspec
 def medvid_cautions(model: ModelInfo, video: Case, adapts: bool) -> Sequence[str] | None:
-    """Say in whole sentences what a model cannot use of a video. ``adapts`` tells whether ``medvid_adapt`` is asked."""
+    """Say in whole sentences what a model cannot use of a video. ``adapts`` tells whether ``medvid_adapt`` is asked.
+
+    It is called for each video in prediction and in ``evaluate``, which may skip synthetic ones.
+    """
 
 
 @hookspec
@@ -305,6 +353,8 @@ def medvid_measure(
 
     The other arguments are those of plugin API 2.8, and repeat parts of ``masks``. Such a plugin answers with columns
     for the video's row, of which ``pixel_mm2`` scales the areas, and ``findings`` holds sentences.
+
+    It is called in prediction, once all masks of a video are known.
     """
 
 
@@ -313,40 +363,54 @@ def medvid_measure(
 
 @hookspec
 def medvid_observer(session: Session) -> object:
-    """Return an object whose hooks observe this one run, or None. The session is complete once the run starts."""
+    """Return an object whose hooks observe this one run, or None. The session is complete once the run starts.
+
+    It is called in the main process before training.
+    """
 
 
 @hookspec
 def medvid_run_started(run: Run, cases: Sequence[Case], clip: ClipConfig) -> None:
-    """Observe the start of a run, after its folder was made.
+    """Observe the start of a run.
 
     ``cases`` holds the training, validation and test cases, and ``clip`` says how clips are cut from them.
+
+    It is called once the run's folder is made, and again when the run resumes.
     """
 
 
 @hookspec
 def medvid_step_ended(run: Run, step: int, values: Mapping[str, float]) -> None:
-    """Observe an optimiser step that has ended; ``values`` holds the loss, its parts and the learning rate."""
+    """Observe the loss, its parts and the learning rate, which ``values`` holds.
+
+    It is called after each optimiser step.
+    """
 
 
 @hookspec
 def medvid_evaluated(
     run: Run, step: int, final: bool, rows: Sequence[Mapping[str, Any]], summary: Mapping[str, float]
 ) -> None:
-    """Observe a validation or, if ``final`` is true, the scoring of the best weights at the end of the run.
+    """Observe the scores of each case in ``rows``, and those over all cases in ``summary``.
 
-    ``rows`` has the scores of each case, and ``summary`` those over all cases.
+    It is called after each validation and, with ``final`` true, after the scoring at the end of the run.
     """
 
 
 @hookspec
 def medvid_checkpoint_saved(run: Run, path: Path) -> None:
-    """Observe a checkpoint that has been written completely."""
+    """Observe the checkpoint at ``path``.
+
+    It is called whenever the checkpoint for resuming has been written completely.
+    """
 
 
 @hookspec
 def medvid_run_ended(run: Run, status: Literal["done", "stopped", "failed"]) -> None:
-    """Observe the end of a run; if ``status`` is ``done``, its result is written, even if a report failed."""
+    """Observe the end of a run; if ``status`` is ``done``, its result is written, even if a report failed.
+
+    It is called last, also after an error or a request to stop.
+    """
 
 
 # -- 4. Reports --------------------------------------------------------------------------------------------------------
@@ -354,26 +418,37 @@ def medvid_run_ended(run: Run, status: Literal["done", "stopped", "failed"]) -> 
 
 @hookspec
 def medvid_scored(scored: Scored) -> None:
-    """Show the scores of a model, at the end of a run or of ``evaluate``. Its tables are already written."""
+    """Show the scores of a model. Its tables are already written.
+
+    It is called in the main process, at the end of a run or of ``evaluate``.
+    """
 
 
 @hookspec
 def medvid_assessed(assessment: Assessment, folder: Path, video: bool) -> None:
-    """Show what a preprocessor has found out about a case. ``medvid_predicted`` follows, unless the case is refused."""
+    """Show what a preprocessor has found out about a case.
+
+    It is called before such a case is predicted. ``medvid_predicted`` follows, unless the case is refused.
+    """
 
 
 @hookspec
 def medvid_predicted(predicted: Predicted) -> None:
-    """Show the predictions for one case, in the process that made them. Masks and tables are already written."""
+    """Show the predictions for one case. Masks and tables are already written.
+
+    It is called for each case, in the process that predicted it.
+    """
 
 
 @hookspec
 def medvid_listed(
     folder: Path, rows: Sequence[Mapping[str, str]], cautions: Sequence[str], unread: Mapping[str, str]
 ) -> None:
-    """Show all predictions in a ``folder``, at the end of ``predict``. ``rows`` are those of ``predictions.csv``.
+    """Show all predictions in a ``folder``. ``rows`` are those of ``predictions.csv``.
 
     ``cautions`` apply to every answer of the model, and ``unread`` says by case id why a video has no prediction.
+
+    It is called in the main process, at the end of ``predict``.
     """
 
 
@@ -384,6 +459,6 @@ def medvid_listed(
 def medvid_around_command(arguments: Namespace) -> AbstractContextManager[object] | None:
     """Return a context manager inside which every process runs the command. It may raise a `MedvidError`.
 
-    The contexts of all plugins are entered. They also surround ``medvid.train`` and ``medvid.evaluate``;
-    ``arguments.from_python`` is then set.
+    It is called before every command, and by ``medvid.train`` and ``medvid.evaluate``, which set
+    ``arguments.from_python``.
     """

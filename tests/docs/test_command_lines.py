@@ -116,7 +116,7 @@ def check(words: list[str], in_block: bool = True) -> None:
     model = None if arguments.command == "annotate" else model  # its --model is a run
     same, points = points_of(settings) if arguments.command == "cv" else (settings, [])
     for name in (options.get("models") or model or "").split(","):
-        if name != "pulse":  # the plugin of the guide, which test_write_a_plugin.py installs
+        if not name.startswith("pulse"):  # the plugin of the guide, which test_write_a_plugin.py installs
             for more in [point.words for point in points] or [()]:
                 known = name if name.islower() else None  # not a placeholder such as MODEL
                 check_settings(known, options.get("data"), str(options.get("weights") or ""), [*same, *more])

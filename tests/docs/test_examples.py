@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import shlex
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 
 import av
 import numpy as np
@@ -88,7 +86,8 @@ def run_blocks(walked, classifier, tmp_path, monkeypatch):
         shutil.copy("video.mp4", "clip.mp4")
         names = {"__name__": "example"}
         for number, block in enumerate(text.blocks("python"), 1):
-            exec(compile(block, f"{text.path}, Python block {number}", "exec"), names)
+            if not block.startswith("# medvid_pulse/"):  # test_write_a_plugin.py installs and runs these
+                exec(compile(block, f"{text.path}, Python block {number}", "exec"), names)
         return names
 
     return run
@@ -134,26 +133,10 @@ def test_python_blocks_run(text_with_python, run_blocks):
     assert len(run_blocks(text_with_python)) > 2  # more than __name__ and __builtins__
 
 
-@pytest.mark.slow
-def test_the_command_of_the_plugin_guide_works(docs, run_blocks):
-    names, parser = run_blocks(docs.text("docs/write-a-plugin.md")), argparse.ArgumentParser()
-    names["add_arguments"](parser)
-    names["run"](parser.parse_args(["runs/mine", "video.mp4"]))
-    masks = [np.array(Image.open(path)) for path in sorted(Path("masks/video/masks").iterdir())]
-    areas = [int(line) for line in Path("areas/video/area.txt").read_text("utf-8").splitlines()]
-    assert areas == [np.count_nonzero(mask) for mask in masks]
-
-
-def test_the_classes_of_the_plugin_guide_work(docs, run_blocks):
-    names = run_blocks(docs.text("docs/write-a-plugin.md"))
-    outputs = (OutputSpec(name="ef", task="regression", classes=("ef",)),)
-    network = names["Regressor"](None, outputs)
-    assert network({"video": torch.zeros(2, 4, 3, 8, 8)})["ef"].shape == (2, 1)
-
+def test_the_importer_of_the_plugin_guide_works(docs):
+    (source,) = [block for block in docs.text("docs/write-a-plugin.md").blocks("python") if "load_strictly" in block]
+    names = {}
+    exec(source, names)
+    network = torch.nn.ModuleDict({"encoder": torch.nn.Linear(3, 4), "head": torch.nn.Linear(4, 1)})
     state = {f"backbone.{key}": value for key, value in network.state_dict().items() if not key.startswith("head.")}
     assert len(names["load"]({**state, "fc.bias": torch.zeros(1000)}, network).loaded) == 2
-
-    metric = names["RelativeError"](outputs)
-    metric.name = "relative-error"
-    case = SimpleNamespace(predicted={"ef": np.array([55.0])}, true={"ef": np.array([50.0])})
-    assert metric.per_case(case) == {"relative-error": pytest.approx(0.1)}

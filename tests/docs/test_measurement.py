@@ -15,7 +15,7 @@ from medvid_core.plugins import registry
 from medvid_deploy.serve.clips import Clip
 
 api = load_module(Path(__file__).parents[2] / "plugins/deploy/tests/test_serve_api.py")
-OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("artery",))
+OUTPUT = OutputSpec(name="mask", task="segmentation", classes=("disc",))
 
 
 @pytest.fixture
@@ -28,9 +28,9 @@ def register():
 
 @pytest.fixture
 def example(docs, register):
-    (source,) = [block for block in docs.text("docs/write-a-plugin.md").blocks("python") if "medvid_artery" in block]
+    (source,) = [block for block in docs.text("docs/write-a-plugin.md").blocks("python") if "medvid_measure" in block]
     assert len(source.splitlines()) <= 25
-    plugin = ModuleType("medvid_artery")
+    plugin = ModuleType("measurement")
     exec(source, vars(plugin))
     register(plugin)
 
@@ -53,7 +53,7 @@ def build_model(widths):
 
 @pytest.mark.parametrize(
     ("widths", "cell", "words"),
-    [((16, 24), "50.0", "50.0 %"), ((0, 24), None, "withheld, because the artery is missing in some frames")],
+    [((16, 24), "50.0", "50.0 %"), ((0, 24), None, "withheld, because the disc is missing in some frames")],
 )
 def test_the_example_reaches_the_table_the_page_and_serve(example, tmp_path, widths, cell, words):
     (tmp_path / "clip.mkv").write_bytes(api.VIDEO)

@@ -1,8 +1,8 @@
-"""The methods of the plugin guide pass the conformance suite, and train as the guide says."""
+"""The plugin in ``medvid_methods``, to which the plugin guide points, passes the conformance suite and trains."""
 
 import json
 import os
-import re
+from pathlib import Path
 
 import pytest
 
@@ -24,9 +24,9 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
-def environment(docs, tmp_path_factory):
-    blocks = docs.text("docs/write-a-plugin.md").blocks("python")
-    sources = {found[1]: block for block in blocks if (found := re.match(r"# (medvid_methods/\S+)", block))}
+def environment(tmp_path_factory):
+    files = Path(__file__).with_name("medvid_methods").glob("*.py")
+    sources = {f"medvid_methods/{path.name}": path.read_text("utf-8") for path in files}
     assert len(sources) == 4
     site = install(tmp_path_factory.mktemp("site"), "medvid-methods", sources, {"methods": "medvid_methods.plugin"})
     return {"PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}

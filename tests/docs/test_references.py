@@ -9,7 +9,6 @@ import pytest
 from markdown.extensions.toc import slugify
 
 import medvid
-from medvid_core import hookspecs
 
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _PATH = re.compile(r"(?<![\w/.-])(?:benchmarks|docs|medvid|medvid_core|plugins|scripts|tests)/[\w/.*-]*[\w*]")
@@ -45,9 +44,7 @@ def test_links_of_the_benchmark_results_resolve(docs):
 def test_files_and_python_names_exist(docs, text):
     paths = [path for path in _PATH.findall(text.source) if not re.search("VERSION|NAME", path)]
     assert [path for path in paths if not any(docs.root.glob(path))] == []
-    for name in re.findall(
-        r"(?<![\w.-])medvid(?:_(?!pulse|methods)\w+|(?!\.(?:csv|json|plugins)\b))(?:\.\w+)+", text.source
-    ):
+    for name in re.findall(r"(?<![\w.-])medvid(?:_(?!pulse)\w+|(?!\.(?:csv|json|plugins)\b))(?:\.\w+)+", text.source):
         pkgutil.resolve_name(name)
 
 
@@ -75,12 +72,6 @@ def test_generated_parts_are_current(docs):
 
 def test_a_page_needs_no_site_to_be_read(text):
     assert re.findall(r"^ *(?:!!!|:::|===|:  |<!-- medvid).*|\{ [#.].*\}", text.prose, re.MULTILINE) == []
-
-
-def test_every_hook_is_explained(docs):
-    pages = docs.source("write-a-plugin.md") + docs.source("reference/plugin-api.md")
-    hooks = [name for name in vars(hookspecs) if name.startswith("medvid_")]
-    assert [name for name in hooks if not re.search(rf"(?m)^(## |\| .*`){name}\b", pages)] == []
 
 
 def test_the_reference_leaves_out_only_the_internal_members(docs):

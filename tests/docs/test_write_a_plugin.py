@@ -1,9 +1,10 @@
-"""The plugin that ``medvid-run plugins new`` writes, which the page 'write your own plugin' shows, works as it is."""
+"""The plugin that ``medvid-run plugins new`` writes, which the plugin guide shows and extends, works as it is."""
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -13,9 +14,12 @@ import pytest
 
 from medvid.cli.new_plugin import write_plugin
 from medvid.testing.installed import install
+from medvid.testing.parity import load_module
 from medvid_core.errors import ConfigError
 
+guide = load_module(Path(__file__).with_name("plugin_guide.py"))
 NAME = "aorta-flow"
+SHORT = ("train.max_steps=2", "dataset.cases=6", "dataset.frames=4", "evaluate.overlays=0")
 
 
 @pytest.fixture(scope="module")
@@ -26,12 +30,18 @@ def home(tmp_path_factory) -> Path:
 
 @pytest.fixture(scope="module")
 def installed(home, tmp_path_factory) -> Path:
-    """A folder on the search path that holds the plugin as an installer would leave it."""
+    """A folder on the search path that holds the plugin."""
+    assert home.name == f"medvid-{NAME}"
+    return install_project(home, tmp_path_factory.mktemp("site"))
+
+
+def install_project(home: Path, site: Path) -> Path:
+    """Put a plugin into a folder as an installer would leave it."""
     project = tomllib.loads((home / "pyproject.toml").read_text("utf-8"))["project"]
-    assert project["name"] == home.name == f"medvid-{NAME}"
+    assert project["name"] == home.name
     sources = {str(path.relative_to(home)): path.read_text("utf-8") for path in home.glob("medvid_*/*.py")}
     points = project["entry-points"]["medvid.plugins"]
-    site = install(tmp_path_factory.mktemp("site"), project["name"], sources, points, project["version"])
+    install(site, project["name"], sources, points, project["version"])
     (metadata,) = site.glob("*.dist-info/METADATA")
     metadata.write_text(metadata.read_text("utf-8") + f"License-Expression: {project['license']}\n", encoding="utf-8")
     return site
@@ -48,14 +58,34 @@ def python(site: Path, *arguments: str, cwd: Path) -> str:
 
 
 def test_the_page_shows_or_names_its_files(docs, home):
-    page = docs.source("write-a-plugin.md").replace("pulse", NAME)
-    for name in ("plugin", "network"):
-        assert (home / "medvid_aorta_flow" / f"{name}.py").read_text("utf-8").replace("medvid_aorta_flow", "") in (
-            page.replace(f"medvid_{NAME}", "")
-        )
-    for name in ("losses.py", "metrics.py", "datasets.py"):
-        assert f"`{name}`" in page
-        assert (home / "medvid_aorta_flow" / name).is_file()
+    page = docs.source("write-a-plugin.md").replace("medvid_pulse", "medvid_aorta_flow").replace("pulse", NAME)
+    package = home / "medvid_aorta_flow"
+    for path in (home / "pyproject.toml", *(package / f"{name}.py" for name in ("plugin", "network", "metrics"))):
+        assert path.read_text("utf-8") in page
+    assert "`losses.py`" in page
+    assert (package / "losses.py").is_file()
+
+
+@pytest.mark.slow
+def test_the_steps_of_the_page_work(forked, tmp_path):
+    """Runs are cut short, and no installer is used. tests/packaging/test_plugin_guide.py follows the page exactly."""
+    site = tmp_path / "site"
+    environment = {"PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}
+    for program, *words in guide.follow_guide(tmp_path):
+        if program == "medvid-run":
+            if (home := tmp_path / "medvid-pulse").exists():  # as if it were editable
+                shutil.rmtree(site, ignore_errors=True)
+                install_project(home, site)
+            words = [word for word in words if not word.startswith("train.max_steps=")]
+            shorter = SHORT if {"--model", "--models"} & {*words} else ()
+            forked.run("-m", "medvid", *words, *shorter, cwd=tmp_path, env=environment)
+    forked.run("-m", "pytest", "-q", "--medvid-plugin", "medvid-pulse", cwd=tmp_path, env=environment)
+    forked.run("-m", "medvid", "report", "runs/areas", cwd=tmp_path, env=environment)  # reads the task's columns back
+
+    assert "distension" in (tmp_path / "measured/predictions.html").read_text("utf-8").lower()
+    assert "follows  the method of the pulse paper" in (tmp_path / "runs/paper/log.txt").read_text("utf-8")
+    assert "cross-entropy" in (tmp_path / "ablation/comparison.html").read_text("utf-8")
+    assert "predicted/area" in (tmp_path / "runs/areas/frames.csv").read_text("utf-8")
 
 
 def test_nothing_of_the_template_s_name_is_left(home):
