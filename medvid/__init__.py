@@ -4,7 +4,7 @@ This package is the program: the command ``medvid-run``, and `train`, `evaluate`
 the loops of the framework, `medvid_core`, and uses their results. Everything that a user imports comes from here, and
 is loaded when it is first used, so that ``import medvid`` is quick.
 
-For readers of the code, these are the stages of a run:
+For readers of the code, these are the steps of a run:
 
 1. ``cli/`` and ``api.py`` take the user's request, and ``settings/`` merges it with presets and defaults.
 2. ``cohort/`` asks a data set for its cases, recognises patients, and splits them into training, validation and test.
