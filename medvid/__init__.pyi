@@ -10,15 +10,18 @@ from ._framework import ClipSpec as ClipSpec
 from ._framework import ConfigError as ConfigError
 from ._framework import DataError as DataError
 from ._framework import DatasetSpec as DatasetSpec
+from ._framework import Event as Event
 from ._framework import Index as Index
 from ._framework import Loss as Loss
 from ._framework import LossSpec as LossSpec
+from ._framework import Measurements as Measurements
 from ._framework import MedvidError as MedvidError
 from ._framework import Metric as Metric
 from ._framework import MetricSpec as MetricSpec
 from ._framework import ModelSpec as ModelSpec
 from ._framework import OutputSpec as OutputSpec
 from ._framework import PluginError as PluginError
+from ._framework import PredictedMasks as PredictedMasks
 from ._framework import PreprocessorSpec as PreprocessorSpec
 from ._framework import ScoredCase as ScoredCase
 from ._framework import ScoredFrames as ScoredFrames
@@ -26,6 +29,7 @@ from ._framework import Source as Source
 from ._framework import StoredRun as StoredRun
 from ._framework import Task as Task
 from ._framework import TaskSpec as TaskSpec
+from ._framework import Value as Value
 from ._framework import Weights as Weights
 from ._framework import config_from_upstream as config_from_upstream
 from ._framework import hookimpl as hookimpl

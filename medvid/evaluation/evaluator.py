@@ -73,6 +73,7 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import MetricSpec, OutputSpec
+from medvid_core.tasks import masks_of
 
 
 @open_console("evaluate")
@@ -185,7 +186,7 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
 
 def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, Measured] | None:
     """Return `measure_stated`, if the model measures anything and the data have numbers of real patients."""
-    can_measure = plan.info.preprocess or any(output.task == "segmentation" for output in plan.info.outputs)
+    can_measure = plan.info.preprocess or masks_of(plan.info.outputs)
     is_prompted = plan.composed.config.evaluate.prompt != "none"
     if is_prompted or plan.index.synthetic or not (can_measure and any(map(list_stated, plan.cases))):
         return None

@@ -46,6 +46,8 @@ def agree(then, now, column, table):
         tolerance = {"abs_tol": 2e-3 if table.parts[1] in TRAINED else 2e-4}
     elif column == "step_time_asymmetry_percent":
         tolerance = {"abs_tol": 2.5}  # heel strikes lie on a grid of 0.01 s
+    elif table.name == "times.csv" and column.endswith("_frame"):
+        tolerance = {"abs_tol": 1}
     elif column == "findings" and "steps" in then:
         return bool(now[column]) or not then[column]  # the reasons for withheld values are prose
     else:

@@ -48,7 +48,7 @@ def callers_state():
 
 
 def test_the_short_name_offers_all_public_names():
-    added = {"AsVolume", "FrameByFrame", "Lesion", "Segment", "compare", "cross_validate", "export"}  # not in core
+    added = {"AsVolume", "FrameByFrame", "Lesion", "Remark", "Segment", "compare", "cross_validate", "export"}
     assert dir(medvid) == sorted({*medvid_core.__all__, *added})
     assert (medvid.train, medvid.__version__) == (medvid_core.train, medvid_core.__version__)
     with pytest.raises(AttributeError, match="trian"):

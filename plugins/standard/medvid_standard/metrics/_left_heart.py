@@ -58,6 +58,11 @@ class _AtEnds(Metric):
         pairs = [[row.get(f"{self.name}/{side}", math.nan) for side in ("true", "predicted")] for row in rows]
         return agreement(self.name, np.array(pairs, np.float64).reshape(-1, 2))
 
+    def criterion(self, summary: Mapping[str, float]) -> float:
+        """Return the mean error, in which a case without a predicted value counts as wrong by 100."""
+        missed = summary.get(f"{self.name}/undefined", 0.0)
+        return (1 - missed) * super().criterion(summary) + 100 * missed
+
 
 class LongitudinalStrain(_AtEnds):
     """Error of the shortening of the cavity's outline, in percentage points. This is not speckle tracking."""
