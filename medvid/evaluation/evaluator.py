@@ -130,7 +130,7 @@ def score_model(
         try:
             scored = _score(plan, predictor, folder, measured)
             if not measured:
-                scored.record["notes"] += _compare_with_stated(plan, predictor, folder / STATED)
+                scored.record["notes"].extend(_compare_with_stated(plan, predictor, folder / STATED))
             if accelerator.is_main_process:
                 _write(scored)
         except KeyboardInterrupt as error:

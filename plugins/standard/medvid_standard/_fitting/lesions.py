@@ -17,7 +17,7 @@ from medvid_core.arrays import Floats
 from medvid_core.data import Case
 from medvid_core.errors import DataError, counted
 from medvid_core.evaluation import build_metrics, score_cases
-from medvid_core.metrics import Metric
+from medvid_core.metrics import CaseMetric, Metric
 from medvid_core.models import NO_HEALTHY_FRAMES, describe
 from medvid_core.training import Session
 from medvid_standard._fitting.patients import LeftOut
@@ -119,7 +119,7 @@ def _fit_level(session: Session, threshold: float) -> dict[str, float]:
 
 
 def _add_curves(
-    session: Session, metrics: Sequence[Metric], cases: Sequence[Case], network: nn.Module, count: int
+    session: Session, metrics: Sequence[Metric | CaseMetric], cases: Sequence[Case], network: nn.Module, count: int
 ) -> Floats:
     """Return the curves of some metrics at all `THRESHOLDS`, summed over the cases, [count,N]."""
     scorer = replace(session.scorer, metrics=tuple(metrics))

@@ -86,9 +86,9 @@ def join_namesakes(cases: Sequence[Case], root: Path, stills: Stills) -> list[Ca
     found: dict[Words, dict[int, PurePosixPath]] = {}
     for number, case in enumerate(cases):
         group = PurePosixPath(case.group_id)
-        own = [each for each in (group, *group.parents) if split_words(each.name) in names]
-        if own and (case.group_id in folders or case.group_id == case.case_id):  # no table or header names it
-            found.setdefault(split_words(own[-1].name), {})[number] = own[-1]
+        named = [each for each in (group, *group.parents) if split_words(each.name) in names]
+        if named and (case.group_id in folders or case.group_id == case.case_id):  # no table or header names it
+            found.setdefault(split_words(named[-1].name), {})[number] = named[-1]
     places = {folder.parent for own in found.values() for folder in own.values()}
     may_join = stills != BY_NAME and len(places) <= len(found)
     joined = list(cases)

@@ -83,7 +83,7 @@ def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], bearings: B
     if not piece.any():
         return np.full(DISCS + 1, math.nan)
     corners, apex = find_landmarks(piece, spacing, bearings or Bearings())
-    return cut_into_discs(np.argwhere(piece) * np.array(spacing, np.float64), corners.mean(0), apex, spacing)
+    return cut_into_discs(np.argwhere(piece).astype(np.float64) * spacing, corners.mean(0), apex, spacing)
 
 
 def cut_into_discs(points: Floats, base: Floats, apex: Floats, spacing: tuple[float, float]) -> Floats:
@@ -138,7 +138,7 @@ def find_landmarks(
     piece: npt.NDArray[np.bool_], spacing: tuple[float, float], bearings: Bearings
 ) -> tuple[Floats, Floats]:
     """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
-    points = np.argwhere(piece) * np.array(spacing, np.float64)
+    points = np.argwhere(piece).astype(np.float64) * spacing
     centred = points - points.mean(0)
     if bearings.along_base is None:
         up = np.linalg.eigh(centred.T @ centred)[1][:, 1]
@@ -150,7 +150,7 @@ def find_landmarks(
     if bearings.towards_base is None:
         is_turned = _count_flat(height, width) < _count_flat(-height, width)
     else:
-        is_turned = up @ (bearings.towards_base * spacing) < 0
+        is_turned = float(up @ (bearings.towards_base * spacing)) < 0
     height = -height if is_turned else height
     corners = points[[(height + _SIDEWAYS * width).argmax(), (height - _SIDEWAYS * width).argmax()]]
     return corners, points[((points - corners.mean(0)) ** 2).sum(1).argmax()]

@@ -40,7 +40,7 @@ class _AtEnds(Metric):
         found = np.full((len(frames.mask_array), 4), math.nan)
         found[:, 0] = phases_of(frames)
         if not (frames.case and gate.view_obstacle(frames.case)):
-            for place in np.flatnonzero(found[:, 0]):
+            for place in np.flatnonzero(found[:, 0]).tolist():
                 found[place, 1] = np.count_nonzero(frames.mask_array[place] == self.cavity) or math.nan
                 sides = survey_sides(frames, place, self.outputs[0])
                 found[place, 2:] = [self.measure(classes, frames, around) for classes, around in sides]

@@ -84,7 +84,7 @@ class EjectionFraction(Metric):
         pixel = find_pixel(frames)
         measured, faults = np.full((count, 2, DISCS + 1), math.nan), np.zeros((count, 2))
         shapes = np.full(count, math.nan)
-        for number in np.flatnonzero(phases):
+        for number in np.flatnonzero(phases).tolist():
             for side, (classes, around) in enumerate(survey_sides(frames, number, self.outputs[0])):
                 mask = classes == self.number
                 measured[number, side], fault = outline(mask, pixel, around)

@@ -64,8 +64,8 @@ class AtPhase(Metric):
         area = (frames.mask == self.number).flatten(1).sum(1).double()
         beat = torch.stack([torch.from_numpy(phases_of(frames)), area.masked_fill(area == 0, math.nan)], 1)
         columns = {**self._measure.per_frame(frames), self.name + _BEAT: beat}
-        if self.wall is not None:
-            joined = remembered(frames, "epicardium", lambda: _join_classes(frames, [self.number, self.wall]))
+        if (wall := self.wall) is not None:
+            joined = remembered(frames, "epicardium", lambda: _join_classes(frames, [self.number, wall]))
             columns[f"{self.name}/epicardium"] = self.of_epicardium.per_frame(joined)["epicardium"]
         return columns
 
@@ -81,7 +81,7 @@ class AtPhase(Metric):
         self._measure.across(rows, cases)
 
 
-def _join_classes(frames: ScoredFrames, values: Sequence[int | None]) -> ScoredFrames:
+def _join_classes(frames: ScoredFrames, values: Sequence[int]) -> ScoredFrames:
     """Return frames in which these classes are the one foreground."""
     predicted = torch.from_numpy(np.isin(frames.predicted_array, values)).float()[:, None]
     drawn = np.where(frames.mask_array == UNLABELLED, UNLABELLED, np.isin(frames.mask_array, values))

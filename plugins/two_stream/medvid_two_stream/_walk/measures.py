@@ -175,7 +175,7 @@ def _measure_trunk(walk: Walk) -> Iterator[Value]:
         leans_deg = _trace_lean(walk)
         steps = (select_frames(walk, each) for bout in bouts for each in itertools.pairwise(bout.strikes_s))
         of_steps = [float(np.nanmean(leans_deg[step])) for step in steps if not np.isnan(leans_deg[step]).all()]
-        lean = _give("trunk_lean", np.nanmean(leans_deg))
+        lean = _give("trunk_lean", float(np.nanmean(leans_deg)))
         slopes = [bout.slope_deg for bout in bouts]
         caveats = [_UNPROVEN]
         if (steepest := max(map(abs, filter(None, slopes)), default=0)) >= 2:
