@@ -175,9 +175,11 @@ def check_retimed(bench: Bench) -> Iterator[Row]:
 
 def check_tilted(bench: Bench) -> Iterator[Row]:
     frames, fps = read_video(bench.patients / "walks/side_bystander.mp4")
-    size, leans = frames[0].shape[1::-1], []
+    frames = [cv2.copyMakeBorder(each, 0, 60, 0, 0, cv2.BORDER_REPLICATE) for each in frames]  # the feet stay in view
+    size = frames[0].shape[1::-1]
+    leans = []
     for tilt_deg in (0, -10, -5, 5, 10):
-        turn = cv2.getRotationMatrix2D((size[0] / 2, 0.75 * size[1]), tilt_deg, 1)
+        turn = cv2.getRotationMatrix2D((size[0] / 2, 0.6 * size[1]), tilt_deg, 1)
         turned = [cv2.warpAffine(frame, turn, size, borderMode=cv2.BORDER_REPLICATE) for frame in frames[70:160]]
         values = bench.assess(bench.copy(f"tilted {tilt_deg}", turned.copy, fps)).values
         leans += [value for value in values if value.name == "trunk_lean"]

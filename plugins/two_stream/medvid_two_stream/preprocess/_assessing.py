@@ -160,7 +160,8 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
         display={
             "frames": poses["frames"],
             "numbers": [],
-            "colours": [*SIDES, _OTHERS, *Activity],
+            # later colours are less distinct, so the common activities come first
+            "colours": [*SIDES, _OTHERS, Activity.WALKING, Activity.UNSEEN, Activity.STANDING, *Activity],
             "lines": _draw_people(patient, others, aspect),
             "classes": list(Activity),
             "activities": patient.walk.activities,
