@@ -7,10 +7,10 @@ import math
 import numpy as np
 
 from medvid_standard.measuring.reasons import BY_CAMUS
-from medvid_standard.metrics.ejection_fraction import agreement
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import as_float, esc, number, tag
 from medvid_standard.report.rundata import RunData
+from medvid_standard.stats.agreement import bias_and_half_width, varies
 from medvid_standard.vocabulary import term
 
 _OF_OUTLINES = {"dice": "Dice", "assd": "Mean distance", "hausdorff": "Hausdorff distance"}
@@ -56,8 +56,10 @@ def _compare(run: RunData, column: str, reference: str) -> list[str]:
     """Return how the predicted values of a column agree with a reference, by default with its true values."""
     columns = (reference or f"{column}/true", f"{column}/predicted")
     pairs = np.array([[as_float(row.get(name)) for name in columns] for row in run.scored])
-    if not (count := int(np.isfinite(pairs).all(1).sum())):
+    true, predicted = pairs[np.isfinite(pairs).all(1)].T
+    if not len(true):
         return []
-    found = agreement("", pairs)
-    errors = (found["/bias"], (found["/upper"] - found["/bias"]) / 1.96, found[""])
-    return [str(count), number(found["/correlation"]), *(number(each, 1) for each in errors)]
+    bias, half_width = bias_and_half_width(predicted, true)
+    correlation = np.corrcoef(true, predicted)[0, 1] if varies(true) and varies(predicted) else math.nan
+    errors = (bias, half_width / 1.96, float(np.abs(predicted - true).mean()))
+    return [str(len(true)), number(correlation), *(number(each, 1) for each in errors)]
