@@ -41,7 +41,7 @@ def slow(name):
 def agree(then, now, column, table):
     """Compare a cell of two rows. Other processors round differently, which may flip a few pixels of a mask."""
     measure, _, end = column.rpartition(":")
-    if end in ("low", "high") and then[f"{measure}:low"] == then[f"{measure}:high"]:
+    if end in ("low", "high") and then[f"{measure}:low"][:9] == then[f"{measure}:high"][:9] != "":
         return True  # an interval without width was a wrong result
     if table.name in ("pixels.csv", "confusion.csv") and column != "frames":
         tolerance = {"abs_tol": 5 + 0.005 * sum(int(cell) for cell in then.values() if cell.isdecimal())}

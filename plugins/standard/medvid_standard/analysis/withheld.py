@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from medvid_core.errors import counted, few
-from medvid_standard.measuring.reasons import BY_CAMUS, SWAPPED, WITHHELD, Reason
-from medvid_standard.metrics._lesions import SPECKS
+from medvid_standard.measuring.reasons import BY_CAMUS, SPECKS, SWAPPED, WITHHELD, Reason
 from medvid_standard.render.text import as_float, metric_name
 
 _ORDINARY = (Reason.NO_SCALE, Reason.ONE_FRAME)

@@ -2,6 +2,9 @@
 
 from enum import StrEnum
 
+SPECKS = "lesions-found/specks"
+"""The column that counts the specks of a case."""
+
 BY_CAMUS = "ejection-fraction-camus"
 """The metric that repeats the ejection fraction by CAMUS's formula."""
 

@@ -22,6 +22,7 @@ from medvid_core.data import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_standard._lesions.blocks import find_seconds, list_lesion_values
 from medvid_standard._lesions.following import GRID, Linker, Track, find_pieces
+from medvid_standard.measuring.reasons import SPECKS
 from medvid_standard.metrics.gather import remembered
 
 THRESHOLDS = np.append(0, special.expit(np.arange(0.25, 10, 0.25)).round(5))
@@ -34,8 +35,6 @@ _SPECK_PIXELS = 4
 _SPECK_SHARE = 1e-4
 """A drawn piece is a speck if it has at most so many pixels, or this share of a picture that has a far larger piece."""
 
-SPECKS = "lesions-found/specks"
-"""The column that counts the specks of a case."""
 
 _VERDICT = 3
 """A row of `match_pieces` begins with so many numbers. Its cells follow, as 32 bits in each number."""
