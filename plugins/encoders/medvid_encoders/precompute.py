@@ -37,7 +37,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``features``."""
-    registry, settled = plugins.registry(), TrainingRequest.of(arguments).initial_weights()
+    registry = plugins.registry()
+    settled = TrainingRequest.of(arguments).initial_weights()
     composed = compose(registry, arguments.model, arguments.data, arguments.settings, arguments.config, settled.listed)
     fill_cache(settled.dry_session(composed, registry))
 

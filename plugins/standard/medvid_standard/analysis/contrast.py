@@ -27,6 +27,7 @@ from medvid_standard.metrics.classification import BalancedAccuracy, Precision, 
 from medvid_standard.metrics.gather import Drawn, together
 from medvid_standard.render.text import in_brackets, number
 from medvid_standard.stats.intervals import (
+    SHARES,
     Interval,
     bootstrap,
     bootstrap_places,
@@ -43,12 +44,6 @@ from medvid_standard.stats.intervals import (
 from medvid_standard.stats.permutation import PermutationTest, holm, sign_flip_test, swap_test
 
 Metrics = Sequence[Metric | CaseMetric]
-
-_OF_CASES = ("accuracy", "balanced-accuracy", "precision", "recall", "recall-absent-zero")
-_OF_MASKS = ("specificity", "precision-present", "recall-present", "lesions-found", "empty-frames-marked")
-_OF_FRAMES = ("frame-accuracy", "phase-precision", "phase-recall", "pck")
-_OF_ALARMS = ("events-found", "false-alarm-time", "sensitivity-at-95-specificity")
-SHARES = frozenset((*_OF_CASES, *_OF_MASKS, *_OF_FRAMES, *_OF_ALARMS))
 
 
 @dataclass(frozen=True)

@@ -108,7 +108,8 @@ class _LesionRatio(Metric):
         return np.reshape(list(verdicts.values()), (-1, _VERDICT)).T
 
     def _tabulate(self, is_marked: Array, scores: Floats, total: float) -> dict[str, float | Floats]:
-        count, curve = float(is_marked.sum()), (scores[scores > 0, None] >= THRESHOLDS).sum(0)
+        count = float(is_marked.sum())
+        curve = (scores[scores > 0, None] >= THRESHOLDS).sum(0)
         parts: dict[str, float | Floats] = {"/count": count, "/total": float(total), self.CURVE: curve.astype(float)}
         return {self.name: count / total if total else math.nan} | {self.name + part: parts[part] for part in parts}
 

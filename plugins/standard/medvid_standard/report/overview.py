@@ -8,12 +8,11 @@ from dataclasses import replace
 from typing import Any
 
 from medvid_core.errors import counted
-from medvid_standard.analysis.contrast import SHARES
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import UNDEFINED, as_float, number
 from medvid_standard.report.names import name_class, name_number
 from medvid_standard.report.rundata import RunData
-from medvid_standard.stats.intervals import Interval, bound_share, bounds_of, cut, has_width, mean_interval
+from medvid_standard.stats.intervals import SHARES, Interval, bound_share, bounds_of, cut, has_width, mean_interval
 from medvid_standard.tasks.pixels import LESION_METRICS
 
 MOST_ROWS = 12

@@ -40,6 +40,12 @@ FEWEST_GROUPS = 20
 FEWEST_ALIKE = 6
 """A difference that is the same in so many patients has no interval, but passes the sign test at 5 %."""
 
+_OF_CASES = ("accuracy", "balanced-accuracy", "precision", "recall", "recall-absent-zero")
+_OF_MASKS = ("specificity", "precision-present", "recall-present", "lesions-found", "empty-frames-marked")
+_OF_FRAMES = ("frame-accuracy", "phase-precision", "phase-recall", "pck")
+_OF_ALARMS = ("events-found", "false-alarm-time", "sensitivity-at-95-specificity")
+SHARES = frozenset((*_OF_CASES, *_OF_MASKS, *_OF_FRAMES, *_OF_ALARMS))
+
 
 class Identified(Protocol):
     """A case that knows its patient."""

@@ -56,7 +56,8 @@ def run(arguments: argparse.Namespace) -> None:
     names_data = arguments.data or arguments.config or any(word.startswith("dataset") for word in arguments.settings)
     if arguments.weights and not names_data and StoredRun(arguments.weights).is_run:
         raise ConfigError("Add --data: cv does not take the data of the run in --weights, which has trained on them.")
-    registry, settled = plugins.registry(), _plan_and_fetch(arguments)
+    registry = plugins.registry()
+    settled = _plan_and_fetch(arguments)
     from medvid_standard.tools.cv.cv import CvOptions, cross_validate, explain
 
     if arguments.print_config:
