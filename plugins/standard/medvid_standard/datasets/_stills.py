@@ -42,8 +42,10 @@ _VISIBLE_CHANGE = 8
 _JUMP, _JUMP_IN_COLLECTION = 0.78, 0.3
 """Neighbouring stills differ by at least this share of what distant ones do. Collections often hold several views of
 one lesion in a row, so less is enough where the names suggest one."""
-_UNRELATED, _ALIKE = 0.44, 0.8
-"""Below the first likeness, neighbours are unrelated. Up to the second, they may be one view of different patients."""
+_UNRELATED = 0.44
+"""Below this likeness, neighbours are unrelated."""
+_ALIKE = 0.8
+"""Up to this likeness, neighbours may be one view of different patients."""
 _MANY = 10
 """From so many pictures on, the jump tells a fast video from unrelated stills."""
 
