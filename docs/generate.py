@@ -79,9 +79,9 @@ INTERNAL_MEMBERS = {
     "PlainLoss": "of counts __call__",
     "Predicted": "synthetic doubt",
     "Prediction": "stills unused timelines shown_timelines add_measurements add_remarks is_distrusted event_tables "
-    "row frame_rows scored adaptation agreement",
+    "frame_rows scored adaptation agreement",
     "Predictor": "scan loaded path members stored uncalibrated unused_calibrations announce leave_lineage calibrated "
-    "adapt conclude is_ensemble notes cautions unlike say",
+    "adapt conclude is_ensemble notes unlike say",
     "Run": "has_begun begin add_damaged forget_after",
     "Scored": "among rows_alone unlabelled prepare_again write_summary",
     "ScoredCase": "clips weights uncalibrated label_anomalies",

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from medvid_core.specs import Settings
@@ -48,7 +47,7 @@ class Plan:
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data, as the record of a run holds it."""
-        return dataclasses.asdict(self)
+        return asdict(self)
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> Plan:
@@ -75,6 +74,7 @@ class PlanRequest:
             bfloat16, ``training_bf16_s`` and ``encoding_bf16_s`` repeat two of them in that precision. All processes
             call it together. None if the settings are only printed.
         fetch: gets the `Weights` of a preprocessor, or raises a `CheckpointError`. None if nothing may be downloaded.
+        indexing_s: how long listing the cases has taken. The budget pays for that too.
     """
 
     draft: ResolvedConfig
@@ -84,6 +84,7 @@ class PlanRequest:
     searches: bool = False
     rehearse: Callable[..., Mapping[str, float]] | None = None
     fetch: Callable[..., object] | None = None
+    indexing_s: float = 0.0
 
 
 def plan_lines(plan: Mapping[str, Any] | None) -> list[str]:

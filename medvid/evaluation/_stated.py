@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import re
+import statistics
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -73,7 +74,8 @@ def list_stated(case: Case) -> dict[str, float]:
     found = {name: value for name, value in case.targets.items() if isinstance(value, float)}
     for name, text in case.metadata.items():
         with suppress(ValueError):
-            found.setdefault(name, float(text.removesuffix("%").replace(",", ".")))
+            number = re.sub(r",(?=\d{1,2}$)", ".", text.removesuffix("%").strip())  # 3,250 may mean either
+            found.setdefault(name, float(number))
     return {name: value for name, value in found.items() if math.isfinite(value) and not name.endswith("_frame")}
 
 
@@ -93,7 +95,8 @@ def measure_stated(
     if not cases:
         return None
     for name, value in columns.items():
-        _check_column(name, value, [stated[name] for stated in map(list_stated, cases) if name in stated])
+        numbers = [stated[name] for stated in map(list_stated, cases) if name in stated]
+        _check_column(name, value, [number for number in numbers if _is_possible(value, number)])
     processes = predictor.accelerator
     group = create_waiting_group(processes.num_processes)
     with predictor.progress:
@@ -112,29 +115,34 @@ def measure_stated(
 
 
 def _check_column(name: str, measured: Value, numbers: Sequence[float]) -> None:
-    if measured.unit == "%" and all(abs(number) <= 1 for number in numbers):
+    if numbers and measured.unit == "%" and all(abs(number) <= 1 for number in numbers):
         raise DataError(f"The column {name} seems to hold fractions. State it in percent, as in 55.")
-    if measured.name == "longitudinal_strain" and min(numbers) > 0:
+    if numbers and measured.name == "longitudinal_strain" and statistics.median(numbers) > 0:
         raise DataError(f"The column {name} seems to lack its sign. State a shortening as negative, as in -18.")
     if _simplify(name).endswith("_cm"):
         raise DataError(f"The column {name} is in cm. State it in mm, and name it so.")
 
 
 def _join_studies(cases: Sequence[Case], measured: dict[str, Measurements], names: Collection[str]) -> set[str]:
-    """Replace the measurements of videos that state the same values for one study; return the ids that stand for these.
+    """Replace the measurements of each study's videos by those of them together; return the ids that stand for these.
 
-    A study keeps its single videos if their events cannot be joined, or give none of the stated values.
+    A study keeps its single videos unless they state the same values, and one of these comes from several videos.
+    Any other value is taken from the first video that gives it.
     """
     studies: dict[object, list[Case]] = defaultdict(list)
     for case in cases:
-        if (study := case.study_id or case.study_uid) and measured[case.case_id].events:
-            studies[case.group_id, study, *map(list_stated(case).get, names)].append(case)
+        if study := case.study_id or case.study_uid:
+            studies[case.group_id, study, case.metadata.get("stage"), *map(list_stated(case).get, names)].append(case)
     joined = set()
     for first, *others in studies.values():
-        videos = [measured[case.case_id].events for case in (first, *others)]
-        together = videos[0][0].join_videos(videos)  # type: ignore[attr-defined]
-        if any(_find(name, together.values) for name in names if name in list_stated(first)):
-            measured[first.case_id] = Measurements([*together.values, *measured[first.case_id].values])
+        videos = [measured[case.case_id] for case in (first, *others)]
+        events = [video.events for video in videos if video.events]
+        together = events[0][0].join_videos(events).values if events else ()  # type: ignore[attr-defined]
+        if any(_find(name, together) for name in names if name in list_stated(first)):
+            singles = sorted(
+                (value for video in videos for value in video.values), key=lambda each: bool(each.withheld)
+            )
+            measured[first.case_id] = Measurements([*together, *singles])
             joined.add(first.case_id)
             for case in others:
                 del measured[case.case_id]
@@ -187,9 +195,11 @@ def _plan_comparison(
 
 
 def _is_possible(measured: Value, number: float) -> bool:
-    """Whether a stated number can be true at all. Tables often mark an unknown one with 0, -1 or 999."""
+    """Whether a stated number can be true at all. Tables often mark an unknown one with a code, such as -1."""
     if measured.name == "ejection_fraction":
         return 0 < number < 100
+    if measured.name == "longitudinal_strain":
+        return abs(number) < 100
     return number > 0 or measured.unit not in _POSITIVE_UNITS
 
 
@@ -222,6 +232,8 @@ def _choose(name: str, values: Sequence[Value]) -> Value:
     value = _find(name, values)
     if value is None:
         return Value(name, withheld="it was not measured" if values else "the video cannot be read")
-    if not value.withheld and (value.unit == "pixels") != _simplify(name).endswith("_pixels"):
+    unit = _simplify(name).rpartition("_")[2]
+    is_other = not value.column.endswith(unit) if unit in _UNITS else value.unit == "pixels"
+    if is_other and not value.withheld:
         return replace(value, withheld=f"it is measured in {value.unit}")
     return value

@@ -129,10 +129,17 @@ def score_model(
     with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
         try:
             scored = _score(plan, predictor, folder, measured)
-            if not measured:
-                scored.record["notes"].extend(_compare_with_stated(plan, predictor, folder / STATED))
+            failure = None
+            try:
+                scored.record["notes"].extend(
+                    [] if measured else _compare_with_stated(plan, predictor, folder / STATED)
+                )
+            except Exception as error:  # the first evaluation stands in any case
+                failure = error
             if accelerator.is_main_process:
                 _write(scored)
+            if failure:
+                raise failure
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return scored

@@ -210,7 +210,7 @@ class Predictor:
             own = pointed.get(case.case_id)
             found = videos.predictor.predict(case, videos.windows, own, mask_probabilities=mask_probabilities)
         notes = (*videos.notes, *case.notes, *getattr(own, "notes", ()), *unread_clips(case, found.scored))
-        return found.add_remarks(make_remarks("note", notes))
+        return replace(found.add_remarks(make_remarks("note", notes)), notes=(*notes, *found.notes))  # the data's first
 
     def __repr__(self) -> str:
         outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)

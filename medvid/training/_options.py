@@ -1,4 +1,4 @@
-"""What the user has asked of a training, and the settings that follow from it. Imports no torch."""
+"""What the user has asked of a training, and the settings and weights that follow from it. Imports no torch."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from medvid.settings.composition import can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
 from medvid.settings.layers import user_layers
 from medvid.settings.parsing import read_config_file
+from medvid.training._weights import PlanAndWeights, add_clips
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig, convert_model_settings
 from medvid_core.config.settings import AUTO_PRESET
@@ -80,6 +81,33 @@ class TrainingOptions:
         is_other = str(model).rpartition("/")[2] != str(trained).rpartition("/")[2]
         kept = [] if is_other else list_data_settings(self.weights, self.data, given)
         return replace(self, model=model, settings=[*kept, *self.settings])
+
+    def initial_weights(self) -> PlanAndWeights:
+        """Find the weights that are named and, unless the settings are only printed, download them; make no plan.
+
+        Raises:
+            MedvidError: the weights cannot be found, read or downloaded.
+        """
+        if self.weights is None:
+            if self.source:
+                raise ConfigError("--source names the kind of the --weights file; give both.")
+            return PlanAndWeights()
+        model = self.model_spec
+        from medvid.hub.published import find
+
+        found = find([model], self.weights, self.source)
+        given = self.given
+        if found.trained and found.listed and self.config is None and not given.get("preset"):
+            settings = add_clips(found.listed.settings, found.trained, given)
+            return PlanAndWeights(found.path, None, replace(found.listed, settings=settings), goes_on=True)
+        return PlanAndWeights(found.path if self.print_config else found.fetch(self.yes), found.source, found.listed)
+
+    def fetch(self, weights: Weights) -> Path:
+        """Return published weights that no model's card lists, after any download. CheckpointError: that has failed."""
+        from medvid.hub.published import Found
+        from medvid_core.weights import downloads
+
+        return Found(downloads() / weights.file, weights.source, weights, named=True).fetch(self.yes)
 
     def wants_plan(self, chosen: bool = False) -> bool:
         """Whether a plan is asked for, or data are named and no architecture is; ``chosen``: weights or a file are."""

@@ -7,6 +7,7 @@ plugin what only the program can do: it downloads weights, and takes trial steps
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING
 from medvid.settings.composition import accepts_settings
 from medvid.settings.parsing import is_complete
 from medvid.training._options import TrainingOptions
-from medvid.training._weights import PlanAndWeights, fetch_named_weights, fetch_unlisted_weights
+from medvid.training._weights import PlanAndWeights
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import AUTO_PRESET
@@ -43,8 +44,9 @@ class Planner:
         self.options = options
         self.earlier = earlier if earlier and StoredRun(earlier).is_run else None
         self.is_random = options.weights == Path(RANDOM) and not Path(RANDOM).exists()
-        self.own_weights = fetch_named_weights(replace(options, weights=None) if self.is_random else options)
+        self.own_weights = (replace(options, weights=None) if self.is_random else options).initial_weights()
         self.chooses_weights = self.own_weights.weights is None and not self.is_random
+        self._indexing_s = 0.0
         self._fetched: dict[str, PlanAndWeights] = {}
 
     def look_at_data(self) -> ResolvedConfig | None:
@@ -54,9 +56,13 @@ class Planner:
         if self.earlier and (_read_plan(self.earlier) or "preset" not in self.options.given):
             return None
         from medvid.cohort.index import index_data
+        from medvid.system.devices import create_accelerator
 
         draft = replace(self._compose_draft(), weights_file=self.own_weights.weights)
+        create_accelerator(draft.config.train.precision)  # a missing device is refused before the long part
+        began = time.monotonic()
         index_data(draft)  # within `indexed_once`, the plan and the training reuse this
+        self._indexing_s = time.monotonic() - began
         return draft
 
     def make_plan(self, draft: ResolvedConfig | None, folds: int = 0, searches: bool = False) -> Plan | None:
@@ -70,8 +76,9 @@ class Planner:
             given=self.options.given,
             folds=folds,
             searches=searches,
+            indexing_s=self._indexing_s,
             obtain=self._fetch_by_name if self.chooses_weights else None,
-            fetch=functools.partial(fetch_unlisted_weights, self.options) if may_download else None,
+            fetch=self.options.fetch if may_download else None,
             rehearse=self._rehearse if is_real else None,
         )
         plan: Plan | None = plugins.registry().manager.hook.medvid_plan(request=request)
@@ -120,7 +127,7 @@ class Planner:
 
     def _fetch_by_name(self, name: str) -> PlanAndWeights:
         if name not in self._fetched:
-            self._fetched[name] = fetch_named_weights(replace(self.options, weights=Path(name), source=None))
+            self._fetched[name] = replace(self.options, weights=Path(name), source=None).initial_weights()
         return self._fetched[name]
 
     def _rehearse(self, plan: Plan, cases: Sequence[Case], seconds: float) -> dict[str, float]:

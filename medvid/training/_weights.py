@@ -1,4 +1,4 @@
-"""Find and download the weights that a run starts from. Imports no torch."""
+"""The weights that a run starts from, and the settings that they bring. Imports no torch."""
 
 from __future__ import annotations
 
@@ -7,11 +7,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from medvid.training._options import TrainingOptions
 from medvid_core import plugins
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR
-from medvid_core.errors import ConfigError
 from medvid_core.plan import Plan
 from medvid_core.specs import Settings, Weights
 
@@ -73,35 +71,6 @@ class PlanAndWeights:
         return build_session(
             Start(composed=composed, registry=registry, directory=Path(), weights=self.weights, source=self.source)
         )
-
-
-def fetch_named_weights(options: TrainingOptions) -> PlanAndWeights:
-    """Find the weights that are named and, unless the settings are only printed, download them; make no plan.
-
-    Raises:
-        MedvidError: the weights cannot be found, read or downloaded.
-    """
-    if options.weights is None:
-        if options.source:
-            raise ConfigError("--source names the kind of the --weights file; give both.")
-        return PlanAndWeights()
-    model = options.model_spec
-    from medvid.hub.published import find
-
-    found = find([model], options.weights, options.source)
-    given = options.given
-    if found.trained and found.listed and options.config is None and not given.get("preset"):
-        settings = add_clips(found.listed.settings, found.trained, given)
-        return PlanAndWeights(found.path, None, replace(found.listed, settings=settings), goes_on=True)
-    return PlanAndWeights(found.path if options.print_config else found.fetch(options.yes), found.source, found.listed)
-
-
-def fetch_unlisted_weights(options: TrainingOptions, weights: Weights) -> Path:
-    """Return published weights that no model's card lists, after any download. CheckpointError: that has failed."""
-    from medvid.hub.published import Found
-    from medvid_core.weights import downloads
-
-    return Found(downloads() / weights.file, weights.source, weights, named=True).fetch(options.yes)
 
 
 def add_clips(of_network: Settings, trained: ModelInfo, given: Settings) -> Settings:

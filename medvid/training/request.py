@@ -10,13 +10,12 @@ from medvid.cohort.reuse import indexed_once
 from medvid.settings._method import explain_settings
 from medvid.training._options import TrainingOptions
 from medvid.training._planner import Planner
-from medvid.training._weights import PlanAndWeights, fetch_named_weights, fetch_unlisted_weights
+from medvid.training._weights import PlanAndWeights
 from medvid_core import plugins
 from medvid_core._moved import released_names
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.errors import printable
 from medvid_core.runtime.progress import Progress
-from medvid_core.specs import Weights
 
 
 @released_names(outset="plan_and_fetch")
@@ -38,8 +37,8 @@ class TrainingRequest(TrainingOptions):
         Raises:
             MedvidError: the data, the settings, the weights or a checkpoint cannot be used.
         """
-        if self.resume is not None:
-            return self._resume(self.resume)
+        if self.resume is not None or type(self) is not TrainingRequest:
+            return self._train_settled()
         request = self.complete_from_weights()
         planner = Planner(request)
 
@@ -57,10 +56,7 @@ class TrainingRequest(TrainingOptions):
 
     def preview_settings(self) -> ResolvedConfig:
         """Return the settings that `train` would use."""
-        if self.resume is not None:
-            return self.compose_resumed(self.resume)
-        request = self.complete_from_weights()
-        return request._compose_run(request.plan_and_fetch())
+        return self._settle()[0]
 
     @indexed_once()
     def plan_and_fetch(self, earlier: Path | None = None, folds: int = 0, searches: bool = False) -> PlanAndWeights:
@@ -78,21 +74,22 @@ class TrainingRequest(TrainingOptions):
         plan = planner.make_plan(planner.look_at_data(), folds, searches)
         return planner.fetch_weights(plan)
 
-    def initial_weights(self) -> PlanAndWeights:
-        """Return the weights that are named, and make no plan; see `fetch_named_weights`."""
-        return fetch_named_weights(self)
-
-    def fetch(self, weights: Weights) -> Path:
-        """Return the file of published weights that no model's card lists; see `fetch_unlisted_weights`."""
-        return fetch_unlisted_weights(self, weights)
-
     def _compose_run(self, chosen: PlanAndWeights) -> ResolvedConfig:
         return self.compose(chosen.listed, chosen.plan, command="" if self.config else "train")
 
-    def _resume(self, run: Path) -> Path:
-        composed = self.compose_resumed(run)
+    def _settle(self) -> tuple[ResolvedConfig, PlanAndWeights]:
+        """Return all settings of a new or a resumed run, and what it starts from."""
+        if self.resume is not None:
+            return self.compose_resumed(self.resume), PlanAndWeights()
+        request = self.complete_from_weights()
+        chosen = request.plan_and_fetch()
+        return request._compose_run(chosen), chosen
+
+    def _train_settled(self) -> Path:
+        """Train by the released methods alone, which a subclass may override."""
+        composed, chosen = self._settle()
         _announce(composed)
-        return PlanAndWeights().train(composed, plugins.registry(), resume=run, expect_processes=self.expect_processes)
+        return chosen.train(composed, plugins.registry(), self.out, self.resume, self.expect_processes)
 
 
 def _announce(composed: ResolvedConfig) -> None:

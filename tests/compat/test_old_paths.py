@@ -315,3 +315,20 @@ def test_a_strategy_may_override_a_method_under_either_name():
     assert released.gather_weights(None) == "of 0.2.0"
     assert current.whole(None) == "of 0.2.0 and later"
     assert current.should_save(True) is False
+
+
+def test_a_training_request_uses_the_overrides_of_its_subclass():
+    from medvid_core.training import Outset, TrainingRequest
+
+    class Elsewhere(Outset):
+        def train(self, composed, registry, out=None, resume=None, expect_processes=None):
+            return composed.config.model.name, self.source
+
+    class Request(TrainingRequest):
+        def initial_weights(self):
+            return Elsewhere()
+
+        def outset(self, earlier=None, folds=0, searches=False):
+            return type(super().outset(earlier, folds, searches))(source="mine")
+
+    assert Request(model="unet").train() == ("unet", "mine")

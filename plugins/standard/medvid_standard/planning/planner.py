@@ -34,7 +34,7 @@ def make_plan(request: PlanRequest) -> Plan:
     began, train = time.monotonic(), request.draft.config.train
     accelerator = create_accelerator(train.precision)
     data, machine = survey(request.draft, request.folds), Machine.of(accelerator, train.minutes)
-    surveying_s = time.monotonic() - began
+    surveying_s = request.indexing_s + time.monotonic() - began
     candidates = list_suitable(request, data)  # this may call the network, and no plan pays for compiling
     candidates, notes = obtain_parts(request, candidates)
     if not _explain_estimates(request, machine):

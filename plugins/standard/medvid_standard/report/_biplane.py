@@ -51,7 +51,7 @@ def _read_stress_stage(case: Case) -> str:
 
     header = pydicom.dcmread(source.paths[0], stop_before_pixels=True, force=True)
     codes = [code.get("CodeValue") for code in header.get("StageCodeSequence") or ()]
-    return str([header.get("StageNumber"), header.get("StageName"), codes])
+    return " ".join(str(part) for part in (header.get("StageNumber"), header.get("StageName"), *codes) if part)
 
 
 def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> str:
