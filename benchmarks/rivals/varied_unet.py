@@ -34,8 +34,9 @@ def read_cases(data: Path, mode: str) -> Iterator[tuple[Tensor, Tensor]]:
         rows = csv.DictReader((data / "manifest.csv").read_text("utf-8").splitlines())
         pairs = [(data / row["file"], data / row["mask"]) for row in rows]
     else:
-        stems = (data.with_name(name) / f"{name}_4CH_half_sequence" for name in data.read_text("utf-8").split())
-        pairs = [(Path(f"{stem}.nii.gz"), Path(f"{stem}_gt.nii.gz")) for stem in stems]
+        patients = (data.with_name(name) for name in data.read_text("utf-8").split())
+        videos = (video for patient in patients for video in sorted(patient.glob("*_half_sequence.nii.gz")))
+        pairs = [(video, video.with_name(video.name.replace(".nii", "_gt.nii"))) for video in videos]
     for video, annotation in pairs:
         frames, masks = torch.tensor(read_frames(video, mode)), read_frames(annotation, "L")[..., 0]
         frames = F.interpolate(frames.permute(0, 3, 1, 2) / 255, SIDE, mode="bilinear", antialias=True)

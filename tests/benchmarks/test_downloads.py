@@ -63,6 +63,22 @@ def test_camus_keeps_its_areas_when_it_is_reduced(benchmark_named: Importer, tmp
     assert (masks == 3).sum((1, 2)).tolist() == [4000, 2000]
 
 
+def test_camus_keeps_both_views_and_the_stated_ejection_fraction(benchmark_named, tmp_path):
+    patient = tmp_path / "patient0001"
+    patient.mkdir()
+    image = nibabel.Nifti1Image(np.ones((64, 48), np.float32), np.eye(4))
+    for view in ("2CH", "4CH"):
+        (patient / f"Info_{view}.cfg").write_text("ED: 1\nES: 18\nNbFrame: 18\nEF: 54\nFrameRate: 48.4")
+        for ending in ("ED", "ED_gt", "ES", "ES_gt"):
+            nibabel.save(image, patient / f"patient0001_{view}_{ending}.nii.gz")
+    benchmark_named("camus_ends").write_both_views(patient, tmp_path / "out" / patient.name)
+    listed = tmp_path / "out" / "subgroup_testing.txt"
+    listed.write_text(patient.name)
+    cases = medvid.open_dataset(tmp_path / "out").cases
+    assert [(case.frames, case.targets["ejection_fraction"]) for case in cases] == [(2, 54), (2, 54)]
+    assert len(list(benchmark_named("rivals.varied_unet").read_cases(listed, "L"))) == 2
+
+
 def test_kth_clips_are_the_middles_of_passes(benchmark_named: Importer, tmp_path: Path) -> None:
     kth, video = benchmark_named("kth_backwards"), "person11_walking_d4"
     kth.write_video(tmp_path / f"{video}_uncomp.avi", [np.full((16, 16), 20 * n, np.uint8) for n in range(1, 13)])

@@ -182,13 +182,13 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
         page, odd = visit(browser, server)
         expect(page.get_by_role("note")).to_contain_text("Not a medical device")
         expect(page.locator("header")).to_contain_text(f"Intended use: Teaching {ODD}")
-        drop(page, "DOE JOHN", made.as_dicom(tmp_path, PixelSpacing=[1, 1]))
+        drop(page, "DOE JOHN", made.as_dicom(tmp_path, PixelSpacing=[2, 2]))
         wide, narrow = look(page, 0), look(page, 2)
         assert dice(tinted(wide), made.ellipse(16)) > 0.92 > dice(tinted(wide), made.ellipse(12))
         assert dice(tinted(narrow), made.ellipse(12)) > 0.92
         assert wide[3:14, 3:44].max() < 30 < made.cine()[0, 3:14, 3:44].max()  # the burned-in name
         largest = float(page.locator("tbody td").nth(1).inner_text())
-        assert largest == pytest.approx(made.ellipse(16).sum() / 100, rel=0.1)
+        assert largest == pytest.approx(made.ellipse(16).sum() * 0.2 * 0.2, rel=0.1)
         span, cursor = (page.locator(f"[id$='-{name}']").bounding_box() for name in ("span", "cursor"))
         assert (cursor["x"] + cursor["width"] / 2 - span["x"]) / span["width"] == pytest.approx(2 / 3, abs=0.02)
         page.get_by_label("Overlay").uncheck()
