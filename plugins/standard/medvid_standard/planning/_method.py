@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -48,9 +49,10 @@ def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Surv
     if is_short:
         short = _divide_batch(_drop_unsuited_rates(short, request.given), machine.processes * train.accumulate)
         option = fit(short, {key: value for key, value in kept.items() if key not in _SIZES})
-        hours = (schedule.other_s + all_steps * schedule.step_s) / 3600
+        minutes = math.ceil((schedule.other_s + all_steps * schedule.step_s) / 60)
+        duration = f"{minutes} min" if minutes < 120 else f"{minutes / 60:,.0f} hours"
         reason = (
-            f"a short run, with a recipe of its own. That of {method.source} would take about {hours:,.1f} hours here. "
+            f"a short run, with a recipe of its own. That of {method.source} would take about {duration} here. "
             f"To follow it, set train.short_run=false train.epochs={epochs}"
         )
         return replace(option, own=(Choice("recipe", reason, {"train.short_run": True}), *option.own))
