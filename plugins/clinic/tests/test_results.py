@@ -280,7 +280,7 @@ def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out,
         ({"pixels": heart() * (np.arange(SIZE[1]) != 30)}, "falls into pieces"),
         ({"pixels": heart(beat=(1,) * 6)}, "does not move"),
         ({"pixels": heart(beat=(1, 0.94, 0.88, 0.82, 0.76, 0.7))}, "part of a beat"),
-        ({"pixels": heart(beat=(0.99, 1, 0.99, 0.985, 0.98, 0.99))}, "plausible"),
+        ({"pixels": heart(beat=(0.99, 1, 0.99, 0.985, 0.98, 0.99))}, "as it does in a heartbeat"),
     ],
 )
 def test_what_cannot_be_measured_is_said(data, out, capsys, elements, why):

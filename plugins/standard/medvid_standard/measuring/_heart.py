@@ -94,7 +94,7 @@ def measure_ventricle(masks: PredictedMasks) -> Measurements:
     beats = _list_beats(masks, cavity, measured, survey)
     frames = [int(frame) for frame in measured.beat.frames]
     caveats = measured.list_caveats(case)
-    caution = gate.PART_OF_A_BEAT if gate.PART_OF_A_BEAT in caveats else ""
+    caution = gate.PART_OF_A_BEAT if gate.PART_OF_A_BEAT in caveats else measured.function.caution
     values = [
         replace(value, frames=shown, caution=caution, caveats=caveats)
         for value, shown in ((ef, frames), (edv, frames[:1]), (esv, frames[1:]))
@@ -192,7 +192,8 @@ def pair_views(views: Sequence[str], lengths: Sequence[float]) -> list[int]:
 def join_views(one: Floats, other: Floats) -> Measurements:
     """Return the biplane values, given the discs [2,DISCS+1] of a two- and a four-chamber view in mm."""
     short, long = sorted((one[0, DISCS], other[0, DISCS]))
-    caution = ""
+    function = gate.of_discs(one, other, True)
+    caution = function.caution
     if short < (1 - _LONG_AXES) * long:
         caution = f"The long axes of the two views disagree ({short:.0f} and {long:.0f} mm): one may be foreshortened."
-    return Measurements([replace(value, caution=caution) for value in _list_function(gate.of_discs(one, other, True))])
+    return Measurements([replace(value, caution=caution) for value in _list_function(function)])

@@ -1,7 +1,7 @@
 """The gate for clinical measurements: it gives a value with its unit, or the reason why there is none.
 
 Metrics, reports, DICOM results and the page all ask here. A measurement needs a view to which its formula applies, a
-scale at the place of the mask, a whole beat (`medvid_standard.measuring.beat`), and a plausible value
+scale at the place of the mask, a whole beat (`medvid_standard.measuring.beat`), and a possible value
 (`medvid_standard.quantities`).
 """
 
@@ -52,6 +52,9 @@ ELONGATED = 1.3
 All of 349 apical views of CAMUS are; about nine in ten short-axis slices of Sunnybrook are not.
 """
 
+_WOBBLE = 5
+"""The masks of a still picture can vary by so many percent. A smaller stroke counts only between named frames."""
+
 _NOT_APICAL = re.compile(
     r"short|sax|ps?lax|sternal|subcostal|subxiph|esophag|gastric|inflow|outflow|m.?mode|(5|five).?ch|a5c|ap5"
     r"|(?<![a-z])(sa|ivc|rv|rv[io]t|t[eo]e|[pc]w|other)(?![a-z])",
@@ -63,6 +66,7 @@ PART_OF_A_BEAT = (
     "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless it "
     "runs exactly between end diastole and end systole, the value is too low."
 )
+UNUSUAL = "Few hearts have such an ejection fraction, and a wrong outline can give it too. Check both outlines."
 
 
 @dataclass(frozen=True)
@@ -81,6 +85,11 @@ class Function(NamedTuple):
     edv: Reading
     esv: Reading
 
+    @property
+    def caution(self) -> str:
+        """A sentence if the ejection fraction is unusual, and else nothing."""
+        return "" if self.ef.reason or QUANTITIES["ejection_fraction"].is_plausible(self.ef.value) else UNUSUAL
+
 
 def judged(name: str, value: float, unit: str = "") -> Reading:
     """Return the value of one of `QUANTITIES` if it is plausible; ``unit``: if it is not the quantity's own."""
@@ -96,13 +105,15 @@ def withheld(reason: str) -> Function:
 
 
 def function_of(edv: float, esv: float, in_ml: bool) -> Function:
-    """Judge two volumes. Without a plausible ejection fraction all is withheld; without a scale, only the volumes."""
-    ef = judged("ejection_fraction", ejected(edv, esv) if edv > 0 else math.nan)
-    if ef.reason:
-        return withheld(ef.reason)
-    volumes = judged("edv", edv), judged("esv", esv)
-    reason = (volumes[0].reason or volumes[1].reason) if in_ml else Reason.NO_SCALE
-    return withheld(reason)._replace(ef=ef) if reason else Function(ef, *volumes)
+    """Judge two volumes. Without a possible ejection fraction all is withheld; without a scale, only the volumes.
+
+    A scale is doubted if it gives an end-diastolic volume that no human heart has.
+    """
+    ef = Reading(ejected(edv, esv) if edv > 0 else math.nan, "%")
+    if not QUANTITIES["ejection_fraction"].is_possible(ef.value):
+        return withheld(Reason.IMPOSSIBLE)
+    reason = judged("edv", edv).reason if in_ml else Reason.NO_SCALE
+    return withheld(reason)._replace(ef=ef) if reason else Function(ef, Reading(edv, "ml"), Reading(esv, "ml"))
 
 
 def view_of(case: Case) -> str:
@@ -174,6 +185,7 @@ class Ventricle:
             f"Left out, since they cannot be measured: {counted(self.beat.left_out, 'beat')}."
             if self.beat.left_out
             else "",
+            self.function.caution,
             PART_OF_A_BEAT if self.may_be_partial(case) else "",
             "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
             "right: check them.",
@@ -227,6 +239,8 @@ def ventricle(
     function = of_discs(beat.discs, beat.discs, in_mm)
     if function.ef.reason:
         return _unmeasured(function.ef.reason)
+    if not named and function.ef.value < _WOBBLE:
+        return _unmeasured(Reason.NO_BEAT)
     if beat.fractions:
         function = function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
     function = withheld(Reason.CHANGED)._replace(ef=function.ef) if spacing and not in_mm else function

@@ -79,6 +79,18 @@ def test_every_beat_of_an_ill_heart_is_measured(seed):
     assert found.columns["beats"] == 3
 
 
+@pytest.mark.parametrize(("fraction", "is_unusual"), [(3, True), (55, False), (97, True)])
+def test_an_unusual_ejection_fraction_is_kept_with_a_caution(fraction, is_unusual):
+    shares = (1, 1 - fraction / 100)
+    masks = [draw(USUAL, 90 * share**0.2, 50 * share**0.4, 0.3, (0.5, 0.5)) for share in shares]
+    found = measure(masks, (0.5, 0.5), metadata={"ed_frame": "0", "es_frame": "1"})
+    discs = summarise_beats(found.events)
+    for ef, edv, *_ in (found.values, join_views(discs, discs).values):
+        assert ef.value == pytest.approx(fraction, abs=1)
+        assert edv.value == pytest.approx(find_volume(USUAL, 90, 50), rel=0.04)
+        assert ("Check both outlines" in ef.caution) == is_unusual
+
+
 @pytest.mark.parametrize("classes", [(), (2,), (3,)], ids=["shape", "wall", "atrium"])
 @pytest.mark.parametrize("angle", [0, 1, 2.5, 4, 5.5])
 def test_the_discs_of_an_aneurysm_begin_at_the_base(classes, angle):
