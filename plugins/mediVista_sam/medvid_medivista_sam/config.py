@@ -100,7 +100,8 @@ class MediViSTAConfig:
             for ``train.temporal_steps``, and takes no part if there are prompts (``sam`` only).
         start: the initial weights of the parts that SAM lacks: ``published``, at random; or ``quick``, from which a
             short run learns much faster. With ``paper``, the adapters then pass an eighth of the channels on, so that
-            the picture does not fade from block to block. With ``fusion``, the new upscaling layers repeat each pixel.
+            the picture does not fade from block to block, and one channel of the head acts as a bias. With ``fusion``,
+            the new upscaling layers repeat each pixel.
     """
 
     wiring: str = "paper"

@@ -532,6 +532,13 @@ def test_a_quick_block_passes_an_eighth_of_its_channels_on():
     assert not passed[..., 4:].any()
 
 
+def test_the_quick_head_has_a_constant_channel_that_favours_the_background():
+    decoder = build_quick("paper").mask_decoder
+    features = decoder.up_path.final(torch.randn(4, 8, 8, 8))
+    torch.testing.assert_close(features[:, 0], torch.full((4, 16, 16), 4.0))
+    assert decoder.output_hypernetworks_mlps[0](torch.randn(256))[0].item() == pytest.approx(-1, abs=0.4)
+
+
 def test_the_quick_upscaling_repeats_each_pixel():
     pixels = build_quick("fusion").mask_decoder.output_upscaling(torch.randn(1, 256, 2, 2))
     torch.testing.assert_close(pixels, pixels[..., ::4, ::4].repeat_interleave(4, 2).repeat_interleave(4, 3))

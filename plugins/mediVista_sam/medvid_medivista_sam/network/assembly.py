@@ -41,6 +41,8 @@ def build(config: MediViSTAConfig, outputs: tuple[OutputSpec, ...]) -> MediViSTA
     up = transposed_convs(EMBEDDING, UP_STAGES, config.start == "quick") if sam_up else UpPath(EMBEDDING)
     channels = EMBEDDING >> (UP_STAGES + 1) if sam_up else UpPath.channels
     decoder = MaskDecoder(len(output.classes), EMBEDDING, shape.decoder_mlp, up, channels)
+    if config.start == "quick" and not sam_up:
+        decoder.start_with_bias()
     network = MediViSTA(config, output, encoder, PromptEncoder(EMBEDDING), decoder)
     for layer in encoder.modules():
         if isinstance(layer, nn.Conv2d):  # as the tokens are laid out, so that no step has to reorder the weights

@@ -122,6 +122,20 @@ class MaskDecoder(nn.Module):
         self.output_upscaling = None if isinstance(up, UpPath) else up
         self.output_hypernetworks_mlps = nn.ModuleList(MLP(dim, dim, channels, 3) for _ in range(masks))
 
+    def start_with_bias(self) -> None:
+        """Make one of `UpPath`'s channels constant, and let it give every logit a negative bias.
+
+        The other channels are never negative. Without a bias, the background would turn a whole filter negative, and
+        the probability of a small structure could then never rise above a half.
+        """
+        assert self.up_path is not None
+        norm = cast(nn.BatchNorm2d, self.up_path.final[1])
+        nn.init.zeros_(norm.weight[:1])
+        nn.init.constant_(norm.bias[:1], 4.0)
+        for mlp in self.output_hypernetworks_mlps:
+            last = cast(nn.Linear, cast(MLP, mlp).layers[-1])
+            nn.init.constant_(last.bias[:1], -1.0)
+
     def attend(
         self, image: Tensor, places: Tensor, sparse: Tensor, dense: Tensor, given: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
