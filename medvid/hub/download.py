@@ -149,10 +149,11 @@ def _busy(status: int) -> bool:
 
 
 def by_hand(weights: Weights, path: Path) -> str:
-    """Say which file to put where."""
+    """Say which file to put where. ``--weights`` cannot name those of a preprocessor, which have no importer."""
     inside = f"{weights.file} from " if not weights.address or weights.address.endswith(".zip") else ""
     where = weights.address or weights.page
-    return f"Get {inside}{where} and save it as {path}, or give your copy with --weights FILE."
+    otherwise = ", or give your copy with --weights FILE" if weights.source else ""
+    return f"Get {inside}{where} and save it as {path}{otherwise}."
 
 
 def has_wrong_checksum(file: Path, weights: Weights) -> bool:
