@@ -126,7 +126,6 @@ def compose_walks(*words, weights=None):
 def test_one_error_names_all_substitutes_and_they_become_differences(offline):
     with pytest.raises(CheckpointError, match="raft_large") as refusal:
         compose_walks("train.method=paper")
-    assert str(refusal.value).count("--weights FILE") == 1  # of the four files, it can name only the network's
     option, weights, *words = shlex.split(re.search(r"add: (.*)", str(refusal.value))[1])
     assert (option, weights) == ("--weights", "resnet50")
     composed = compose_walks("train.method=paper", *words, weights=Path(weights))

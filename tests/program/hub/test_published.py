@@ -11,6 +11,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from medvid.hub.download import by_hand
 from medvid.hub.published import find
 from medvid_core import Card, CheckpointError, ConfigError, ModelSpec, OutputSpec, Weights, create_model, load_model
 from medvid_core.models.build import model_spec, save_model, sha256
@@ -172,3 +173,8 @@ def test_a_model_file_does_not_bring_the_scan_backend_of_its_machine(tmp_path):
     brought = find([model_spec("vivim")], tmp_path / "a.safetensors").listed.settings
     assert "model.widths" in brought
     assert "model.scan_backend" not in brought
+
+
+@pytest.mark.parametrize(("source", "is_offered"), [("s", True), ("", False)])
+def test_a_copy_can_be_given_as_weights_only_if_it_has_an_importer(theirs, source, is_offered):
+    assert ("--weights FILE" in by_hand(replace(theirs, source=source), Path("theirs.pt"))) == is_offered
