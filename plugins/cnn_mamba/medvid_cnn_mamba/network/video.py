@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, cast
 import torch
 from torch import Tensor, nn
 
-from medvid_cnn_mamba.config import CNNTCNConfig, VideoNetConfig
+from medvid_cnn_mamba.config import CNNConfig, CNNTCNConfig, VideoNetConfig
 from medvid_cnn_mamba.network.frames import Frames, FramesState
 from medvid_core import on_host, send
 from medvid_core.errors import ConfigError, DataError
@@ -153,7 +153,12 @@ class VideoNet(nn.Module):
         self.heads = Heads(config.width, outputs, config.dropout)
         self.linear: LinearProbe | None = None
         if config.linear_probe:
-            self.linear = LinearProbe(self.frames.encoder.width, outputs, is_rival=config.motion_size > 0)
+            self.linear = LinearProbe(
+                self.frames.encoder.width,
+                outputs,
+                is_rival=config.motion_size > 0,
+                fits_trend=not isinstance(config, CNNConfig),
+            )
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
         """Take the features of a frozen encoder from the cache; see `ClipPlan.adapt_to`."""

@@ -105,7 +105,10 @@ def _read(probe: LinearProbe, session: Session, part: str) -> list[Seen]:
     windows: list[list[Tensor]] = []
 
     def keep(_: nn.Module, inputs: tuple[Any, ...]) -> None:
-        windows.append([probe.summary(inputs[1]), *(inputs[0][output.name] for output in probe.outputs)])
+        summary = probe.summary(inputs[1])
+        if not probe.fits_trend:
+            summary[:, 2 * probe.width :] = 0  # a constant gets no weight
+        windows.append([summary, *(inputs[0][output.name] for output in probe.outputs)])
 
     def read(case: Case) -> list[Floats]:
         windows.clear()

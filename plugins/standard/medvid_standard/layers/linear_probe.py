@@ -44,10 +44,14 @@ class LinearProbe(FittedLayer):
         outputs: of the model.
         is_rival: whether the network answers by a path of its own, so that either may replace the other. If not, the
             network can only add to the probe.
+        fits_trend: whether a fit may use the trend, which is the only summary that depends on the order of frames.
     """
 
-    def __init__(self, width: int, outputs: Sequence[OutputSpec], is_rival: bool = False) -> None:
+    def __init__(
+        self, width: int, outputs: Sequence[OutputSpec], is_rival: bool = False, fits_trend: bool = True
+    ) -> None:
         super().__init__()
+        self.fits_trend = fits_trend
         self.width, self.is_rival = width, is_rival
         self.outputs = tuple(output for output in outputs if output.task in TASKS)
         self.lines = nn.ModuleList(Line(3 * width, len(task_of(output).labels(output))) for output in self.outputs)

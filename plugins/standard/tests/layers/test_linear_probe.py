@@ -126,6 +126,15 @@ def results(run):
 
 
 @pytest.mark.slow
+def test_the_baseline_without_time_cannot_tell_the_order_of_frames(fading, tmp_path):
+    settings = ("model.frozen=true", "model.linear_probe=true", "split.val=0", "train.max_steps=0")
+    main(["--model", "cnn", *words(fading, tmp_path / "run", *settings)[2:]])
+    probe = load_model(tmp_path / "run").linear
+    assert not probe.lines[0].weight[:, 2 * probe.width :].any()
+    assert results(tmp_path / "run")[0].mean() < 0.6
+
+
+@pytest.mark.slow
 def test_without_validation_the_probe_answers_alone_and_its_file_agrees(fading, tmp_path):
     main(words(fading, tmp_path / "run", *PROBED, "split.val=0", "train.max_steps=0"))
     sure, notes = results(tmp_path / "run")
