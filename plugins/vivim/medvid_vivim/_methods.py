@@ -116,7 +116,8 @@ _SHORT = replace(NETWORK, settings=_SHORT_RUN, frames=3, least_steps=400)
 _ON_ALL_FRAMES: Settings = {"loss.frames": "all", "clip.blend": "mean", "clip.sampling": "random"}
 """A step learns from all its frames at no further cost, and scoring needs no window for each frame."""
 
-_SHORT_ON_ALL_FRAMES = replace(_SHORT, settings={**_SHORT_RUN, **_ON_ALL_FRAMES})
+_SHORT_ON_ALL_FRAMES = replace(_SHORT, settings={**_SHORT_RUN, **_ON_ALL_FRAMES}, frames=2)
+"""Neighbouring frames are much alike, so more steps teach more than longer clips do."""
 
 _EMPTY_FRAMES = "a frame scores 1, and not 0, if both its prediction and its annotation are empty"
 
