@@ -89,17 +89,22 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
 
 
 def _identify_with_unlabelled(index: Index, all_videos: Index) -> Index:
-    """Add the videos without annotation to an index, and recognise the patients of both kinds together."""
-    ids = {case.case_id for case in index.cases}
+    """Return an index with the videos without annotation that training may learn from."""
     # A video that is meant for validation or test is not trained on, whether it is annotated or not.
-    others = [case for case in all_videos.cases if case.case_id not in ids and case.split in (None, "train")]
+    trainable = tuple(replace(case, split=None) for case in all_videos.cases if case.split in (None, "train"))
+    both = add_unannotated(index, replace(all_videos, cases=trainable))
+    return replace(both, cases=both.cases[: len(index.cases)], unlabelled=both.cases[len(index.cases) :])
+
+
+def add_unannotated(index: Index, all_videos: Index) -> Index:
+    """Append the videos without annotation to the cases, and recognise the patients of both kinds together."""
+    ids = {case.case_id for case in index.cases}
+    others = {case.case_id: drop_masks(case) for case in all_videos.cases if case.case_id not in ids}
     if all_videos.paths:  # these are named by pseudonyms, so an annotated video has another id among them
         annotated = {case.streams["video"] for case in index.cases}
-        others = [case for case in others if case.streams["video"] not in annotated]
-    unlabelled = {case.case_id: replace(drop_masks(case), split=None) for case in others}
-    skipped = {case_id: reason for case_id, reason in index.skipped.items() if case_id not in unlabelled}
-    both = identify(replace(index, cases=(*index.cases, *unlabelled.values()), skipped=skipped))
-    return replace(both, cases=both.cases[: len(ids)], unlabelled=both.cases[len(ids) :])
+        others = {case_id: case for case_id, case in others.items() if case.streams["video"] not in annotated}
+    skipped = {case_id: reason for case_id, reason in index.skipped.items() if case_id not in others}
+    return identify(replace(index, cases=(*index.cases, *others.values()), skipped=skipped))
 
 
 def find_loose_videos(path: Path, **options: Any) -> Index:

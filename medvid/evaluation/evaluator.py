@@ -6,7 +6,7 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -109,12 +109,13 @@ def score_model(
     check_settings(settings)
     predictor = Predictor.load(run_or_file, precision=precision)
     accelerator, loaded = predictor.accelerator, predictor.stored
+    plan_measuring = functools.partial(plan_evaluation, loaded, data, split, settings, by, only_measures=True)
     measured = None
     try:
         plan = plan_evaluation(loaded, data, split, settings, by)
     except (ConfigError, DataError) as error:  # the data may still state what the model measures
         try:
-            plan = plan_evaluation(loaded, data, split, settings, by, only_measures=True)
+            plan = plan_measuring()
         except (ConfigError, DataError):
             raise error from None
         if any(case.mask_count for case in plan.index.cases) or (stated := _measure(plan, predictor)) is None:
@@ -132,7 +133,7 @@ def score_model(
             failure = None
             try:
                 scored.record["notes"].extend(
-                    [] if measured else _compare_with_stated(plan, predictor, folder / STATED)
+                    [] if measured else _compare_with_stated(plan, plan_measuring, predictor, folder / STATED)
                 )
             except Exception as error:  # the first evaluation stands in any case
                 failure = error
@@ -191,11 +192,15 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
     return [row.scored for row in rows if row.scored], source
 
 
-def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, Measured] | None:
-    """Return `measure_stated`, if the model measures anything and the data have numbers of real patients."""
-    can_measure = plan.info.preprocess or masks_of(plan.info.outputs)
+def _can_measure(plan: EvaluationPlan) -> bool:
+    """Whether the model measures anything in real patients, without the help of prompts."""
     is_prompted = plan.composed.config.evaluate.prompt != "none"
-    if is_prompted or plan.index.synthetic or not (can_measure and any(map(list_stated, plan.cases))):
+    return bool(plan.info.preprocess or masks_of(plan.info.outputs)) and not (is_prompted or plan.index.synthetic)
+
+
+def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan, Measured] | None:
+    """Return `measure_stated`, if the model measures anything and the data state numbers."""
+    if not (_can_measure(plan) and any(map(list_stated, plan.cases))):
         return None
     progress = Progress(predictor.accelerator.is_main_process)
     scorer, videos, prepared = _prepare(plan, predictor.accelerator, progress)
@@ -204,9 +209,16 @@ def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan
     return measure_stated(plan, dataclasses.replace(predictor, progress=progress), videos, scorer.windows)
 
 
-def _compare_with_stated(plan: EvaluationPlan, predictor: Predictor, folder: Path) -> list[str]:
-    """Write a second evaluation if the data also state what the model measures, and return a note for the first."""
+def _compare_with_stated(
+    plan: EvaluationPlan, plan_measuring: Callable[[], EvaluationPlan], predictor: Predictor, folder: Path
+) -> list[str]:
+    """Write a second evaluation if the data also state what the model measures, and return a note for the first.
+
+    If all the data are scored, ``plan_measuring`` adds the videos without annotation, which belong to no part.
+    """
     try:
+        if plan.part == "all" and (plan.index.skipped or plan.index.unlabelled) and _can_measure(plan):
+            plan = plan_measuring()
         stated = _measure(plan, predictor)
     except DataError as error:
         Progress(predictor.accelerator.is_main_process).say(f"note     {error}")

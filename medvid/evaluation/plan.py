@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from medvid.cohort._inheritance import Inheritance
 from medvid.cohort._partial import mark_unknown_classes, warn_of_scribbles
-from medvid.cohort.index import index_data
+from medvid.cohort.index import add_unannotated, index_data
 from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
 from medvid.prediction.cautions import calibration_notes, on_rates, on_stage, on_weights
@@ -175,10 +175,12 @@ def _read(
 
 
 def _index_any(composed: ResolvedConfig) -> Index:
+    """Return all videos, with whatever annotations they have."""
     try:
-        return index_data(composed)
+        index = index_data(composed)
     except DataError:
         return list_videos(composed)
+    return add_unannotated(index, list_videos(composed)) if index.skipped or index.unlabelled else index
 
 
 def _describe_unscored(index: Index, chosen: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:

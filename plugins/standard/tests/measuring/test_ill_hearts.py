@@ -207,23 +207,24 @@ def test_a_study_gets_biplane_values_and_a_page_with_every_beat(run, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_masks", [False, True])
-def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_counted(run, tmp_path, has_masks):
-    rows = ["file,mask,group_id,view,fps,spacing_mm,site,LVEF"]
+@pytest.mark.parametrize(("drawn", "column"), [(0, "LVEF"), (3, "LVEF"), (3, "ejection_fraction"), (7, "LVEF")])
+def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_counted(run, tmp_path, drawn, column):
+    rows = [f"file,mask,group_id,view,fps,spacing_mm,site,{column}"]
     for number in range(7):
         frames, masks = film(42 + 4 * number)
         save(tmp_path / f"{number}", frames)
         save(tmp_path / f"m{number}", masks)
         view = "plax" if number == 6 else "a4c"
-        rows.append(f"{number},{f'm{number}' * has_masks},q{number},{view},15,2,{'ab'[number % 2]},{32 + 4 * number}")
+        mask = f"m{number}" if number < drawn else ""
+        rows.append(f"{number},{mask},q{number},{view},15,2,{'ab'[number % 2]},{32 + 4 * number}")
     (tmp_path / "manifest.csv").write_text("\n".join(rows))
     scored = medvid.evaluate(run, tmp_path, by=["site"], model=Bright())
-    compared = type(scored)(scored.path / "stated") if has_masks else scored
+    compared = type(scored)(scored.path / "stated") if drawn else scored
     results = compared.record["results"]
     assert results["bland-altman/bias"] == pytest.approx(10, abs=2)
     assert results["correlation"] > 0.95
     assert any("withheld in 1 of 7 cases" in note for note in compared.record["notes"])
-    assert [row["withheld/LVEF"] for row in compared.table()] == [""] * 6 + [Reason.VIEW]
+    assert [row[f"withheld/{column}"] for row in compared.table()] == [""] * 6 + [Reason.VIEW]
     assert (compared.path / "by_site.csv").is_file()
     caveats = medvid.Predictor.load(run, model=Bright())(film(55)[0], fps=15).caveats
     assert any(
