@@ -55,8 +55,10 @@ def build(settings, seed=0, outputs=(PHASE,), **changes):
     return model
 
 
-def write_video(path, times_ms):
-    with av.open(str(path), "w") as container:
+def write_video(path, times_ms, taken_fps=None):
+    with av.open(str(path), "w", options={"movflags": "use_metadata_tags"} if taken_fps else {}) as container:
+        if taken_fps:
+            container.metadata["com.android.capture.fps"] = taken_fps
         stream = container.add_stream("ffv1", rate=25, width=40, height=32, pix_fmt="bgr0", time_base=Fraction(1, 1000))
         for image, time_ms in zip(IMAGES, times_ms, strict=True):
             frame = av.VideoFrame.from_ndarray(image, format="rgb24")
@@ -64,6 +66,12 @@ def write_video(path, times_ms):
             container.mux(stream.encode(frame))
         container.mux(stream.encode(None))
     return path
+
+
+@pytest.mark.parametrize(("tag", "fps"), [("100", 100), ("2", 2), ("25", 25), ("30", 25), ("nan", 25), ("fast", 25)])
+def test_the_script_reads_the_true_times_of_slow_motion(tmp_path, tag, fps):
+    video = write_video(tmp_path / "phone.mp4", STEADY_MS, tag)
+    assert predict.read_video(video)["time_s"] == pytest.approx(np.arange(len(IMAGES)) / fps, rel=0.01)
 
 
 DECODER = {"decoder": True, "layers": 0, "motion": False}
@@ -81,14 +89,16 @@ def test_the_script_agrees_with_predict(kind, tmp_path):
     model, out = MODELS[kind](), tmp_path / "export"
     assert export(model, out).about["format"] == 2
     predictor, exported = Predictor.load(model, device="cpu"), predict.Model(out / "model.onnx")
-    for name, times_ms in (("steady", STEADY_MS), ("varying", VARYING_MS)):
-        video = write_video(tmp_path / f"{name}.mkv", times_ms)
+    videos = (("steady.mkv", STEADY_MS, None), ("varying.mkv", VARYING_MS, None), ("slowed.mp4", STEADY_MS, "100"))
+    for name, times_ms, taken_fps in videos:
+        video = write_video(tmp_path / name, times_ms, taken_fps)
         subprocess.run([sys.executable, out / "predict.py", video, "--out", tmp_path / "answers.npz"], check=True)
         wanted = predictor(video).scored.predicted
         with np.load(tmp_path / "answers.npz") as found:
             for output in predictor.info.outputs:
                 np.testing.assert_allclose(found[output.name], wanted[output.name], atol=1e-4)
-        assert len(exported.read_thinned(video, None)["video"]) == len(set(times_ms // 200))
+        tick_ms = 800 if taken_fps else 200
+        assert len(exported.read_thinned(video, None)["video"]) == len(set(times_ms // tick_ms))
 
     lengths, encode = [], exported.encode
     exported.encode = lambda batch: lengths.append(batch["video"].shape[1]) or encode(batch)

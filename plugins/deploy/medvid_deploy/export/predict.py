@@ -455,6 +455,20 @@ def frame_times(stamps: list[float | None], rate: float) -> dict[str, Array]:
     return {"time_s": even} if np.isfinite(even).all() else {}
 
 
+def correct_pace(timed: dict[str, Array], tags: Mapping[str, str]) -> dict[str, Array]:
+    """Return the true ``time_s`` of Android's slow motion or time lapse, by the rule of medvid-run predict."""
+    try:
+        taken_fps = float(tags["com.android.capture.fps"])
+        steps_s = np.diff(timed["time_s"])
+    except (KeyError, ValueError):
+        return timed
+    if not len(steps_s) or not 0 < taken_fps < np.inf:
+        return timed
+    slowing = taken_fps * steps_s.mean()
+    is_slowed = taken_fps * np.quantile(steps_s, 0.1) >= 1.5  # in dim light, only the quickest frames keep the rate
+    return {"time_s": timed["time_s"] / slowing} if is_slowed or slowing <= 1 / 3 else timed
+
+
 def is_cut_short(container: Any, stream: Any, stamps: list[float | None]) -> bool:
     """Whether the times of the decoded frames end clearly before the header says that the video does."""
     times = sorted(stamp for stamp in stamps if stamp is not None)
@@ -503,11 +517,13 @@ def read_video(file: Path, keeps: Callable[[int, float], bool] | None = None) ->
                 stamps.append(frame.time)
             if is_cut_short(container, stream, stamps):
                 raise ValueError("It ends before its header says: it is truncated. Copy or export it again.")
+            tags = dict(container.metadata)
     except av.FFmpegError as error:
         raise ValueError(f"This is no .npy or .npz file, and no video that can be read ({error.strerror}).") from error
     if len(shapes) != 1:
         raise ValueError("It holds no frames, or frames of several sizes.")
-    return {"video": np.frombuffer(pixels, np.uint8).reshape(-1, *shapes.pop()), **frame_times(stamps, rate)}
+    video = np.frombuffer(pixels, np.uint8).reshape(-1, *shapes.pop())
+    return {"video": video, **correct_pace(frame_times(stamps, rate), tags)}
 
 
 def load(file: Path, read: Callable[[Path], dict[str, Array]] = read_video) -> dict[str, Array]:
