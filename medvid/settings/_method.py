@@ -89,7 +89,7 @@ def explain_settings(composed: ResolvedConfig) -> str:
 def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
     own = composed.weights.name if composed.weights else getattr(composed.weights_file, "name", RANDOM)
     if composed.weights and not composed.weights.source:  # a model file bears the name of what it has started from
-        own = "those of a trained model"
+        own = "taken from a trained model"
     if own != (published := method.network.weights or RANDOM):
         yield f"the initial weights are {own} instead of {published}"
 

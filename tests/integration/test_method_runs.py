@@ -83,7 +83,7 @@ def test_a_row_may_leave_layers_out_and_further_training_keeps_the_method(medvid
     further = TrainingRequest(weights=runs["vivim"].path, settings=["train.epochs=1"], print_config=True)
     method = describe_method(further.preview_settings())
     assert method["name"] == "ovarian"
-    assert method["differences"][0] == "the initial weights are those of a trained model instead of segformer-b3"
+    assert method["differences"][0] == "the initial weights are taken from a trained model instead of segformer-b3"
 
 
 @pytest.mark.slow
