@@ -124,6 +124,21 @@ def test_a_third_partys_table_is_trained_tested_elsewhere_and_resumed(medvid, of
 
 
 @pytest.mark.slow
+def test_a_difference_that_all_rows_share_is_said_once_and_whole(medvid, tmp_path):
+    medvid("compare", "--models", "unet", "--row", "a:", "--row", "b: optimizer.lr=1e-5", *QUICK, "--out", tmp_path)
+    departure = "its test clips are not mirrored (Section 3.2)"
+    runs = {"plan": tmp_path / "a" / "seed0", "command line": tmp_path / "b" / "seed0"}
+    for origin, run in runs.items():
+        differences = [f"clip.frames=4 instead of 5 ({origin})", departure]
+        method = {"name": "paper", "source": "the lab's paper", "differences": differences}
+        write_json(run / "run.json", read_json(run / "run.json") | {"method": method})
+    medvid("compare", *runs.values(), "--no-cost", "--resamples", "100", "--out", tmp_path / "both")
+    table = (tmp_path / "both" / "comparison.md").read_text("utf-8")
+    assert f"in every row that has one: clip.frames=4 instead of 5; {departure}." in table
+    assert table.count("instead of 5") == 1
+
+
+@pytest.mark.slow
 def test_a_table_of_costs_trains_nothing_and_keeps_its_rows(medvid, offer, monkeypatch, tmp_path):
     offer(Table(summary="memory", rows=(Row("short"),), costs_only=True))
     words = ("compare", "--models", "unet", "--table", "lab", *PHANTOM, "--out", tmp_path)
