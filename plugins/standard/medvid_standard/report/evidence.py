@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -44,7 +44,9 @@ def read_evidence(run: RunData) -> Evidence:
         pixels = _read_pixels(run)
         if not run.others or not run.rows:
             return Evidence(pixels=pixels)
-        cases = [case for case in read_scored(run.directory, run.others) if _complete(case, run.others)]
+        alarms = run.record.get("alarm_thresholds") or {}
+        stored = read_scored(run.directory, run.others)
+        cases = [replace(case, alarms=alarms) for case in stored if _complete(case, run.others)]
         return Evidence(cases, {case.case_id: _merit(run, case) for case in cases}, pixels=pixels)
     except (DataError, KeyError, IndexError, TypeError, ValueError, csv.Error) as error:
         return Evidence(problem=str(error) or type(error).__name__)

@@ -323,9 +323,14 @@ def test_untrained_network_alone_is_not_beaten(run_files):
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    "words", [("unet",), ("cnn", "dataset.question=order"), ("cnn", "dataset.question=stall"), ("unet-points",)]
+    "words",
+    [
+        ("cnn", "dataset.question=stall"),
+        pytest.param(("unet",), marks=pytest.mark.exhaustive),
+        pytest.param(("cnn", "dataset.question=order"), marks=pytest.mark.exhaustive),
+        pytest.param(("unet-points",), marks=pytest.mark.exhaustive),
+    ],
 )
 def test_a_report_is_written_anew_from_the_tables(medvid, tmp_path, words):
     """To the letter: what was scored a moment ago, and what was read back, are the same."""
