@@ -74,6 +74,18 @@ def test_random_drawings_come_back_on_their_frames_and_classes(exports, tmp_path
     assert len(patients) == len({patient for patient, _, _ in patients}) == 3
 
 
+def test_distant_frames_of_a_roboflow_video_stay_one_patient(exports, tmp_path):
+    random = np.random.default_rng(0)
+    pictures = {}
+    for number in range(12):
+        split = ("train", "valid", "test")[number % 3]
+        name = f"{split}/scan_mp4-{number:04d}_jpg.rf.{random.bytes(16).hex()}.png"
+        pictures[name] = exports.make_frames(1, seed=number)[0]
+    exports.write(tmp_path, pictures | exports.coco(dict.fromkeys(pictures, NODULE)))
+    assert [case.frames for case in open_dataset(tmp_path).cases] == [12]
+    assert len(open_dataset(tmp_path, stills="by-name").cases) == 12  # as runs of 0.7.0 have read them
+
+
 def test_pictures_that_are_no_frames_of_the_video_keep_their_shapes(exports, tmp_path):
     exports.write_video(tmp_path / "scan.mkv", exports.make_frames(FRAMES))
     pictures = {f"saved/scan_{n}.png": frame for n, frame in enumerate(exports.make_frames(3, seed=1))}
