@@ -289,6 +289,13 @@ MUTATIONS = {
         "metric.py.test_perfect_prediction_is_best",
         "the ground truth scores 1.0, and a prediction that is wrong in every respect 0.0",
     ),
+    "metric that notices no error": (
+        "metrics",
+        "    def per_frame",
+        "    def summarise(self, rows):\n        return {self.name: 1.0}\n\n    def per_frame",
+        "metric.py.test_perfect_prediction_is_best",
+        "the ground truth scores 1.0, and a prediction that is wrong in every respect 1.0",
+    ),
     "metric infinite on empty masks": (
         "metrics",
         "(tp > 0), 1.0)",

@@ -76,8 +76,12 @@ class MetricUnderTest:
 class MetricOfMasks(MetricUnderTest):
     """A metric for masks; a case is its probabilities [T,K,H,W] and its mask [T,H,W]."""
 
+    is_healthy: bool = False
+
     def mask(self, case: int = 0) -> Tensor:
-        """Draw masks, long [T,H,W]."""
+        """Draw masks, long [T,H,W]. Those of healthy cases are empty."""
+        if self.is_healthy:
+            return torch.zeros(FRAMES, *SIZE, dtype=torch.long)
         scene = Scene(case, SIZE, max(2, len(self.output.classes)))
         return torch.from_numpy(np.stack([scene.draw(frame)[1] for frame in range(FRAMES)])).long()
 
@@ -242,11 +246,29 @@ def test_per_frame_has_a_value_for_each_frame(of_masks: MetricOfMasks) -> None:
         assert column.shape[:1] == (FRAMES,), f"{name} has shape {list(column.shape)}, should be [{FRAMES}] or longer"
 
 
+def _notices_other_errors(under_test: MetricUnderTest, best: float) -> bool:
+    """Whether a random or an empty prediction scores worse. A metric may count only false alarms, or only misses."""
+    if under_test.better(best, under_test.value(under_test.chance(0))):
+        return True
+    if isinstance(under_test, MetricOfMasks):
+        mask = under_test.mask()
+        value = under_test.value([(under_test.certain(torch.zeros_like(mask)), mask)])
+    else:
+        name = under_test.output.name
+        cases = [replace(case, predicted={name: 0 * case.predicted[name]}) for case in under_test.perfect()]
+        value = under_test.value(cases)
+    return math.isnan(value) or under_test.better(best, value)
+
+
 def test_perfect_prediction_is_best(under_test: MetricUnderTest) -> None:
-    """No prediction scores better than the ground truth; one that is wrong everywhere scores worse, or is undefined."""
-    best, worst = under_test.value(under_test.perfect()), under_test.value(under_test.opposite())
+    """No prediction scores better than the ground truth, and some wrong one scores worse, or is undefined."""
+    if isinstance(under_test, MetricOfMasks) and math.isnan(under_test.value(under_test.perfect())):
+        under_test = replace(under_test, is_healthy=True)  # it may count only false alarms in empty frames
+    best = under_test.value(under_test.perfect())
+    worst = under_test.value(under_test.opposite())
     assert not math.isnan(best), "a perfect prediction scores NaN"
-    assert math.isnan(worst) or under_test.better(best, worst), (
+    is_worse = math.isnan(worst) or under_test.better(best, worst)
+    assert is_worse or (worst == best and _notices_other_errors(under_test, best)), (
         f"the ground truth scores {best}, and a prediction that is wrong in every respect {worst}"
     )
     for seed in range(5):

@@ -286,6 +286,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     )
     values: list[float] = []
     first: dict[str, float] = {}
+    share = 0.6 if model.output.task == "instants" else 0.5  # an instant's soft target keeps the loss above zero
     for step in range(OVERFIT_STEPS + 1):
         notify([network, loss], "before_step", step, OVERFIT_STEPS + 1)
         counts, outputs = loss.counts(batch), network(batch)
@@ -294,7 +295,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
             check_logits([model.output], outputs)
             first = {part: value.item() for part, value in select_supervised(loss, parts, batch).items()}
         values.append((value := torch.stack(list(parts.values())).sum()).item())
-        if any(first.get(part, 0) > 0 and parts[part] <= first[part] / 2 for part in parts):
+        if any(first.get(part, 0) > 0 and parts[part] <= share * first[part] for part in parts):
             _assert_logits(model.output, outputs)
             return
         optimizer.zero_grad()
