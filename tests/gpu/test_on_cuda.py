@@ -91,7 +91,7 @@ def test_the_command_runs_on_the_gpu(seen, name):
 @pytest.mark.parametrize("name", PLANS | OTHERS)
 def test_a_step_waits_for_the_gpu_once(seen, name):
     _, *later = seen[name]["waits"]  # the first step checks the network's outputs
-    if name in ("frozen", "gaps"):  # features that go into the cache are fetched from the GPU
+    if name in ("frozen", "gaps", "phases"):  # features that go into the cache are fetched from the GPU
         later = [{where: count for where, count in each.items() if "features" not in where} for each in later]
     assert [sum(each.values()) for each in later] == [1, 1], later
     assert seen[name]["summed_on"] == ["cuda"]

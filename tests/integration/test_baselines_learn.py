@@ -79,9 +79,14 @@ def solved(output: OutputSpec, answer: Tensor, batch: Batch) -> bool:
         chances = answer.sigmoid() if len(output.classes) == 1 else answer.softmax(2)
         frames = ScoredFrames(*(part.flatten(0, 1) for part in (chances, batch["mask"], batch["mask_labelled"])))
         return create_metric("dice", (output,)).per_frame(frames)["dice"].min().item() > 0.9
-    of_frames = output.task in ("frame_classification", "anomaly")
+    of_frames = output.task in ("frame_classification", "anomaly", "instants")
     truth = batch["frame_targets" if of_frames else "targets"][output.name]
     known = batch["frame_targets_present" if of_frames else "targets_present"][output.name]
+    if output.task == "instants":  # neighbours share an instant's target, so its frame only has to stand out
+        chances = answer.softmax(-1)[..., 1:].max(-1)
+        is_instant = known & (truth > 0)
+        has_class = (chances.indices[is_instant] + 1 == truth[is_instant]).all()
+        return bool(has_class and chances.values[is_instant].min() > chances.values[known & ~is_instant].max())
     if output.task.endswith("classification"):
         answer = answer.argmax(-1)
     elif output.task == "ordinal":

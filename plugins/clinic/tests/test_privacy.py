@@ -213,7 +213,7 @@ def pictures(content: bytes):
 def add_cache(line: str) -> str:
     """Choose a cache for the commands that would otherwise keep decoded frames in the temporary folder."""
     takes_one = line.startswith(("train", "evaluate", "cv", "pretrain")) and "--resume" not in line
-    return f"{line} cache=cache/chosen" if takes_one else line
+    return f"{line} cache=cache/chosen" if takes_one and " cache=" not in line else line
 
 
 @pytest.fixture

@@ -20,9 +20,10 @@ MODELS = {
 }
 
 DRIVER = """
-import itertools, json, os, sys
+import itertools, json, os, sys, torch
 from torch.distributed.tensor import DTensor
 from medvid.cli.main import main
+from medvid.training import setup
 from medvid_core.training import loop
 
 def held(tensors):
@@ -42,9 +43,16 @@ def step(session, batches, lr, stop, real=loop.train_step):
     (session.run.directory / f"held-{os.environ['RANK']}.json").write_text(json.dumps(found))
     return values, stop or (session.run.directory.name == "stopped" and session.state.step == 1)
 
+def initial_network(start, info, real=setup.initial_network):
+    network, *others = real(start, info)
+    if not start.composed.config.train.shard:  # laid out as shards are, so that both runs round alike
+        network.to(memory_format=torch.contiguous_format)
+    return network, *others
+
 if os.environ["RANK"] == "1":  # this clock calls for a checkpoint after every step, the other never
     loop.Clock.seconds = lambda clock, hours=itertools.count(): 3600.0 * next(hours)
 loop.train_step = step
+setup.initial_network = initial_network
 for line in sys.argv[1:]:
     try:
         main(line.split())

@@ -4,11 +4,13 @@ import http.server
 import json
 import threading
 import time
+from unittest import mock
 
 import psutil
 import pytest
 from safetensors.numpy import load_file
 
+from medvid_core.training import loop
 from medvid_standard.shards import layout, store
 
 pytestmark = pytest.mark.slow
@@ -118,8 +120,12 @@ def test_a_kill_and_an_outage_change_nothing(original, served, forked, medvid, r
 
 @pytest.mark.exhaustive
 def test_an_outage_saves_the_run_and_an_altered_case_is_left_out(original, served, medvid, refused, tmp_path, capsys):
-    served.left = 16
-    refused(*WORDS, "--data", served.url, "--out", "run")
+    def step_and_go_down(*arguments, step=loop.train_step):
+        served.left = 0
+        return step(*arguments)
+
+    with mock.patch.object(loop, "train_step", step_and_go_down):
+        refused(*WORDS, "--data", served.url, "--out", "run")
     steps = len((tmp_path / "run" / "metrics.jsonl").read_text("utf-8").splitlines())
     shard = tmp_path / "packed" / layout.shard_name(0)
     shard.write_bytes(shard.read_bytes().replace(b"IDAT", b"IDAX"))
