@@ -89,7 +89,8 @@ def cholec80(root):
         write_video(root / "videos" / f"video{k:02}.mp4", k, 25 * SECONDS)
         phases = (f"{f}\t{PHASES[0 if f % 25 else f // 25 % 7]}" for f in range(25 * SECONDS + 1))
         write(root / "phase_annotations" / f"video{k:02}-phase.txt", "Frame\tPhase", *phases)
-        tools = (f"{25 * s}" + f"\t{s % 2}" * 7 for s in range(SECONDS - 1))
+        columns = ("1\t1\t0\t1\t1\t1\t1", "0\t0\t1\t0\t0\t0\t0")  # the hook alternates with all other tools
+        tools = (f"{25 * s}\t{columns[s % 2]}" for s in range(SECONDS - 1))
         write(root / "tool_annotations" / f"video{k:02}-tool.txt", head, *tools)
 
 
