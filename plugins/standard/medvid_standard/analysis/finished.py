@@ -87,9 +87,7 @@ class FinishedRun:
     @functools.cached_property
     def scored(self) -> Mapping[str, ScoredCase]:
         """The predictions for the scored cases other than masks, by case id."""
-        alarms = self.record.get("alarm_thresholds") or {}
-        cases = read_scored(self.directory, self.info.outputs)
-        return {case.case_id: dataclasses.replace(case, alarms=alarms) for case in cases}
+        return {case.case_id: case for case in read_with_alarms(self.directory, self.info.outputs, self.record)}
 
     def number(self, case_id: str, column: str) -> float:
         """Return a number of a case's row; NaN where undefined."""
@@ -158,6 +156,12 @@ def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCa
         raise DataError(f"The tables in {directory} lack the column {error}. {run.how_to_rescore}") from error
     except ValueError as error:
         raise DataError(f"The tables in {directory} are damaged: {error}. {run.how_to_rescore}") from error
+
+
+def read_with_alarms(directory: Path, outputs: Sequence[OutputSpec], record: Mapping[str, Any]) -> list[ScoredCase]:
+    """Return what `read_scored` does, with the thresholds of alarms from the run's record. The tables lack them."""
+    alarms = record.get("alarm_thresholds") or {}
+    return [dataclasses.replace(case, alarms=alarms) for case in read_scored(directory, outputs)]
 
 
 def read_pixels(directory: Path, output: OutputSpec) -> dict[str, npt.NDArray[np.int64]]:

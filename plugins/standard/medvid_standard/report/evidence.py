@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -16,7 +16,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.runs import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
-from medvid_standard.analysis.finished import read_pixels, read_scored
+from medvid_standard.analysis.finished import read_pixels, read_with_alarms
 from medvid_standard.report.ranking import merit
 from medvid_standard.report.rundata import RunData
 
@@ -44,9 +44,8 @@ def read_evidence(run: RunData) -> Evidence:
         pixels = _read_pixels(run)
         if not run.others or not run.rows:
             return Evidence(pixels=pixels)
-        alarms = run.record.get("alarm_thresholds") or {}
-        stored = read_scored(run.directory, run.others)
-        cases = [replace(case, alarms=alarms) for case in stored if _complete(case, run.others)]
+        stored = read_with_alarms(run.directory, run.others, run.record)
+        cases = [case for case in stored if _complete(case, run.others)]
         return Evidence(cases, {case.case_id: _merit(run, case) for case in cases}, pixels=pixels)
     except (DataError, KeyError, IndexError, TypeError, ValueError, csv.Error) as error:
         return Evidence(problem=str(error) or type(error).__name__)
