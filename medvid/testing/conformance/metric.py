@@ -59,6 +59,10 @@ class MetricUnderTest:
         """Return the same cases, predicted at random."""
         raise NotImplementedError
 
+    def blank(self) -> list[Any]:
+        """Return the same cases, with nothing predicted."""
+        raise NotImplementedError
+
     def varied(self) -> list[Any]:
         """Return cases, some predicted better than others."""
         raise NotImplementedError
@@ -122,6 +126,11 @@ class MetricOfMasks(MetricUnderTest):
         drawn = torch.rand(self.certain(mask).shape, generator=torch.Generator().manual_seed(seed))
         return [(drawn / drawn.sum(1, keepdim=True).clamp(min=1), mask)]
 
+    def blank(self) -> list[tuple[Tensor, Tensor]]:
+        """Return the same case, with nothing marked."""
+        mask = self.mask()
+        return [(self.certain(torch.zeros_like(mask)), mask)]
+
     def varied(self) -> list[tuple[Tensor, Tensor]]:
         """Return three cases, some predicted better than others."""
         predicted = [self.mask(), self.mask(2), self.mask(0)]
@@ -173,6 +182,11 @@ class MetricOfCases(MetricUnderTest):
     def chance(self, seed: int) -> list[ScoredCase]:
         """Return the same cases, predicted at random."""
         return chance(self.wanted, seed)
+
+    def blank(self) -> list[ScoredCase]:
+        """Return the same cases, with every score at zero."""
+        name = self.output.name
+        return [replace(case, predicted={name: 0 * case.predicted[name]}) for case in self.perfect()]
 
     def varied(self) -> list[ScoredCase]:
         """Return cases, some predicted better than others."""
@@ -250,13 +264,7 @@ def _notices_other_errors(under_test: MetricUnderTest, best: float) -> bool:
     """Whether a random or an empty prediction scores worse. A metric may count only false alarms, or only misses."""
     if under_test.better(best, under_test.value(under_test.chance(0))):
         return True
-    if isinstance(under_test, MetricOfMasks):
-        mask = under_test.mask()
-        value = under_test.value([(under_test.certain(torch.zeros_like(mask)), mask)])
-    else:
-        name = under_test.output.name
-        cases = [replace(case, predicted={name: 0 * case.predicted[name]}) for case in under_test.perfect()]
-        value = under_test.value(cases)
+    value = under_test.value(under_test.blank())
     return math.isnan(value) or under_test.better(best, value)
 
 
