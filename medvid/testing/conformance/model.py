@@ -277,10 +277,7 @@ def _assert_logits(output: OutputSpec, outputs: Mapping[str, Tensor]) -> None:
 
 
 def test_overfits_two_clips(model: ModelUnderTest) -> None:
-    """On two clips, a supervised part of the recipe's loss halves in 60 steps of Adam; and outputs are logits.
-
-    The loss of instants need only fall to 60 %, because their soft targets keep it well above zero.
-    """
+    """On two clips, 60 steps of Adam halve a supervised loss (to 60 % for instants); and outputs are logits."""
     loss = model.loss(_loss_spec(model))
     network, batch = model.build().train(), model.batch(2)
     lr = float(get_preset_settings(model.spec, "tiny").get("optimizer.lr", OVERFIT_LR))
@@ -289,7 +286,7 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     )
     values: list[float] = []
     first: dict[str, float] = {}
-    share = 0.6 if model.output.task == "instants" else 0.5
+    share = 0.6 if model.output.task == "instants" else 0.5  # an instant's soft target keeps the loss above zero
     for step in range(OVERFIT_STEPS + 1):
         notify([network, loss], "before_step", step, OVERFIT_STEPS + 1)
         counts, outputs = loss.counts(batch), network(batch)
