@@ -86,6 +86,9 @@ class State:
 class Session:
     """Everything that belongs to one training. Each process has a session of its own.
 
+    The hooks that choose ``strategy``, ``method`` and ``completion`` receive the session. These fields, and those that
+    depend on them, are therefore set after it is built. `medvid.training.setup.open_session` shows the order.
+
     Attributes:
         composed: the settings, where each came from, and the specs that they name. `config` is the settings alone.
         registry: the installed plugins.
