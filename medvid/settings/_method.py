@@ -49,12 +49,16 @@ def add_method(layers: Layers, method: PublishedMethod) -> None:
 
 
 def describe_method(composed: ResolvedConfig) -> dict[str, Any] | None:
-    """Return the method of a run with its differences, as the run records them; None if it follows none."""
+    """Return the method of a run with its differences, as the run records them; None if it follows none.
+
+    ``without_origins`` repeats the differences, but does not say who has made each setting, so runs can be compared.
+    """
     method = composed.method
     if method is None:
         return None
-    differences = [*_compare_start(composed, method), *_compare_settings(composed, method), *method.departures]
-    return {"name": method.name, "source": method.source, "differences": differences}
+    origins = _find_differences(composed, method) | dict.fromkeys(method.departures, "")
+    differences = _spell_origins(origins)
+    return {"name": method.name, "source": method.source, "differences": differences, "without_origins": list(origins)}
 
 
 def warn_of_namesake(composed: ResolvedConfig) -> list[str]:
@@ -62,7 +66,7 @@ def warn_of_namesake(composed: ResolvedConfig) -> list[str]:
     preset = composed.config.preset
     for method in composed.model.methods:
         if method.name == preset:
-            differences = "; ".join([*_compare_start(composed, method), *_compare_settings(composed, method)])
+            differences = "; ".join(_spell_origins(_find_differences(composed, method)))
             remedy = f"To follow {method.source}, replace preset={preset} with train.method={preset}"
             return [f"{remedy}. This run differs from it: {differences}"] if differences else []
     return []
@@ -86,29 +90,32 @@ def explain_settings(composed: ResolvedConfig) -> str:
     return "\n".join([*lines, composed.explain()])
 
 
-def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
-    own = composed.weights.name if composed.weights else getattr(composed.weights_file, "name", RANDOM)
+def _spell_origins(origins: Mapping[str, str]) -> list[str]:
+    return [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
+
+
+def _find_differences(composed: ResolvedConfig, method: PublishedMethod) -> dict[str, str]:
+    """Return a sentence for another start and for each changed setting, with the origin of that setting."""
+    origins = {}
+    start = composed.weights.name if composed.weights else getattr(composed.weights_file, "name", RANDOM)
     if composed.weights and not composed.weights.source:  # a model file bears the name of what it has started from
-        own = "taken from a trained model"
-    if own != (published := method.network.weights or RANDOM):
-        yield f"the initial weights are {own} instead of {published}"
+        start = "taken from a trained model"
+    if start != (published := method.network.weights or RANDOM):
+        origins[f"the initial weights are {start} instead of {published}"] = ""
+    own = composed.settings
+    for key, value in _list_published_values(composed, method):
+        if format_value(own[key]) != format_value(value):
+            difference = f"{key}={format_value(own[key])} instead of {format_value(value)}"
+            origins[difference] = composed.origins[key].partition(": ")[0]
+    return origins
 
 
-def _compare_settings(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
-    """Yield a sentence for each setting that the method names, or leaves at its default, and that the run changes."""
+def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[tuple[str, Any]]:
+    """Yield the typed settings of a method, with defaults. Those of a replaced loss or preprocessor are moot."""
     published = Layers()
     published.add({"preprocess.name": NO_PREPROCESSOR, "evaluate.at": EvaluateConfig.at, **TOP_LEVEL}, "default")
     published.add({"clip.frames": composed.model.clip.frames, "clip.size": composed.model.clip.size}, "default")
     published.add(expand_short_keys(method.settings), method.name)
-    own = composed.settings
-    for key, value in _list_published_values(composed, published):
-        if format_value(own[key]) != format_value(value):
-            origin = composed.origins[key].partition(": ")[0]
-            yield f"{key}={format_value(own[key])} instead of {format_value(value)} ({origin})"
-
-
-def _list_published_values(composed: ResolvedConfig, published: Layers) -> Iterator[tuple[str, Any]]:
-    """Yield the settings of a method in their types. Those of a loss or a preprocessor that was replaced are moot."""
     for section in _SECTIONS:
         values = published.section(section)
         config = getattr(composed.config, section)

@@ -153,8 +153,12 @@ def test_any_plugin_can_declare_a_method_and_python_can_follow_it(monkeypatch, t
     monkeypatch.setitem(registry.provided, "model", [replace(provided, spec=spec)])
     words = ["train.method=mine", "optimizer.lr=0.01", *HEARTS[:3], *UNCHECKED, "evaluate.overlays=0"]
     run = api.train("unet", "echo-phantom", words, out=tmp_path / "run")
-    differences = ["optimizer.lr=0.01 instead of 0.02 (command line)"]
-    assert run.record["method"] == {"name": "mine", "source": "my paper", "differences": differences}
+    assert run.record["method"] == {
+        "name": "mine",
+        "source": "my paper",
+        "differences": ["optimizer.lr=0.01 instead of 0.02 (command line)"],
+        "without_origins": ["optimizer.lr=0.01 instead of 0.02"],
+    }
 
 
 def test_a_preset_with_the_name_of_a_method_says_what_it_lacks(medvid, capsys):

@@ -145,6 +145,16 @@ def test_the_settings_of_the_user_are_differences_too():
     ]
 
 
+def test_the_record_holds_each_difference_without_its_origin(tmp_path):
+    file = tmp_path / "settings (1).yaml"
+    file.write_text("train:\n  method: paper\n  ema: 0.9\n", "utf-8")
+    composed = compose(plugins.registry(), "vivim", "echo-phantom", config_file=file, plan=Plan())
+    method = describe_method(composed)
+    plain = dict(zip(method["without_origins"], method["differences"], strict=True))
+    assert file.name in plain["train.ema=0.9 instead of 0.0"]
+    assert all(plain[departure] == departure for departure in composed.method.departures)
+
+
 @pytest.mark.parametrize(("model", "method", "weights"), PAPERS)
 @pytest.mark.parametrize("is_short", [True, False])
 def test_a_batch_can_be_divided_among_the_processes(model, method, weights, is_short):

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -131,16 +130,11 @@ def _count_steps(run: FinishedRun) -> int | None:
     return max((line["step"] for line in run.stored.log), default=None)
 
 
-def _remove_origin(difference: str) -> str:
-    """Return a difference without the origin of its setting, which varies between rows that agree in the value."""
-    return re.sub(r"^(\S+=.* instead of .*) \([^(]*\)$", r"\1", difference)
-
-
 def _describe_training(run: FinishedRun) -> Training:
     method = run.record.get("method") or {}
     return Training(
         method=f"{method['name']} ({method['source']})" if method else "",
-        differences=tuple(_remove_origin(each) for each in method.get("differences", ())),
+        differences=tuple(method.get("without_origins", ())),
         steps=_count_steps(run),
         minutes=run.record["seconds"] / 60 if "seconds" in run.record else None,
         clip=(run.info.frames, *run.info.size),

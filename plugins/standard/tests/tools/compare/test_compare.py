@@ -644,7 +644,7 @@ def test_a_row_that_learnt_nothing_is_no_result_and_is_compared_with_nothing(tmp
 def test_methods_are_named_with_their_differences_and_the_length_of_each_row(tmp_path):
     runs = []
     for name, own in {"cnn": [], "gru": ["it has no flow."]}.items():
-        method = {"name": "paper", "source": "the lab's paper", "differences": ["frames are smaller.", *own]}
+        method = {"name": "paper", "source": "the lab's paper", "without_origins": ["frames are smaller.", *own]}
         runs.append(finish(tmp_path / name, cases(0.6), f"lab/{name}", record={"method": method, "seconds": 90}))
         (runs[-1] / StoredRun.LOG).write_text(json.dumps({"kind": "result", "step": 120}))
     table = next(each for each in tables(compare(runs, tmp_path / "out", resamples=100)) if each.title == "Training")

@@ -131,6 +131,7 @@ def test_a_difference_that_all_rows_share_is_said_once_and_whole(medvid, tmp_pat
     for origin, run in runs.items():
         differences = [f"clip.frames=4 instead of 5 ({origin})", departure]
         method = {"name": "paper", "source": "the lab's paper", "differences": differences}
+        method["without_origins"] = ["clip.frames=4 instead of 5", departure]
         write_json(run / "run.json", read_json(run / "run.json") | {"method": method})
     medvid("compare", *runs.values(), "--no-cost", "--resamples", "100", "--out", tmp_path / "both")
     table = (tmp_path / "both" / "comparison.md").read_text("utf-8")
