@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import platform
 import statistics
 import subprocess
@@ -102,7 +103,7 @@ class Estimate:
 
 @dataclass(frozen=True)
 class VideoCost:
-    """The cost of everything that a video passes through in prediction; None for what was not measured.
+    """The cost of everything that a video passes through in prediction; NaN or None for what was not measured.
 
     Attributes:
         frames: of the video. All other values are for one of its frames, whether or not the network sees that one.
@@ -113,10 +114,10 @@ class VideoCost:
     """
 
     frames: int | None = None
-    seconds: float | None = None
-    preparing_s: float | None = None
+    seconds: float = math.nan
+    preparing_s: float = math.nan
     joules: float | None = None
-    estimated_joules: float | None = None
+    estimated_joules: float = math.nan
 
 
 @dataclass(frozen=True)

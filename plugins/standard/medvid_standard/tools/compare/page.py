@@ -84,7 +84,7 @@ def accuracy_against_time(comparison: Comparison) -> str:
     shown = [
         (entry.label, entry.cost.video.seconds * 1e3, entry.values[name], colour)
         for entry, colour in pairs
-        if entry.cost and entry.cost.video.seconds and not entry.no_result and not math.isnan(entry.values[name].value)
+        if entry.cost and entry.cost.video.frames and not entry.no_result and not math.isnan(entry.values[name].value)
     ]
     if not shown:
         return ""

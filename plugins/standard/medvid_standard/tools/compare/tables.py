@@ -84,7 +84,7 @@ def _glance(comparison: Comparison) -> Table:
         [
             entry.title,
             *(with_interval(entry.values[name]) for name in names),
-            quantity(_frames_per_s(entry.cost) if entry.cost else None),
+            quantity(1 / entry.cost.video.seconds if entry.cost else None),
             quantity(entry.cost.video.joules if entry.cost else None),
         ]
         for entry in comparison.entries
@@ -189,18 +189,10 @@ def _training(comparison: Comparison) -> Table:
     return Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, after=" ".join(said))
 
 
-def _frames_per_s(cost: Cost) -> float | None:
-    return 1 / cost.video.seconds if cost.video.seconds else None
-
-
-def _scale(value: float | None, factor: float) -> float | None:
-    return None if value is None else value * factor
-
-
 OF_VIDEO: Mapping[str, Callable[[Cost], float | None]] = {
     "frames of the video": lambda cost: cost.video.frames,
-    "frames/s": _frames_per_s,
-    "preprocessing per frame, ms": lambda cost: _scale(cost.video.preparing_s, 1e3),
+    "frames/s": lambda cost: 1 / cost.video.seconds,
+    "preprocessing per frame, ms": lambda cost: cost.video.preparing_s * 1e3,
     "GFLOP per frame": lambda cost: cost.gflop_per_frame,
     "peak memory, MiB": lambda cost: cost.memory.whole_video,
     "energy per frame, J": lambda cost: cost.video.joules,
@@ -226,7 +218,7 @@ ESTIMATED: Mapping[str, Callable[[Cost], float | None]] = {
     "MAC per clip, M": lambda cost: cost.estimate.macs / 1e6,
     "AC per clip, M": lambda cost: cost.estimate.acs / 1e6,
     "estimated energy per clip, µJ": lambda cost: cost.estimate.energy_j * 1e6,
-    "estimated energy per frame of a video, µJ": lambda cost: _scale(cost.video.estimated_joules, 1e6),
+    "estimated energy per frame of a video, µJ": lambda cost: cost.video.estimated_joules * 1e6,
 }
 """Columns with estimates."""
 
