@@ -12,6 +12,7 @@ import math
 import statistics
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -93,11 +94,9 @@ def compare(
     groups = {label: [by_path[path] for path in paths] for label, paths in rows.items()} if rows else grouped(finished)
     found = _scored(groups, groups, resamples, say)
     if evaluations:
-        folders = {by_path[path].directory: folder for path, folder in evaluations.items()}
-        others = {
-            label: [read_evaluated(run, folders[run.directory]) for run in each] for label, each in groups.items()
-        }
-        check_comparable([run for group in others.values() for run in group])
+        evaluated = {run.directory: read_evaluated(run, evaluations[path]) for path, run in by_path.items()}
+        check_comparable(list(evaluated.values()))
+        others = {label: [evaluated[run.directory] for run in group] for label, group in groups.items()}
         write_comparison(_scored(others, groups, resamples, say), out / FOLDER)
     if cost is not None:
         where = device or torch.device("cpu")
@@ -116,9 +115,8 @@ def _find_unbeaten_baseline(group: Sequence[FinishedRun]) -> str:
     records = [run.stored.record for run in group]
     name, is_higher_better = next(iter(records[0]["metrics"].items()))
     results = [record.get("results", {}).get(name) for record in records]
-    for baseline, values in (records[0].get("baselines") or {}).items():
-        is_trivial = baseline != "single-frames" and (baseline != UNTRAINED or _count_steps(group[0]))
-        if is_trivial and None not in (*results, values.get(name)):
+    for baseline, values in _read_baselines(records[0], [name]).items():
+        if values and None not in results and (baseline != UNTRAINED or _count_steps(group[0])):
             result = statistics.fmean(results)
             if result <= values[name] if is_higher_better else result >= values[name]:
                 rival = f"{BASELINES.get(baseline, baseline)} ({number(values[name])})"
@@ -159,9 +157,8 @@ def _scored(
         differences[label] = differences_of(mine, cases[first], metrics, higher, resamples) if is_compared else {}
     names = ordered(values[first], metrics)
     correct(differences, names)
-    baselines = _baselines(runs[0], names)
+    baselines = _read_baselines(runs[0].record, names)
     baselines.pop(UNTRAINED, None)
-    baselines.pop("single-frames", None)  # it belongs to the first model alone
     entries = tuple(
         Entry(
             label=label,
@@ -173,7 +170,7 @@ def _scored(
             seeds=tuple(run.seed for run in group),
             values={name: values[label][name] for name in names if name in values[label]},
             differences={name: differences[label][name] for name in names if name in differences[label]},
-            untrained=_baselines(group[0], names).get(UNTRAINED, {}),
+            untrained=_read_baselines(group[0].record, names).get(UNTRAINED, {}),
             training=_describe_training(trained[label][0]),
             no_result=failures[label],
         )
@@ -212,12 +209,13 @@ def _warn_of_baselines(entries: Sequence[Entry], name: str, baselines: Mapping[s
     return notes
 
 
-def _baselines(run: FinishedRun, names: Sequence[str]) -> dict[str, dict[str, float]]:
+def _read_baselines(record: Mapping[str, Any], names: Sequence[str]) -> dict[str, dict[str, float]]:
     """Return the defined results of a run's trivial baselines in these metrics."""
-    recorded: Mapping[str, Mapping[str, float | None]] = run.record.get("baselines") or {}
+    recorded: Mapping[str, Mapping[str, float | None]] = record.get("baselines") or {}
     return {
         baseline: {name: value for name in names if (value := values.get(name)) is not None}
         for baseline, values in recorded.items()
+        if baseline != "single-frames"  # it is no trivial one, but the model itself
     }
 
 
