@@ -60,7 +60,7 @@ def _measure_apart(row: Contender, data: str | None, file: Path) -> None:
         with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
             pool.submit(_measure, row, data, file).result()
     except (RuntimeError, MemoryError) as error:
-        is_refused = is_out_of_memory(error) or "can't allocate memory" in str(error)
+        is_refused = is_out_of_memory(error) or "DefaultCPUAllocator" in str(error)  # its words vary by system
         is_killed = isinstance(error, BrokenProcessPool) and file.exists()
         if not (is_refused or is_killed or isinstance(error, MemoryError)):
             raise

@@ -151,7 +151,16 @@ def test_a_table_of_costs_trains_nothing_and_keeps_its_rows(medvid, offer, monke
     assert not list(tmp_path.rglob("run.json"))
 
 
-@pytest.mark.parametrize("error", [BrokenProcessPool(), RuntimeError("CUDA out of memory"), MemoryError()])
+@pytest.mark.parametrize(
+    "error",
+    [
+        BrokenProcessPool(),
+        RuntimeError("CUDA out of memory"),
+        RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried to allocate 9 bytes."),
+        RuntimeError("DefaultCPUAllocator: not enough memory: you tried to allocate 9 bytes."),  # on Windows
+        MemoryError(),
+    ],
+)
 def test_a_row_that_runs_out_of_memory_does_not_end_the_table(medvid, offer, monkeypatch, tmp_path, error):
     def submit(pool, measure, row, data, file):
         file.write_text(json.dumps({"inference, ms": 2.0, "inference, MiB": 5.0}))
