@@ -4,10 +4,31 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from medvid_core.specs import Candidate, PublishedMethod
+from medvid_core.specs import Candidate, PublishedMethod, Settings
 from medvid_standard.pretrained import RESNET50
 from medvid_two_stream._parts import DETECTOR, KINETICS, POSE, RAFT
 from medvid_two_stream.preprocess.config import BACKGROUND
+
+RECIPE: Settings = {
+    "preprocess": "gait",
+    "loss": "two-stream",
+    "metrics": ("accuracy", "f1", "auroc", "balanced-accuracy", "precision", "recall"),
+    "optimizer.name": "adam",
+    "optimizer.lr": 1e-4,
+    "optimizer.weight_decay": 0.0,
+    "schedule.name": "constant",
+    "augment.horizontal_flip": 0.5,
+    "train.epochs": 50,
+    "train.batch_size": 8,
+}
+
+ORIGINAL: Settings = {
+    "model.compat": True,
+    "clip.mean": (0.0, 0.0, 0.0),
+    "clip.std": (1.0, 1.0, 1.0),
+    "train.batch_size": 3,
+}
+"""To reproduce the original's numbers: its arithmetic, and images in [0, 1] without normalisation."""
 
 _NETWORK = Candidate(
     summary="a slow 3D ResNet-50 for each input",
@@ -42,11 +63,11 @@ METHODS = (
         name="paper",
         source="the two-stream paper",
         settings={
+            **RECIPE,
+            **ORIGINAL,
             "model.trunk": "slow_r50",
             "model.inputs": ("masked-rgb", "flow"),
             "model.fusion": "separate",
-            "model.compat": True,
-            "preprocess": "gait",
             "preprocess.person": DETECTOR.name,
             "preprocess.score": 0.9,
             "preprocess.who": "shorter",
@@ -56,16 +77,6 @@ METHODS = (
             "preprocess.rate": 16.0,
             "clip.frames": 17,
             "clip.size": (224, 224),
-            "clip.mean": (0.0, 0.0, 0.0),
-            "clip.std": (1.0, 1.0, 1.0),
-            "augment.horizontal_flip": 0.5,
-            "loss": "two-stream",
-            "optimizer.name": "adam",
-            "optimizer.lr": 1e-4,
-            "optimizer.weight_decay": 0.0,
-            "schedule.name": "constant",
-            "train.epochs": 50,
-            "train.batch_size": 3,
             "train.patience": 5,
             "metrics": ("accuracy", "f1", "auroc", "precision", "recall"),
         },

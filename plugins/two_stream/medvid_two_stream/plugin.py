@@ -17,20 +17,6 @@ _FAMILY = "https://github.com/ChenKaiXuSan/Skeleton_ASD_PyTorch"
 # normalised as PyTorchVideo's Kinetics weights were trained
 _CLIP = ClipSpec(frames=17, size=(224, 224), mean=(0.45, 0.45, 0.45), std=(0.225, 0.225, 0.225))
 
-_RECIPE: Settings = {
-    "dataset": "gait-phantom",
-    "preprocess": "gait",
-    "loss": "two-stream",
-    "metrics": ("accuracy", "f1", "auroc", "balanced-accuracy", "precision", "recall"),
-    "optimizer.name": "adam",
-    "optimizer.lr": 1e-4,
-    "optimizer.weight_decay": 0.0,
-    "schedule.name": "constant",
-    "augment.horizontal_flip": 0.5,
-    "train.epochs": 50,
-    "train.batch_size": 8,
-}
-
 _EMBEDDED: Settings = {
     "preprocess.person": "background",
     "preprocess.mask": "background",
@@ -69,14 +55,6 @@ _COMPACT_TRUNK: Settings = {"model.trunk": "compact", "model.dropout": 0.0, "opt
 _SMALL_LSTM: Settings = {"model.features": 64, "model.hidden": 64}
 
 _SLOW_PRESETS = {"tiny": {**_TINY, **_TINY_TRUNK}, "small": {**_SMALL, **_SMALL_TRUNK}, "full": {}}
-
-_ORIGINAL: Settings = {
-    "model.compat": True,
-    "clip.mean": (0.0, 0.0, 0.0),
-    "clip.std": (1.0, 1.0, 1.0),
-    "train.batch_size": 3,
-}
-"""To reproduce the original's numbers: its arithmetic, and images in [0, 1] without normalisation."""
 
 _TRUNK_WEIGHTS = {
     "slow": "medvid_two_stream.importer:import_slow",
@@ -158,18 +136,19 @@ _WEIGHTS = (
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """The two-stream network and its baselines."""
-    from medvid_two_stream._methods import METHODS
+    from medvid_two_stream._methods import METHODS, ORIGINAL, RECIPE
     from medvid_two_stream._parts import KINETICS
     from medvid_two_stream._tables import TABLES
 
     network, config = "medvid_two_stream.network", "medvid_two_stream.config"
+    recipe = {"dataset": "gait-phantom", **RECIPE}
     return [
         ModelSpec(
             name="two-stream",
             tasks=("classification",),
             build=f"{network}:build_two_stream",
             config=f"{config}:TwoStreamConfig",
-            presets={**_SLOW_PRESETS, "original": _ORIGINAL},
+            presets={**_SLOW_PRESETS, "original": ORIGINAL},
             candidates=(
                 *_candidates(2, {}, _COMPACT_TRUNK, 0.35),
                 replace(_candidates(2, {})[-1], is_fallback=True),
@@ -179,7 +158,7 @@ def medvid_models() -> list[ModelSpec]:
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:two_stream_needs",
-            recipe=_RECIPE,
+            recipe=recipe,
             embedded=_EMBEDDED,
             tables=TABLES,
             implies=f"{config}:implies",
@@ -225,7 +204,7 @@ def medvid_models() -> list[ModelSpec]:
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:single_needs",
-            recipe=_RECIPE,
+            recipe=recipe,
             embedded=_EMBEDDED,
             implies=f"{config}:implies",
             importers={source: _TRUNK_WEIGHTS[source] for source in ("torchvision", "timm")},
@@ -249,7 +228,7 @@ def medvid_models() -> list[ModelSpec]:
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:single_needs",
-            recipe=_RECIPE,
+            recipe=recipe,
             embedded=_EMBEDDED,
             implies=f"{config}:implies",
             importers=_TRUNK_WEIGHTS,
@@ -274,7 +253,7 @@ def medvid_models() -> list[ModelSpec]:
             clip=_CLIP,
             inherits_clips=False,
             streams=f"{config}:cross_attention_needs",
-            recipe=_RECIPE,
+            recipe=recipe,
             embedded=_EMBEDDED,
             implies=f"{config}:implies",
             importers=_TRUNK_WEIGHTS,
