@@ -1,4 +1,4 @@
-"""The length of the ventricle's wall, which gives its strain, and the discs of the left atrium."""
+"""The length of the ventricle's wall, which gives its strain, and the volume of the left atrium."""
 
 from __future__ import annotations
 
@@ -8,12 +8,18 @@ import cv2
 import numpy as np
 from scipy import ndimage
 
-from medvid_core.arrays import Array, Bools, Floats
+from medvid_core.arrays import Array, Bools
 from medvid_core.specs import OutputSpec
-from medvid_standard.measuring._surroundings import Surroundings, find_class
+from medvid_standard.measuring._surroundings import find_class
 from medvid_standard.measuring.beat import is_cut_off
 from medvid_standard.measuring.reasons import Reason
-from medvid_standard.measuring.ventricle import DISCS, cut_into_discs, find_landmarks, largest_piece
+from medvid_standard.measuring.ventricle import (
+    Surroundings,
+    cut_into_discs,
+    find_landmarks,
+    largest_piece,
+    summed_discs,
+)
 
 _SEGMENTS = 16
 """The wall is measured in so many straight pieces, so that neither pixels nor trabeculae lengthen it."""
@@ -24,7 +30,7 @@ def measure_wall(cavity: Bools, pixel: tuple[float, float], around: Surroundings
     piece = largest_piece(cavity)
     if piece.sum() < _SEGMENTS:
         return math.nan
-    corners, apex = find_landmarks(piece, pixel, around.bearings)
+    corners, apex = find_landmarks(piece, pixel, around)
     (contour,), _ = cv2.findContours(piece.astype(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)
     points = contour[:, 0, ::-1] * np.array(pixel)
     first, last, top = (int(np.linalg.norm(points - each, axis=1).argmin()) for each in (*corners, apex))
@@ -37,18 +43,18 @@ def measure_wall(cavity: Bools, pixel: tuple[float, float], around: Surroundings
 
 def measure_atrium(
     classes: Array, output: OutputSpec, pixel: tuple[float, float], around: Surroundings
-) -> tuple[Floats, str]:
-    """Return the atrium's discs [DISCS+1] in the classes [H,W] of a frame, and why it cannot be measured, or nothing.
+) -> tuple[float, str]:
+    """Return the atrium's volume in the classes [H,W] of a frame, and why it cannot be measured, or nothing.
 
     Its axis runs from the middle of the mitral plane through its centre, since an atrium may be round.
     """
     atrium = ndimage.binary_fill_holes(largest_piece(classes == find_class(output, "la")))
     cavity = largest_piece(classes == find_class(output, "lv"))
     if not (atrium.any() and cavity.any()):
-        return np.full(DISCS + 1, math.nan), Reason.NO_ATRIUM
+        return math.nan, Reason.NO_ATRIUM
     points = np.argwhere(atrium) * np.array(pixel)
-    base = find_landmarks(cavity, pixel, around.bearings)[0].mean(0)
+    base = find_landmarks(cavity, pixel, around)[0].mean(0)
     axis = points.mean(0) - base
     depths = (points - base) @ axis / max(axis @ axis, 1e-9)
-    found = cut_into_discs(points, base + depths.min() * axis, base + depths.max() * axis, pixel)
-    return found, Reason.ATRIUM_CUT if is_cut_off(atrium, around.sector) else ""
+    discs = cut_into_discs(points, base + depths.min() * axis, base + depths.max() * axis, pixel)
+    return summed_discs(discs, discs), Reason.ATRIUM_CUT if is_cut_off(atrium, around) else ""

@@ -13,8 +13,8 @@ from medvid_core import Event, Measurements, PredictedMasks, Value
 from medvid_core.arrays import Floats
 from medvid_standard.measuring import gate
 from medvid_standard.measuring._chambers import measure_atrium, measure_wall
-from medvid_standard.measuring._surroundings import Surroundings, find_class, find_sector, survey_frame
-from medvid_standard.measuring.ventricle import DISCS, average_discs, ejected, summed_discs
+from medvid_standard.measuring._surroundings import find_class, find_sector, survey_frame
+from medvid_standard.measuring.ventricle import DISCS, Surroundings, average_discs, ejected, summed_discs
 
 _NOT_SPECKLE_TRACKING = "The strain is the shortening of the cavity's outline. It is not speckle tracking."
 _STRAIN = Value(
@@ -167,7 +167,7 @@ def _measure_atrium(
     blank = replace(_ATRIUM, frames=frames)
     doubts = masks.quality.classes[atrium - 1].doubts if masks.quality and masks.quality.classes else ()
     found = [measure_atrium(masks.read(frame), masks.output, measured.pixel, survey(frame)) for frame in frames]
-    reading = gate.judged("la_volume", float(np.mean([summed_discs(discs, discs) for discs, _ in found])))
+    reading = gate.judged("la_volume", float(np.mean([volume for volume, _ in found])))
     reasons = [measured.function.edv.reason, *(doubts[frame] for frame in frames if doubts)]
     reasons += [*(fault for _, fault in found), reading.reason]
     if reason := next(filter(None, reasons), ""):

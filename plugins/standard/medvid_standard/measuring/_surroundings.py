@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import cv2
 import numpy as np
@@ -13,7 +13,7 @@ from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data import Case, read_images
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring._sector import find_picture
-from medvid_standard.measuring.ventricle import Bearings, largest_piece
+from medvid_standard.measuring.ventricle import UNKNOWN, Surroundings, largest_piece
 from medvid_standard.vocabulary import term
 
 _SIDE = 192
@@ -28,27 +28,14 @@ class Sector:
     """The part of the frames that shows echoes.
 
     Attributes:
-        outside: the other pixels, [H,W].
-        edge: its own pixels beside these.
+        area: the number of its pixels.
+        edge: the outermost of them, [H,W].
         direction: away from the probe, as rows and columns.
     """
 
-    outside: Bools
+    area: int
     edge: Bools
     direction: Floats
-
-
-@dataclass(frozen=True)
-class Surroundings:
-    """What is known around the cavity in one frame.
-
-    Attributes:
-        bearings: how it lies.
-        sector: None if the frames show none.
-    """
-
-    bearings: Bearings = field(default_factory=Bearings)
-    sector: Sector | None = None
 
 
 def find_class(output: OutputSpec, name: str) -> int | None:
@@ -57,9 +44,9 @@ def find_class(output: OutputSpec, name: str) -> int | None:
     return values[0] if len(values) == 1 else None
 
 
-def find_sector(case: Case | None, shape: tuple[int, ...]) -> Sector | None:
+def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
     """Return the sector of a video, for masks of this shape that cover its whole frames."""
-    if case is None or "video" not in case.streams:
+    if "video" not in case.streams:
         return None
     zoom = min(1.0, _SIDE / max(shape))
     size = max(1, round(shape[1] * zoom)), max(1, round(shape[0] * zoom))
@@ -71,25 +58,26 @@ def find_sector(case: Case | None, shape: tuple[int, ...]) -> Sector | None:
     outside = cv2.resize((~picture.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
     edge = ndimage.binary_dilation(outside, iterations=math.ceil(2 / zoom)) & ~outside
     angle = math.radians(picture.direction_deg)
-    return Sector(outside, edge, np.array([math.cos(angle), math.sin(angle)]))
+    return Sector(int(np.count_nonzero(~outside)), edge, np.array([math.cos(angle), math.sin(angle)]))
 
 
 def survey_frame(classes: Array, output: OutputSpec, sector: Sector | None) -> Surroundings:
     """Find the base in the classes [H,W] of a frame: at the atrium, where the wall is open, or far from the probe."""
     cavity = largest_piece(classes == find_class(output, "lv"))
     if not cavity.any():
-        return Surroundings()
-    if sector and np.count_nonzero(~sector.outside) < 1.5 * cavity.sum():  # a lone bright shape is no sector
-        sector = None
+        return UNKNOWN
+    around = UNKNOWN
+    if sector and sector.area >= 1.5 * cavity.sum():  # a lone bright shape is no sector
+        around = Surroundings(towards_base=sector.direction, sector_edge=sector.edge)
     rim = cavity & ~ndimage.binary_erosion(ndimage.binary_fill_holes(cavity))
     atrium = largest_piece(classes == find_class(output, "la"))
     opening = rim & ndimage.binary_dilation(atrium, iterations=3)
     if not opening.any() and (wall := classes == find_class(output, "myo")).any():
         opening = rim & ~ndimage.binary_dilation(wall, iterations=2)
     if not opening.any():
-        return Surroundings(Bearings(sector.direction if sector else None), sector)
+        return around
     points = np.argwhere(opening)
-    return Surroundings(Bearings(points.mean(0) - np.argwhere(cavity).mean(0), _fit_plane(points, cavity)), sector)
+    return Surroundings(points.mean(0) - np.argwhere(cavity).mean(0), _fit_plane(points, cavity), around.sector_edge)
 
 
 def _fit_plane(opening: Array, cavity: Bools) -> Floats | None:

@@ -5,18 +5,25 @@ from __future__ import annotations
 import itertools
 import re
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 from scipy import ndimage
 
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Bools, Floats
 from medvid_core.data import Case
-from medvid_standard.measuring._surroundings import Sector, Surroundings
 from medvid_standard.measuring.reasons import Reason
-from medvid_standard.measuring.ventricle import average_discs, discs, ejected, largest_piece, summed_discs
+from medvid_standard.measuring.ventricle import (
+    UNKNOWN,
+    Surroundings,
+    average_discs,
+    discs,
+    ejected,
+    largest_piece,
+    summed_discs,
+)
 
 _JUMP, _FASTEST = 0.5, 8.0
 """No heart changes by this share of its largest volume between two frames, and by this many volumes a second."""
@@ -46,7 +53,6 @@ _LEVEL = 0.65
 """The volume levels off where it changes by less than this share of its fastest change."""
 
 _Ends = tuple[int, int]
-_UNKNOWN = Surroundings()
 
 
 @dataclass(frozen=True)
@@ -70,27 +76,24 @@ class Beat:
     left_out: int = 0
 
 
-def outline(
-    mask: npt.NDArray[np.bool_], pixel: tuple[float, float], around: Surroundings = _UNKNOWN
-) -> tuple[Floats, str]:
+def outline(mask: Bools, pixel: tuple[float, float], around: Surroundings = UNKNOWN) -> tuple[Floats, str]:
     """Return the discs of a cavity [H,W], and why they are not those of a whole ventricle, or nothing."""
     piece = largest_piece(mask)
     area = int(piece.sum())
     if not area:
         return discs(piece, pixel), Reason.MISSING
     (box,) = ndimage.find_objects(piece.astype(np.uint8))
-    filled = ndimage.binary_fill_holes(piece[box])  # papillary muscles count as cavity
-    found = discs(filled, pixel, around.bearings)
+    found = discs(ndimage.binary_fill_holes(piece[box]), pixel, around)  # papillary muscles count as cavity
     if area < _IN_ONE_PIECE * mask.sum():
         return found, Reason.PIECES
-    return found, Reason.CUT if is_cut_off(piece, around.sector) else ""
+    return found, Reason.CUT if is_cut_off(piece, around) else ""
 
 
-def is_cut_off(piece: npt.NDArray[np.bool_], sector: Sector | None) -> bool:
+def is_cut_off(piece: Bools, around: Surroundings) -> bool:
     """Whether the outline of a chamber [H,W] runs along the border of the picture or of the sector."""
     along = [side.sum() for side in (piece[0], piece[-1], piece[:, 0], piece[:, -1])]
-    if sector and (piece & sector.edge).any():
-        along.append(np.count_nonzero(piece & ~ndimage.binary_erosion(piece) & sector.edge))
+    if around.sector_edge is not None and (piece & around.sector_edge).any():
+        along.append(np.count_nonzero(piece & ~ndimage.binary_erosion(piece) & around.sector_edge))
     return bool(max(along) > _CUT * piece.sum() ** 0.5)
 
 
@@ -100,7 +103,7 @@ def find_beat(
     seconds: float | None = None,
     doubts: Sequence[str] = (),
     cuts: Sequence[int] = (),
-    around: Iterable[Surroundings] | None = None,
+    survey: Callable[[int], Surroundings] = lambda frame: UNKNOWN,
 ) -> Beat:
     """Find end diastole and end systole of every beat, in the stretch that has the most beats.
 
@@ -110,11 +113,9 @@ def find_beat(
         seconds: from the first frame to the last; None if unknown.
         doubts: for each frame, why its mask is not trusted; empty if it is.
         cuts: the frames with which a further stretch begins.
-        around: what lies around the cavity in every frame.
+        survey: returns what lies around the cavity in a frame.
     """
-    outlines = [
-        outline(mask, pixel, own) for mask, own in zip(masks, around or itertools.repeat(_UNKNOWN), strict=False)
-    ]
+    outlines = [outline(mask, pixel, survey(frame)) for frame, mask in enumerate(masks)]
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])
     faults = [doubt or fault for (_, fault), doubt in itertools.zip_longest(outlines, doubts)]

@@ -24,10 +24,9 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
 from medvid_standard.formats.ultrasound import MODES
-from medvid_standard.measuring._surroundings import Surroundings
 from medvid_standard.measuring.beat import Beat, duration, find_beat, named_frames, outline
 from medvid_standard.measuring.reasons import Reason
-from medvid_standard.measuring.ventricle import ejected, elongation, largest_piece, summed_discs
+from medvid_standard.measuring.ventricle import UNKNOWN, Surroundings, ejected, elongation, largest_piece, summed_discs
 from medvid_standard.quantities import QUANTITIES, quantity, split_unit
 from medvid_standard.vocabulary import term
 
@@ -202,7 +201,7 @@ def ventricle(
     unlike: bool | str = False,
     coded: bool = False,
     estimate: Estimate | None = None,
-    survey: Callable[[int], Surroundings] = lambda frame: Surroundings(),
+    survey: Callable[[int], Surroundings] = lambda frame: UNKNOWN,
 ) -> Ventricle:
     """Measure the left ventricle of a video by the method of discs.
 
@@ -231,8 +230,7 @@ def ventricle(
         both = np.stack([large, small])
         beat = Beat(named, both, doubt or apart or fault or other or order, each=[(named, both)])
     else:
-        frames = range(case.frames)
-        beat = find_beat(map(mask, frames), pixel, duration(case), doubts, cuts, map(survey, frames))
+        beat = find_beat(map(mask, range(case.frames)), pixel, duration(case), doubts, cuts, survey)
     if reason := beat.obstacle or ("" if view else shape_obstacle(elongation(mask(n), pixel) for n in beat.frames)):
         return _unmeasured(reason)
     in_mm = spacing is not None and not (estimate and any(cut <= beat.frames[0] for cut in list_changes(estimate)))
@@ -260,7 +258,7 @@ def measure_cavity(
     unlike: bool | str,
     quality: Quality | None,
     coded: bool = False,
-    survey: Callable[[int], Surroundings] = lambda frame: Surroundings(),
+    survey: Callable[[int], Surroundings] = lambda frame: UNKNOWN,
 ) -> Ventricle:
     """Measure the class of predicted masks that is the left ventricle; see `ventricle`.
 

@@ -6,7 +6,7 @@ in mm:
 
 1. If there are several pieces, the largest is the ventricle.
 2. Base and apex lie on its first principal axis, and the base is the straighter end. The caller may know better: see
-   `Bearings`.
+   `Surroundings`.
 3. The mitral plane ends in two corners, the pixels farthest towards the base and to either side: those for which height
    + `_SIDEWAYS` · width, and height - `_SIDEWAYS` · width, is largest, in coordinates of that axis. The plane may be
    tilted by 26 degrees. Its middle is the middle of the two corners.
@@ -26,7 +26,7 @@ import numpy as np
 import numpy.typing as npt
 from scipy import ndimage
 
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Bools, Floats
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.vocabulary import term
@@ -36,16 +36,21 @@ _SIDEWAYS = 0.5
 _Volume = TypeVar("_Volume", float, Floats)
 
 
-class Bearings(NamedTuple):
-    """How a ventricle lies, as directions in rows and columns. What is None follows from its shape.
+class Surroundings(NamedTuple):
+    """What is known around a cavity. Directions are in rows and columns; without them, its shape decides.
 
     Attributes:
-        towards_base: roughly from the apex to the base.
+        towards_base: the direction from the apex to the base, roughly.
         along_base: that of the mitral plane.
+        sector_edge: the outermost pixels that show echoes, [H,W].
     """
 
     towards_base: Floats | None = None
     along_base: Floats | None = None
+    sector_edge: Bools | None = None
+
+
+UNKNOWN = Surroundings()
 
 
 def left_ventricle(output: OutputSpec) -> int:
@@ -68,13 +73,13 @@ def left_ventricle(output: OutputSpec) -> int:
     return found[0]
 
 
-def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], bearings: Bearings | None = None) -> Floats:
+def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], around: Surroundings = UNKNOWN) -> Floats:
     """Return the diameters of `DISCS` discs from base to apex, then the length of the long axis, [DISCS+1].
 
     Args:
         mask: the cavity, [H,W].
         spacing: size of a pixel (row, column), in the unit of the result.
-        bearings: what its surroundings tell.
+        around: what tells where its base is.
 
     Returns:
         All NaN if the mask is empty.
@@ -82,7 +87,7 @@ def discs(mask: npt.NDArray[np.bool_], spacing: tuple[float, float], bearings: B
     piece = largest_piece(mask)
     if not piece.any():
         return np.full(DISCS + 1, math.nan)
-    corners, apex = find_landmarks(piece, spacing, bearings or Bearings())
+    corners, apex = find_landmarks(piece, spacing, around)
     return cut_into_discs(np.argwhere(piece).astype(np.float64) * spacing, corners.mean(0), apex, spacing)
 
 
@@ -134,23 +139,21 @@ def largest_piece(mask: npt.NDArray[np.bool_]) -> npt.NDArray[np.bool_]:
     return np.asarray(pieces == 1 + np.bincount(pieces.ravel())[1:].argmax()) if count > 1 else mask
 
 
-def find_landmarks(
-    piece: npt.NDArray[np.bool_], spacing: tuple[float, float], bearings: Bearings
-) -> tuple[Floats, Floats]:
+def find_landmarks(piece: Bools, spacing: tuple[float, float], around: Surroundings) -> tuple[Floats, Floats]:
     """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
     points = np.argwhere(piece).astype(np.float64) * spacing
     centred = points - points.mean(0)
-    if bearings.along_base is None:
+    if around.along_base is None:
         up = np.linalg.eigh(centred.T @ centred)[1][:, 1]
     else:
-        along = bearings.along_base * spacing
+        along = around.along_base * spacing
         up = np.array([-along[1], along[0]]) / np.hypot(*along)
     height = centred @ up
     width = centred @ np.array([-up[1], up[0]])
-    if bearings.towards_base is None:
+    if around.towards_base is None:
         is_turned = _count_flat(height, width) < _count_flat(-height, width)
     else:
-        is_turned = float(up @ (bearings.towards_base * spacing)) < 0
+        is_turned = float(up @ (around.towards_base * spacing)) < 0
     height = -height if is_turned else height
     corners = points[[(height + _SIDEWAYS * width).argmax(), (height - _SIDEWAYS * width).argmax()]]
     return corners, points[((points - corners.mean(0)) ** 2).sum(1).argmax()]

@@ -10,22 +10,17 @@ import torch
 from torch import Tensor
 
 from medvid_core.arrays import Array, Floats
-from medvid_core.metrics import Metric, ScoredFrames
-from medvid_core.specs import OutputSpec
+from medvid_core.metrics import ScoredFrames
 from medvid_standard.measuring import gate
 from medvid_standard.measuring._chambers import measure_atrium, measure_wall
-from medvid_standard.measuring._surroundings import Surroundings
 from medvid_standard.measuring.beat import outline
-from medvid_standard.measuring.ventricle import left_ventricle, summed_discs
-from medvid_standard.metrics.ejection_fraction import agreement, ends_of_beat, find_pixel, phases_of, survey_sides
+from medvid_standard.measuring.ventricle import Surroundings
+from medvid_standard.metrics.ejection_fraction import VentricleMetric, ends_of_beat, find_pixel, phases_of, survey_sides
+from medvid_standard.stats.agreement import agreement, list_pairs
 
 
-class _AtEnds(Metric):
+class _AtEnds(VentricleMetric):
     """The absolute error of a number that is measured at end diastole and end systole, with its `agreement`."""
-
-    def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
-        super().__init__(outputs)
-        self.cavity = left_ventricle(outputs[0])
 
     def measure(self, classes: Array, frames: ScoredFrames, around: Surroundings) -> float:
         """Return what is measured in the classes [H,W] of one frame; NaN if it is withheld."""
@@ -41,7 +36,7 @@ class _AtEnds(Metric):
         found[:, 0] = phases_of(frames)
         if not (frames.case and gate.view_obstacle(frames.case)):
             for place in np.flatnonzero(found[:, 0]).tolist():
-                found[place, 1] = np.count_nonzero(frames.mask_array[place] == self.cavity) or math.nan
+                found[place, 1] = np.count_nonzero(frames.mask_array[place] == self.number) or math.nan
                 sides = survey_sides(frames, place, self.outputs[0])
                 found[place, 2:] = [self.measure(classes, frames, around) for classes, around in sides]
         return {self.name: torch.from_numpy(found)}
@@ -55,13 +50,7 @@ class _AtEnds(Metric):
 
     def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
         """Return the agreement over all cases."""
-        pairs = [[row.get(f"{self.name}/{side}", math.nan) for side in ("true", "predicted")] for row in rows]
-        return agreement(self.name, np.array(pairs, np.float64).reshape(-1, 2))
-
-    def criterion(self, summary: Mapping[str, float]) -> float:
-        """Return the mean error, in which a case without a predicted value counts as wrong by 100."""
-        missed = summary.get(f"{self.name}/undefined", 0.0)
-        return (1 - missed) * super().criterion(summary) + 100 * missed
+        return agreement(self.name, list_pairs(self.name, rows))
 
 
 class LongitudinalStrain(_AtEnds):
@@ -69,7 +58,7 @@ class LongitudinalStrain(_AtEnds):
 
     def measure(self, classes: Array, frames: ScoredFrames, around: Surroundings) -> float:
         """Return the length of the wall."""
-        cavity = classes == self.cavity
+        cavity = classes == self.number
         _, fault = outline(cavity, find_pixel(frames), around)
         return math.nan if fault else measure_wall(cavity, find_pixel(frames), around)
 
@@ -83,8 +72,8 @@ class AtrialVolume(_AtEnds):
 
     def measure(self, classes: Array, frames: ScoredFrames, around: Surroundings) -> float:
         """Return the volume, if the scale is known."""
-        discs, fault = measure_atrium(classes, self.outputs[0], find_pixel(frames), around)
-        return math.nan if fault or not frames.spacing else gate.judged("la_volume", summed_discs(discs, discs)).value
+        volume, fault = measure_atrium(classes, self.outputs[0], find_pixel(frames), around)
+        return math.nan if fault or not frames.spacing else gate.judged("la_volume", volume).value
 
     def combine(self, relaxed: Floats, contracted: Floats) -> Floats:
         """Return the volume at end systole."""

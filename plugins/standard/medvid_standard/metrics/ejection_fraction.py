@@ -30,17 +30,18 @@ from torch import Tensor
 
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import UNLABELLED, Box, Case, frame_size, is_same_scale
-from medvid_core.metrics import Metric, ScoredFrames, mean
+from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring import gate
-from medvid_standard.measuring._surroundings import Sector, Surroundings, find_sector, survey_frame
+from medvid_standard.measuring._surroundings import Sector, find_sector, survey_frame
 from medvid_standard.measuring.beat import beat_obstacle, duration, named_frames, outline
 from medvid_standard.measuring.reasons import SWAPPED, WITHHELD, Reason
-from medvid_standard.measuring.ventricle import DISCS, elongation, largest_piece, left_ventricle
+from medvid_standard.measuring.ventricle import DISCS, Surroundings, elongation, largest_piece, left_ventricle
 from medvid_standard.measuring.ventricle import ejected as ejected
 from medvid_standard.measuring.ventricle import summed_discs as summed_discs
 from medvid_standard.metrics.gather import remembered
-from medvid_standard.stats.agreement import bias_and_half_width, slope, varies
+from medvid_standard.stats.agreement import agreement as agreement
+from medvid_standard.stats.agreement import list_pairs
 
 QUANTITIES = ("", "edv", "esv")
 """The ejection fraction itself, and the volumes."""
@@ -53,7 +54,24 @@ _REASONS: tuple[str, ...] = ("", *Reason)
 """Between the stages of a metric, which pass on only numbers, a reason is its index here."""
 
 
-class EjectionFraction(Metric):
+class VentricleMetric(Metric):
+    """The error of a number that is measured with the help of the left ventricle, and may be withheld.
+
+    Raises:
+        ConfigError: no class is the left ventricle.
+    """
+
+    def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
+        super().__init__(outputs)
+        self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
+
+    def criterion(self, summary: Mapping[str, float]) -> float:
+        """Return the mean error, in which a case without a predicted value counts as wrong by 100."""
+        missed = summary.get(f"{self.name}/undefined", 0.0)
+        return (1 - missed) * super().criterion(summary) + 100 * missed
+
+
+class EjectionFraction(VentricleMetric):
     """Absolute error of the EF by summation of discs, in percentage points.
 
     Columns of a case: the error, ``true`` and ``predicted``, also for ``edv`` and ``esv`` (ml); with the prefix
@@ -62,15 +80,6 @@ class EjectionFraction(Metric):
     n - 1), ``rmse``, ``correlation`` (Pearson's), ``slope`` of predicted on true, for each of these; ``undefined``:
     share of the cases with a true but no predicted EF, because the ventricle is missing or the value is withheld.
     """
-
-    def __init__(self, outputs: tuple[OutputSpec, ...]) -> None:
-        """Find the class that is the ventricle.
-
-        Raises:
-            ConfigError: no class has such a name.
-        """
-        super().__init__(outputs)
-        self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
 
     def volume_ml(self, one: Floats, other: Floats) -> float:
         """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
@@ -199,15 +208,9 @@ class EjectionFraction(Metric):
         found: dict[str, float] = {}
         for views, quantity in itertools.product(("", "biplane"), QUANTITIES):
             column = _joined(self.name, views, quantity)
-            pairs = [(row.get(f"{column}/true", math.nan), row.get(f"{column}/predicted", math.nan)) for row in rows]
             if not views or any(f"{column}/true" in row for row in rows):
-                found |= agreement(column, np.array(pairs, np.float64).reshape(-1, 2))
+                found |= agreement(column, list_pairs(column, rows))
         return found
-
-    def criterion(self, summary: Mapping[str, float]) -> float:
-        """Return the mean error, in which a case without a predicted EF counts as wrong by 100 points."""
-        missed = summary.get(f"{self.name}/undefined", 0.0)
-        return (1 - missed) * super().criterion(summary) + 100 * missed
 
 
 class AreaLengthEjectionFraction(EjectionFraction):
@@ -250,33 +253,17 @@ def survey_sides(frames: ScoredFrames, place: int, output: OutputSpec) -> list[t
     """Return the classes [H,W] of a frame with their surroundings, in annotation and prediction."""
     drawn = frames.mask_array[place]
     predicted = frames.predicted_array[place] * (drawn != UNLABELLED)
-
-    def find() -> Sector | None:
-        is_apical = frames.case and "video" in frames.case.streams and not gate.view_obstacle(frames.case)
-        is_whole = is_apical and frames.case and frames.window in (None, Box(0, 0, *frame_size(frames.case)))
-        return find_sector(frames.case, drawn.shape) if is_whole else None
-
-    sector = remembered(frames, "sector", find)
+    sector = remembered(frames, "sector", lambda: _find_sector(frames))
     return [(classes, survey_frame(classes, output, sector)) for classes in (drawn, predicted)]
 
 
-def agreement(column: str, pairs: Floats) -> dict[str, float]:
-    """Return how predicted numbers agree with true ones, in pairs [N,2] (true, predicted), NaN if unknown."""
-    known = ~np.isnan(pairs[:, 0])
-    missed = np.isnan(pairs[known, 1])
-    true, predicted = pairs[known][~missed].T
-    bias, half = bias_and_half_width(predicted, true)
-    correlated = varies(true) and varies(predicted)
-    return {
-        column: mean(np.abs(predicted - true)),
-        f"{column}/bias": bias,
-        f"{column}/lower": bias - half,
-        f"{column}/upper": bias + half,
-        f"{column}/rmse": math.sqrt(mean((predicted - true) ** 2)),
-        f"{column}/correlation": float(np.corrcoef(true, predicted)[0, 1]) if correlated else math.nan,
-        f"{column}/slope": slope(predicted, true),
-        f"{column}/undefined": mean(missed.astype(np.float64)),
-    }
+def _find_sector(frames: ScoredFrames) -> Sector | None:
+    """Return the sector, if these arrays show the whole frames of a video."""
+    case = frames.case
+    if case is None or "video" not in case.streams or gate.view_obstacle(case):
+        return None
+    is_whole = frames.window in (None, Box(0, 0, *frame_size(case)))
+    return find_sector(case, frames.mask_array.shape[1:]) if is_whole else None
 
 
 def _in_words(reasons: Floats) -> str:

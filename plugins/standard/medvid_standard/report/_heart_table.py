@@ -10,7 +10,7 @@ from medvid_standard.measuring.reasons import BY_CAMUS
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import as_float, esc, number, tag
 from medvid_standard.report.rundata import RunData
-from medvid_standard.stats.agreement import bias_and_half_width, varies
+from medvid_standard.stats.agreement import agreement
 from medvid_standard.vocabulary import term
 
 _OF_OUTLINES = {"dice": "Dice", "assd": "Mean distance", "hausdorff": "Hausdorff distance"}
@@ -56,10 +56,7 @@ def _compare(run: RunData, column: str, reference: str) -> list[str]:
     """Return how the predicted values of a column agree with a reference, by default with its true values."""
     columns = (reference or f"{column}/true", f"{column}/predicted")
     pairs = np.array([[as_float(row.get(name)) for name in columns] for row in run.scored])
-    true, predicted = pairs[np.isfinite(pairs).all(1)].T
-    if not len(true):
-        return []
-    bias, half_width = bias_and_half_width(predicted, true)
-    correlation = np.corrcoef(true, predicted)[0, 1] if varies(true) and varies(predicted) else math.nan
-    errors = (bias, half_width / 1.96, float(np.abs(predicted - true).mean()))
-    return [str(len(true)), number(correlation), *(number(each, 1) for each in errors)]
+    count = np.isfinite(pairs).all(1).sum()
+    found = agreement("error", pairs)
+    errors = (found["error/bias"], (found["error/upper"] - found["error/bias"]) / 1.96, found["error"])
+    return [str(count), number(found["error/correlation"]), *(number(each, 1) for each in errors)] if count else []

@@ -115,7 +115,7 @@ def test_a_tilted_mitral_plane_leaves_the_strain_alone(tilt_deg):
         is_inside = np.hypot(rows / 90, columns / 40) < scale
         is_beyond = rows > 35 * scale + columns * math.tan(math.radians(tilt_deg))
         masks.append(np.uint8(is_inside * np.where(is_beyond, 3, 1)))
-    corners, _ = find_landmarks(masks[0] == 1, (1, 1), survey_frame(masks[0], OUTPUT, None).bearings)
+    corners, _ = find_landmarks(masks[0] == 1, (1, 1), survey_frame(masks[0], OUTPUT, None))
     assert np.linalg.norm(np.diff(corners, axis=0)) > 70
     found = measure(masks, (0.7, 0.7), metadata={"ed_frame": "0", "es_frame": "1"})
     assert found.columns["longitudinal_strain_percent"] == pytest.approx(-18, abs=1.5)
@@ -124,7 +124,7 @@ def test_a_tilted_mitral_plane_leaves_the_strain_alone(tilt_deg):
 def test_a_stray_piece_of_atrium_does_not_turn_the_ventricle_round():
     mask = draw(USUAL, 90, 50, classes=(2,))
     mask[3, 90] = 3
-    assert survey_frame(mask, OUTPUT, None).bearings.towards_base[0] > 0
+    assert survey_frame(mask, OUTPUT, None).towards_base[0] > 0
 
 
 def test_a_beat_that_is_too_weak_to_be_seen_gives_the_rate_a_caution():
