@@ -130,17 +130,13 @@ def score_model(
     with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
         try:
             scored = _score(plan, predictor, folder, measured)
-            failure = None
             try:
-                scored.record["notes"].extend(
-                    [] if measured else _compare_with_stated(plan, plan_measuring, predictor, folder / STATED)
-                )
-            except Exception as error:  # the first evaluation stands in any case
-                failure = error
-            if accelerator.is_main_process:
-                _write(scored)
-            if failure:
-                raise failure
+                if not measured:
+                    scored.record["notes"] += _compare_with_stated(plan, plan_measuring, predictor, folder / STATED)
+            except Exception:  # the first evaluation stands in any case
+                _write(scored, accelerator)
+                raise
+            _write(scored, accelerator)
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return scored
@@ -225,11 +221,10 @@ def _compare_with_stated(
         return [str(error)]
     if not stated:
         return []
+    plan, measured = stated
     folder.mkdir(exist_ok=True)
-    compared = _score(stated[0], predictor, folder, stated[1])
-    if predictor.accelerator.is_main_process:
-        _write(compared)
-    return [f"the comparison with the stated {', '.join(stated[0].stated)} is in {folder.name}/evaluation.html"]
+    _write(_score(plan, predictor, folder, measured), predictor.accelerator)
+    return [f"the comparison with the stated {', '.join(plan.stated)} is in {folder.name}/evaluation.html"]
 
 
 def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: Measured | None = None) -> Scored:
@@ -424,8 +419,10 @@ def _print_mapping(lines: Sequence[str], progress: Progress) -> None:
         progress.say(f"mapped   {line}", stdout=True)
 
 
-def _write(scored: Scored) -> None:
-    """Write tables and record, print the result, and let plugins show it."""
+def _write(scored: Scored, accelerator: Accelerator) -> None:
+    """In the main process, write tables and record, print the result, and let plugins show it."""
+    if not accelerator.is_main_process:
+        return
     write_tables(scored.folder, scored.rows, scored.scorer.outputs)
     scored.write_summary()
     summary = scored.record["results"]
