@@ -14,6 +14,7 @@ from medvid_core.arrays import Floats
 from medvid_standard.measuring import gate
 from medvid_standard.measuring._chambers import measure_atrium, measure_wall
 from medvid_standard.measuring._surroundings import find_class, find_sector, survey_frame
+from medvid_standard.measuring.beat import Beat
 from medvid_standard.measuring.ventricle import DISCS, Surroundings, average_discs, ejected, summed_discs
 
 _NOT_SPECKLE_TRACKING = "The strain is the shortening of the cavity's outline. It is not speckle tracking."
@@ -24,6 +25,8 @@ _RATE = Value("heart_rate", unit="bpm", title="Heart rate", decimals=0)
 _ATRIUM = Value("la_volume", unit="ml", title="Volume of the left atrium", decimals=0)
 _TOO_SLOW = "The heart beats less than 30 times a minute. If the clip is in slow motion, state its true frame rate."
 _UNEVEN = "One interval between beats is far longer than another: the rhythm is irregular, or a weak beat was not seen."
+_SLOW = "If the ECG shows twice this heart rate, every second beat is too weak to be seen, and is missing in the mean."
+_WEAK = "Some beats are far weaker than others. A wobbling outline can look the same: compare the rate with the ECG."
 
 BIPLANE_VIEWS = ("a2c", "a4c")
 
@@ -106,7 +109,7 @@ def measure_ventricle(masks: PredictedMasks) -> Measurements:
         values += [Value("beats", len(beats)), Value("ejection_fraction_spread", round(float(np.ptp(fractions)), 1))]
         values += [Value("ejection_fraction_sd", deviation, "%")]
     strain = round(float(np.mean([beat.strain for beat in beats])), 1)
-    values += [_measure_rate(beats, measured.beat.left_out), replace(_STRAIN, value=strain)]
+    values += [_measure_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
     values += _measure_atrium(masks, measured, survey)
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
     return Measurements(values, beats, [f"Left ventricle: ejection fraction {ef.describe()}{volumes}.", *caveats])
@@ -144,16 +147,22 @@ def _list_beats(
     return beats
 
 
-def _measure_rate(beats: Sequence[Heartbeat], left_out: int) -> Value:
+def _measure_rate(beats: Sequence[Heartbeat], found: Beat) -> Value:
     """Return the heart rate. If beats were left out, some intervals span them, and the median counts."""
     if len(beats) < 2:
         return replace(_RATE, title="", withheld="it needs two beats")
     intervals_s = np.diff([beat.end_s for beat in beats if beat.end_s is not None])
     if not len(intervals_s):
         return replace(_RATE, withheld="the frame rate is unknown")
-    rate = 60 / float(np.quantile(intervals_s, 0.5, method="lower") if left_out else intervals_s.mean())
-    caution = _UNEVEN if intervals_s.max() > 1.7 * intervals_s.min() and not left_out else ""
-    return replace(_RATE, value=round(rate, 1), caution=_TOO_SLOW if rate < 30 else caution)
+    rate = 60 / float(np.quantile(intervals_s, 0.5, method="lower") if found.left_out else intervals_s.mean())
+    cautions = {
+        _TOO_SLOW: rate < 30,
+        _UNEVEN: intervals_s.max() > 1.7 * intervals_s.min() and not found.left_out,
+        _WEAK: min(found.fractions) < max(found.fractions) / 4,
+        _SLOW: rate < 50,
+    }
+    caution = next((sentence for sentence, applies in cautions.items() if applies), "")
+    return replace(_RATE, value=round(rate, 1), caution=caution)
 
 
 def _measure_atrium(

@@ -35,7 +35,9 @@ _SYSTOLE_LIMITS_S = (0.13, 1.5)
 """The shortest and the longest time from the largest to the smallest volume. A slower change may be breathing."""
 _LONGEST_BEAT_S = 4.0
 _WEAKEST = 1 / 6
-"""A beat is seen if its stroke has this share of the curve's range, and stands out from the noise."""
+"""Any beat is seen if its stroke has this share of the curve's range, and stands out from the noise."""
+WOBBLE = 5
+"""The masks of a still picture can vary by so many percent. A smaller stroke counts only between named frames."""
 _DETOUR, _MOST_NOISE, _FEWEST_FOR_NOISE = 1.6, 0.17, 15
 """As multiples of the stroke volume, the limits of the way from one end of a beat to the other, and of the median
 second difference. The latter holds only for curves of so many frames."""
@@ -218,12 +220,27 @@ def _spikes(volumes: Floats, interval: float) -> npt.NDArray[np.bool_]:
 
 
 def _find_contractions(volumes: Floats, interval: float) -> list[_Ends]:
-    """Return each peak of the volumes [T] with the trough that follows it."""
+    """Return the start and the end of each fall of the volumes [T] that may be a beat.
+
+    A weaker fall than `_WEAKEST` could be a wobble of the masks. Such falls count if they recur between the strong
+    ones, as in bigeminy, and each has the course and the duration of a heartbeat.
+    """
+    smooth = ndimage.uniform_filter1d(volumes, 2 * round(_DENSE_S / interval) + 1 if interval else 3)
+    least = np.clip(6 * _measure_noise(volumes), _WEAKEST * np.ptp(smooth), np.ptp(smooth) / 4)
+    strong = _find_falls(volumes, smooth, least)
+    if not interval:
+        return strong
+    candidates = _find_falls(volumes, smooth, WOBBLE / 200 * volumes.max())  # smoothing may halve a short beat
+    falls = [(large, small) for large, small in candidates if ejected(volumes[large], volumes[small]) > WOBBLE]
+    is_recurring = len(falls) - len(strong) >= max(2, len(strong) - 1)
+    return falls if is_recurring and all(_is_heartbeat(volumes, *ends, interval) for ends in falls) else strong
+
+
+def _find_falls(volumes: Floats, smooth: Floats, least: float) -> list[_Ends]:
+    """Return each peak of the volumes [T] with the trough that follows it, of at least this prominence when smooth."""
     from scipy.signal import find_peaks  # slow to import
 
-    smooth = ndimage.uniform_filter1d(volumes, 2 * round(_DENSE_S / interval) + 1 if interval else 3)
     is_full = volumes[:2].max() >= volumes.max() - 2 * _NOISE * np.ptp(volumes)  # a clip may begin at end diastole
-    least = np.clip(6 * _measure_noise(volumes), _WEAKEST * np.ptp(smooth), np.ptp(smooth) / 4)
     peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), prominence=least)[0]
     troughs = find_peaks(-smooth, prominence=least)[0]
     return [

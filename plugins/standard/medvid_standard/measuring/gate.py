@@ -24,7 +24,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
 from medvid_standard.formats.ultrasound import MODES
-from medvid_standard.measuring.beat import Beat, duration, find_beat, named_frames, outline
+from medvid_standard.measuring.beat import WOBBLE, Beat, duration, find_beat, named_frames, outline
 from medvid_standard.measuring.reasons import Reason
 from medvid_standard.measuring.ventricle import UNKNOWN, Surroundings, ejected, elongation, largest_piece, summed_discs
 from medvid_standard.quantities import QUANTITIES, quantity, split_unit
@@ -50,9 +50,6 @@ ELONGATED = 1.3
 
 All of 349 apical views of CAMUS are; about nine in ten short-axis slices of Sunnybrook are not.
 """
-
-_WOBBLE = 5
-"""The masks of a still picture can vary by so many percent. A smaller stroke counts only between named frames."""
 
 _NOT_APICAL = re.compile(
     r"short|sax|ps?lax|sternal|subcostal|subxiph|esophag|gastric|inflow|outflow|m.?mode|(5|five).?ch|a5c|ap5"
@@ -237,7 +234,7 @@ def ventricle(
     function = of_discs(beat.discs, beat.discs, in_mm)
     if function.ef.reason:
         return _unmeasured(function.ef.reason)
-    if not named and function.ef.value < _WOBBLE:
+    if not named and function.ef.value < WOBBLE:
         return _unmeasured(Reason.NO_BEAT)
     if beat.fractions:
         function = function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from scipy import ndimage
 
 import medvid
 from medvid_core import Case, OutputSpec, PredictedMasks
@@ -125,6 +126,35 @@ def test_a_stray_piece_of_atrium_does_not_turn_the_ventricle_round():
     mask = draw(USUAL, 90, 50, classes=(2,))
     mask[3, 90] = 3
     assert survey_frame(mask, OUTPUT, None).towards_base[0] > 0
+
+
+def measure_shares(shares, fps):
+    shapes = {share: draw(USUAL, 90 * share**0.2, 50 * share**0.4, 0.3, (1.2, 1.2), ()) for share in set(shares)}
+    return measure([shapes[share] for share in shares], (1.2, 1.2), fps=fps)
+
+
+@pytest.mark.parametrize("lengths_s", [(0.8, 0.8), (0.55, 1.05)], ids=["alternans", "bigeminy"])
+@pytest.mark.parametrize(("weak", "fps"), [(14, 15), (8, 15), (8, 30)])
+def test_weak_beats_between_strong_ones_are_counted(weak, fps, lengths_s):
+    found = measure_shares(contract([60, weak] * 3, lengths_s * 3, fps), fps)
+    assert [beat.row["ejection_fraction_percent"] for beat in found.events] == pytest.approx([60, weak] * 3, abs=2)
+    assert found.columns["ejection_fraction_percent"] == pytest.approx((60 + weak) / 2, abs=2)
+    assert found.columns["heart_rate_bpm"] == pytest.approx(75, rel=0.1)
+    assert any("far weaker than others" in sentence for sentence in found.sentences)
+
+
+def test_a_slow_rate_says_that_every_second_beat_may_be_unseen():
+    found = measure_shares(contract([60, 3] * 3, [0.8] * 6, fps=15), fps=15)
+    assert found.columns["beats"] == 3
+    assert any("every second beat" in sentence for sentence in found.sentences)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_wobbling_outline_adds_no_beats(seed):
+    shares = contract([60] * 3, [1.4] * 3, fps=20)
+    wobble = ndimage.gaussian_filter1d(np.random.default_rng(seed).normal(size=len(shares)), 1)
+    found = measure_shares((shares * (1 + 0.02 * wobble / wobble.std())).round(2), fps=20)
+    assert found.columns["beats"] == 3
 
 
 def test_a_beat_that_is_too_weak_to_be_seen_gives_the_rate_a_caution():
