@@ -204,5 +204,6 @@ def join_views(one: Floats, other: Floats) -> Measurements:
     function = gate.of_discs(one, other, True)
     caution = function.caution
     if short < (1 - _LONG_AXES) * long:
-        caution = f"The long axes of the two views disagree ({short:.0f} and {long:.0f} mm): one may be foreshortened."
+        axes = f"The long axes of the two views disagree ({short:.0f} and {long:.0f} mm): one may be foreshortened."
+        caution = f"{axes} {caution}".strip()
     return Measurements([replace(value, caution=caution) for value in _list_function(function)])

@@ -173,6 +173,13 @@ def test_long_axes_that_disagree_are_said(length, is_said):
     assert any("long axes" in sentence for sentence in joined.sentences) == is_said
 
 
+def test_long_axes_that_disagree_do_not_hide_an_unusual_ejection_fraction():
+    one, other = (np.array([[width] * 20 + [length] for width in (40.0, 39.5)]) for length in (90, 70))
+    caution = join_views(one, other).values[0].caution
+    assert "long axes" in caution
+    assert "Check both outlines" in caution
+
+
 class Bright(torch.nn.Module):
     """Outlines whatever is bright."""
 
