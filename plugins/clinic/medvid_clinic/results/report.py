@@ -26,7 +26,7 @@ from medvid_clinic.results.findings import APICAL, Findings
 from medvid_clinic.results.objects import Maker, begin, code_of, item, reference
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
-from medvid_standard.measuring import DISCS, gate, join_views
+from medvid_standard.measuring import gate, join_views
 from medvid_standard.vocabulary import folded, term
 
 Entry = tuple[Findings, Sequence[Cine]]
@@ -188,7 +188,7 @@ def _planes(entries: Sequence[Entry]) -> Iterator[list[Entry]]:
     measured = [entry for entry in entries if entry[0].beat]
     yield from ([entry] for entry in measured)
     stages: dict[str, dict[str, Entry]] = {}
-    for found, (cine,) in sorted(measured, key=lambda entry: entry[0].beat[0][DISCS]):
+    for found, (cine,) in sorted(measured, key=lambda entry: entry[0].beat[0][-1]):
         if _in_mm(found, cine):
             stages.setdefault(cine.stage, {})[cine.view] = found, [cine]
     yield from ([views[view] for view in APICAL] for views in stages.values() if len(views) == len(APICAL))
@@ -202,25 +202,24 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
     """Return ejection fraction and volumes from the masks of one view, or of two."""
     cines = [used[0] for _, used in views]
     method = "biplane" if len(views) > 1 else cines[0].view
-    one = np.array(views[0][0].beat)
-    other = np.array(views[-1][0].beat)
-    ef, edv, esv = gate.of_discs(one, other, _in_mm(views[0][0], cines[0]))
+    first = views[0][0]
+    ef, edv, esv = join_views(np.array(first.beat), np.array(views[-1][0].beat), _in_mm(first, cines[0])).values
     cautions = dict.fromkeys(caution for found, _ in views for caution in found.cautions)
     group = _Group("Measured in masks", cines, algorithm, list(cautions))
-    if len(views) > 1:
-        group.comments += dict.fromkeys(value.caution for value in join_views(one, other).values if value.caution)
-    else:
-        group.comments += views[0][0].remarks
-        ef = replace(ef, value=views[0][0].ejection_fraction or ef.value)
     given = []
-    for name, quantity, reading in (("ejection_fraction_percent", EF, ef), ("edv_ml", EDV, edv), ("esv_ml", ESV, esv)):
-        if not reading.reason:
-            group.add_coded(quantity, round(reading.value, 1), method)
-            given.append(f"biplane/{name}" if len(views) > 1 else name)
-    given += views[0][0].columns if len(views) == 1 else []
+    if len(views) == 1:
+        group.comments += first.remarks
+        ef = replace(ef, value=first.ejection_fraction or ef.value)
+    elif ef.caution:
+        group.comments.append(ef.caution)
+    for quantity, value in ((EF, ef), (EDV, edv), (ESV, esv)):
+        if not value.withheld:
+            group.add_coded(quantity, value.value, method)
+            given.append(f"biplane/{value.column}" if len(views) > 1 else value.column)
+    given += first.columns if len(views) == 1 else []
     group.comments += warn_of_measurements(agreement, dict.fromkeys(given))
-    if edv.reason:
-        group.comments.append(f"No {'ejection fraction or ' if ef.reason else ''}volumes: {edv.reason}.")
+    if edv.withheld:
+        group.comments.append(f"No {'ejection fraction or ' if ef.withheld else ''}volumes: {edv.withheld}.")
     for found, (cine,) in views:
         largest, smallest = found.beat_frames
         group.comments.append(f"{cine.view.upper()}: largest in frame {largest}, smallest in frame {smallest}.")
