@@ -29,6 +29,7 @@ from medvid_clinic.results.writer import DicomWriter
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import ConfigError, DataError, PluginError, StoppedError
 from medvid_core.inference import Quality
+from medvid_core.io import read_rows
 from medvid_core.models.build import create_model, planned, save_model
 from medvid_core.models.info import Calibration, ModelInfo
 from medvid_core.specs import OutputSpec
@@ -258,6 +259,9 @@ def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out,
         edv = 2 / 3 * math.pi * (20 * 1.2) * (other * 1.2) * (60 * 1.5) / 1000
         expected = dict(zip(codes.split(), (51, edv, 0.49 * edv), strict=True))
         assert numbers(measured[title]) == pytest.approx(expected, rel=0.03)
+    (study,) = read_rows(out / "biplane.csv")
+    in_table = [float(study[column]) for column in ("ejection_fraction_percent", "edv_ml", "esv_ml")]
+    assert in_table == pytest.approx(list(numbers(measured["A2C+A4C"]).values()))
     both = measured["A2C+A4C"].get_measurements()
     assert [(n.unit.value, n.method.value) for n in both] == [("%", "125207"), ("mL", "125207"), ("mL", "125207")]
     assert "largest in frame 2, smallest in frame 5" in comments(measured["A4C"])

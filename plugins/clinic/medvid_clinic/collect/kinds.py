@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import re
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -13,6 +12,8 @@ from medvid.media.fan import sector_of
 from medvid_core.arrays import Array
 from medvid_standard.formats import M_MODE, RENDERING, SPECTRAL, mode, mode_bits, numbers
 from medvid_standard.formats import code_of as code_of
+from medvid_standard.formats import is_rest as is_rest
+from medvid_standard.formats import stage_of as stage_of
 from medvid_standard.formats import view_of as view_of
 
 if TYPE_CHECKING:
@@ -32,9 +33,6 @@ _FLAT = 1  # RegionSpatialFormat, PS3.3 C.8.5.5
 _TISSUE, _FLOW = 1, 2  # RegionDataType
 _COLOUR_BITS = 0x110  # ImageType, PS3.3 C.8.5.6.1.1
 _MODES = {SPECTRAL: "spectral", M_MODE: "m-mode", RENDERING: "3d"}
-# resting state, before procedure (CID 12002); baseline state; retired codes for images at baseline and before stress
-_REST_CODES = ("128975004", "307153007", "128974000", "P5-01201", "P5-01202")
-_REST_NAMES = re.compile(r"rest(ing)?|base(line)?|pre.?(exercise|stress)", re.IGNORECASE)
 
 NOT_ULTRASOUND = "not ultrasound"
 
@@ -82,23 +80,6 @@ def _side_by_side(regions: list[Dataset]) -> bool:
         if (region.get("RegionSpatialFormat"), region.get("RegionDataType")) == (_FLAT, _TISSUE)
     ]
     return any(a[0] < a[1] <= b[0] < b[1] for a, b in itertools.permutations(filter(None, spans), 2))
-
-
-def is_rest(code: str) -> bool:
-    """Whether the code of a stage means rest."""
-    return code in _REST_CODES
-
-
-def stage_of(dataset: Dataset) -> tuple[str, bool]:
-    """Return what tells the stage of a protocol from the others (empty without stages), and whether it is rest."""
-    code, name = code_of(dataset, "StageCodeSequence"), str(dataset.get("StageName") or "").strip()
-    number = numbers(dataset.get("StageNumber"))
-    stage = f"{code}{name}{number or ''}"
-    if code:
-        return stage, is_rest(code)
-    if _REST_NAMES.fullmatch(name):
-        return stage, True
-    return stage, number[0] <= 1 if number else not name
 
 
 def flow_share(images: Array) -> float:

@@ -1,5 +1,7 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
+from ._stages import is_rest as is_rest
+from ._stages import stage_of as stage_of
 from .cines import in_one_plane as in_one_plane
 from .detect import clip_reader as clip_reader
 from .dicom_elements import numbers as numbers

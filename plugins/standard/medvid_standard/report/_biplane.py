@@ -14,6 +14,7 @@ from medvid.prediction import warn_of_measurements
 from medvid.system import hash_of
 from medvid_core import Case
 from medvid_core.io import read_json, write_json, write_rows
+from medvid_standard.formats._stages import stage_of
 from medvid_standard.formats.series import DICOM_READERS
 from medvid_standard.measuring import gate
 from medvid_standard.measuring._heart import BIPLANE_VIEWS, join_views, pair_views, summarise_beats
@@ -43,15 +44,14 @@ def keep_view(prediction: Prediction, folder: Path) -> None:
 
 
 def _read_stress_stage(case: Case) -> str:
-    """Return what a DICOM file says of its place in a stress protocol. Views of different stages make no pair."""
+    """Return the stage of stress that a DICOM file states; empty at rest. Views of different stages make no pair."""
     source = case.streams["video"]
     if source.reader not in DICOM_READERS:
         return ""
     import pydicom
 
-    header = pydicom.dcmread(source.paths[0], stop_before_pixels=True, force=True)
-    codes = [code.get("CodeValue") for code in header.get("StageCodeSequence") or ()]
-    return " ".join(str(part) for part in (header.get("StageNumber"), header.get("StageName"), *codes) if part)
+    stage, is_at_rest = stage_of(pydicom.dcmread(source.paths[0], stop_before_pixels=True, force=True))
+    return "" if is_at_rest else stage
 
 
 def write_biplane(folder: Path, rows: Sequence[Mapping[str, str]]) -> str:
