@@ -25,11 +25,11 @@ def measure_tilt(walk: Walk) -> Array:
     return np.asarray(np.degrees(np.arctan2(right, -down)))
 
 
-def measure_lean(walk: Walk, bouts: Sequence[Bout]) -> Array:
-    """Return the forward lean against the path in degrees, [T]; NaN outside these bouts."""
+def measure_lean(walk: Walk) -> Array:
+    """Return the forward lean against the path in degrees, [T]; NaN unless a bout is seen from the side."""
     tilts_deg = measure_tilt(walk)
     leans_deg = np.full(len(tilts_deg), np.nan)
-    for bout in bouts:
+    for bout in (each for each in walk.bouts if each.is_lateral):
         frames = select_frames(walk, bout.strikes_s)
         leans_deg[frames] = np.sign(bout.heading_deg) * (tilts_deg[frames] - (bout.slope_deg or 0))
     return leans_deg

@@ -14,7 +14,7 @@ from medvid_core.arrays import Array
 from medvid_core.errors import counted
 from medvid_two_stream._walk.angles import measure_bend, measure_lean, measure_range, measure_tilt, select_frames
 from medvid_two_stream._walk.body import KNEES, SIDES
-from medvid_two_stream._walk.steps import FRONTAL_DEG, Activity, Bout, Walk
+from medvid_two_stream._walk.steps import Activity, Bout, Walk
 
 FEWEST_STEPS = 2
 """So many whole steps make a walk."""
@@ -36,8 +36,6 @@ _BLANKS = {
 COLUMNS = tuple(value.column for value in _BLANKS.values())
 """The columns that every table has."""
 
-_LATERAL_DEG = 65  # from this heading on, perspective reduces an angle by less than a tenth
-_LEAST_AGREEMENT = 0.7
 _CLEAR = 0.85  # the mean visibility of a knee; below it, networks draw the far leg too much like the near one
 _FEWEST_FOR_VARIATION = 4  # steps of a side
 
@@ -73,11 +71,6 @@ def explain_no_walk(walk: Walk) -> str:
     return f"Too few steps: {FEWEST_STEPS} whole ones in straight walking are needed, and it shows {walk.steps}."
 
 
-def knows_sides(bout: Bout) -> bool:
-    """Whether the left leg can be told from the right one."""
-    return bout.agreement >= _LEAST_AGREEMENT
-
-
 def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Measurements:
     """Measure a walk in these frames of its recording. Unless it ``is_timed``, the frame rate is only assumed."""
     count = replace(_BLANKS["steps"], value=walk.steps)
@@ -91,7 +84,7 @@ def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Me
         between_s = before.strikes_s[-1], after.strikes_s[0]
         if Activity.UNSEEN in itertools.compress(walk.activities, select_frames(walk, between_s)):
             findings.append("From {:.1f} to {:.1f} s, the person is hidden, and no step counts.".format(*between_s))
-    if not all(map(knows_sides, walk.bouts)):
+    if not all(bout.knows_sides for bout in walk.bouts):
         findings.append(
             "Where the legs cannot be told apart, no step counts for a side. If one foot never passes the other, two "
             "steps are taken for one."
@@ -104,7 +97,7 @@ def _list_steps(walk: Walk, frames: Sequence[int], is_timed: bool) -> Iterator[S
         for side, strikes_s in zip(bout.sides[1:], itertools.pairwise(bout.strikes_s.round(3).tolist()), strict=True):
             start_frame, end_frame = np.interp(strikes_s, walk.times_s, frames).round().astype(int).tolist()
             yield Step(
-                label=SIDES[side] if knows_sides(bout) else "unknown",
+                label=SIDES[side] if bout.knows_sides else "unknown",
                 start_frame=start_frame,
                 end_frame=end_frame,
                 bout=number,
@@ -139,7 +132,7 @@ def _measure_times(walk: Walk, is_timed: bool) -> Iterator[Value]:
         yield from (_withhold(name, "the frame rate is unknown") for name in names)
         return
     yield from _measure_cadence(walk)
-    bouts = list(filter(knows_sides, walk.bouts))
+    bouts = [bout for bout in walk.bouts if bout.knows_sides]
     times_s = {
         side: [time_s for bout in bouts for time_s in np.diff(bout.strikes_s)[bout.sides[1:] == number]]
         for number, side in enumerate(SIDES)
@@ -171,8 +164,8 @@ def _measure_cadence(walk: Walk) -> list[Value]:
 
 
 def _measure_trunk(walk: Walk) -> Iterator[Value]:
-    if bouts := list(filter(_is_lateral, walk.bouts)):
-        leans_deg = _trace_lean(walk)
+    if bouts := [bout for bout in walk.bouts if bout.is_lateral]:
+        leans_deg = measure_lean(walk)
         steps = (select_frames(walk, each) for bout in bouts for each in itertools.pairwise(bout.strikes_s))
         of_steps = [float(np.nanmean(leans_deg[step])) for step in steps if not np.isnan(leans_deg[step]).all()]
         lean = _give("trunk_lean", float(np.nanmean(leans_deg)))
@@ -186,16 +179,17 @@ def _measure_trunk(walk: Walk) -> Iterator[Value]:
     else:
         yield _withhold("trunk_lean", _NO_SIDE_VIEW)
     unseen = "no whole stride is seen from the front or from behind"
-    yield from _give_range("trunk_sway", walk, measure_tilt(walk), list(filter(_is_frontal, walk.bouts)), unseen)
+    frontal = [bout for bout in walk.bouts if bout.is_frontal]
+    yield from _give_range("trunk_sway", walk, measure_tilt(walk), frontal, unseen)
 
 
 def _measure_knees(walk: Walk) -> Iterator[Value]:
-    lateral = list(filter(_is_lateral, walk.bouts))
+    lateral = [bout for bout in walk.bouts if bout.is_lateral]
     for number, side in enumerate(SIDES):
         clear = _list_clear_bouts(walk, number)
         if clear:
             reason = f"the {side} knee is not seen for a whole stride"
-        elif any(map(knows_sides, lateral)):
+        elif any(bout.knows_sides for bout in lateral):
             reason = f"the {side} knee is too often hidden"
         else:
             reason = _NO_SIDES if lateral else _NO_SIDE_VIEW
@@ -212,14 +206,14 @@ def _give_range(name: str, walk: Walk, angles_deg: Array, bouts: Sequence[Bout],
 
 def trace_angles(walk: Walk) -> dict[str, dict[str, Array]]:
     """Return, by the label of an axis and by name, an angle in each frame; NaN where it cannot be measured."""
-    frontal = [select_frames(walk, bout.strikes_s) for bout in walk.bouts if _is_frontal(bout)]
+    frontal = [select_frames(walk, bout.strikes_s) for bout in walk.bouts if bout.is_frontal]
     flexions_deg = np.full((len(SIDES), len(walk.times_s)), np.nan)
     for number, own in enumerate(flexions_deg):
         for bout in _list_clear_bouts(walk, number):
             frames = select_frames(walk, bout.strikes_s)
             own[frames] = np.sign(bout.heading_deg) * measure_bend(walk)[frames, number]
     curves = {
-        "lean (°), backward below 0": {"trunk": _trace_lean(walk)},
+        "lean (°), backward below 0": {"trunk": measure_lean(walk)},
         "sideways tilt (°)": {"trunk": np.where(np.any(frontal, axis=0), measure_tilt(walk), np.nan)},
         "knee flexion (°)": dict(zip(SIDES, flexions_deg, strict=True)),
     }
@@ -227,20 +221,8 @@ def trace_angles(walk: Walk) -> dict[str, dict[str, Array]]:
     return {axis: own for axis, own in known.items() if own}
 
 
-def _trace_lean(walk: Walk) -> Array:
-    return measure_lean(walk, list(filter(_is_lateral, walk.bouts)))
-
-
 def _list_clear_bouts(walk: Walk, side: int) -> list[Bout]:
     """Return the bouts in which one knee is well seen from the side."""
     visibility = walk.visibility[:, KNEES][:, side]
-    bouts = (bout for bout in walk.bouts if _is_lateral(bout) and knows_sides(bout))
+    bouts = (bout for bout in walk.bouts if bout.is_lateral and bout.knows_sides)
     return [bout for bout in bouts if np.nanmean(visibility[select_frames(walk, bout.strikes_s)]) >= _CLEAR]
-
-
-def _is_lateral(bout: Bout) -> bool:
-    return abs(bout.heading_deg) >= _LATERAL_DEG
-
-
-def _is_frontal(bout: Bout) -> bool:
-    return abs(bout.heading_deg) < FRONTAL_DEG

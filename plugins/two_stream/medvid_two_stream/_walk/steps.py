@@ -22,12 +22,12 @@ from medvid_two_stream._walk.body import ANKLES, HEELS, HIPS, KNEES, SHOULDERS, 
 RATE = 100
 """Samples a second of the smoothed signals. Heel strikes are thereby found between the frames."""
 
-FRONTAL_DEG = 20
-"""A person who is turned by less is seen from the front or from behind."""
-
 STOP_S = 2.0
 """A person whose feet rest for so long has stopped. A shorter pause is part of a hesitant step."""
 
+_FRONTAL_DEG = 20  # a person who is turned by less is seen from the front or from behind
+_LATERAL_DEG = 65  # from this heading on, perspective reduces an angle by less than a tenth
+_LEAST_AGREEMENT = 0.7  # the share of the time in which the pose network must name the legs as `Bout.sides` does
 _LONGEST_GAP_S = 0.3
 _SHORTEST_STEP_S = 0.25  # quicker steps do not pass the filter against jitter
 _SLIP_S = 0.15  # by how much a heel strike of a small or blurred person may be misplaced
@@ -57,7 +57,7 @@ class Bout:
         strikes_s: the times of its heel strikes, at least two.
         sides: 0 for each strike of the left heel, and 1 for the right one.
         cadence: steps a minute.
-        agreement: the share of the time in which the pose network names the legs as `sides` does.
+        knows_sides: whether the left leg can be told from the right one.
         heading_deg: 90 if the person faces the right of the picture, -90 the left, and 0 the camera or away from it.
         slope_deg: by how much the path is turned clockwise in the picture; None if it does not show that.
     """
@@ -65,9 +65,19 @@ class Bout:
     strikes_s: Array
     sides: Array
     cadence: float
-    agreement: float
+    knows_sides: bool
     heading_deg: float
     slope_deg: float | None
+
+    @property
+    def is_frontal(self) -> bool:
+        """Whether it is seen from the front or from behind."""
+        return abs(self.heading_deg) < _FRONTAL_DEG
+
+    @property
+    def is_lateral(self) -> bool:
+        """Whether it is seen from the side."""
+        return abs(self.heading_deg) >= _LATERAL_DEG
 
 
 @dataclass(frozen=True)
@@ -177,7 +187,7 @@ class _Body:
 
     def _measure_lead(self, heading_deg: float) -> Array:
         """Return how far the left ankle is ahead of the right one in each frame, as the network names them."""
-        if abs(heading_deg) < FRONTAL_DEG:
+        if abs(heading_deg) < _FRONTAL_DEG:
             return np.asarray(self.apart[:, 1] * np.sign(self.width))
         return np.asarray((self.apart[:, 0] - self.step_width) * np.sign(heading_deg))
 
@@ -186,7 +196,7 @@ class _Body:
         if len(peaks) < 2:
             return peaks
         heels = (self.joints[:, HEELS, 0] - np.outer(self.step_width, [0.5, -0.5])) * np.sign(heading_deg)
-        ahead = abs(lead) if abs(heading_deg) < FRONTAL_DEG else heels.max(1)
+        ahead = abs(lead) if abs(heading_deg) < _FRONTAL_DEG else heels.max(1)
         ahead = smooth(self.times_s, ahead, self.grid_s, highest_hz=10)
         spread = self._smooth(abs(lead))
         ends = [max(0, 2 * peaks[0] - peaks[1]), *peaks, min(len(ahead), 2 * peaks[-1] - peaks[-2])]
@@ -206,7 +216,8 @@ class _Body:
         is_inside = (strikes_s[0] <= self.times_s) & (self.times_s <= strikes_s[-1])
         slope_deg = _measure_slope(*(each[is_inside] for each in self.path))
         cadence = _fit_cadence(self.times_s, abs(lead), strikes_s)
-        return Bout(strikes_s, sides, cadence, max(agreement, 1 - agreement), heading_deg, slope_deg)
+        knows_sides = max(agreement, 1 - agreement) >= _LEAST_AGREEMENT
+        return Bout(strikes_s, sides, cadence, knows_sides, heading_deg, slope_deg)
 
     def _expect_lead(self, strikes_s: Array, lead: Array) -> Array:
         """Return a wave that is 1 at the first heel strike, -1 at the second and so on, and 0 outside the bout.
@@ -226,7 +237,7 @@ class _Body:
         legs = np.concatenate([self.joints[:, pair] for pair in (KNEES, ANKLES)], axis=2)
         stay, cross = (np.linalg.norm(legs[1:] - before, axis=2).sum(1) for before in (legs[:-1], legs[:-1, ::-1]))
         trust = np.full(len(legs), 0.02)  # in the network's own names
-        for bout in (each for each in bouts if abs(each.heading_deg) >= FRONTAL_DEG):
+        for bout in (each for each in bouts if not each.is_frontal):
             lead = self._measure_lead(bout.heading_deg)
             expected = self._expect_lead(bout.strikes_s, lead) * (1 - 2 * bout.sides[0])
             trust = np.where(expected != 0, 4 * expected * lead, trust)

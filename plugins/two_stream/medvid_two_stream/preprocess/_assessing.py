@@ -14,14 +14,7 @@ from medvid_core.arrays import Array
 from medvid_core.errors import counted
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream._walk.body import ANKLES, SIDES, measure_height
-from medvid_two_stream._walk.measures import (
-    COLUMNS,
-    FEWEST_STEPS,
-    explain_no_walk,
-    knows_sides,
-    measure_walk,
-    trace_angles,
-)
+from medvid_two_stream._walk.measures import COLUMNS, FEWEST_STEPS, explain_no_walk, measure_walk, trace_angles
 from medvid_two_stream._walk.steps import Activity, Walk, find_steps
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess._following import follow_people
@@ -203,7 +196,7 @@ def _warn_of_others(patient: _Person, others: Sequence[_Person]) -> Iterator[str
 def _list_strikes(walk: Walk, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:
     for bout in walk.bouts:
         for time_s, side in zip(bout.strikes_s, bout.sides, strict=True):
-            label = f"{SIDES[side]} heel strike" if knows_sides(bout) else "heel strike"
+            label = f"{SIDES[side]} heel strike" if bout.knows_sides else "heel strike"
             yield label, round(float(np.interp(time_s, walk.times_s, frames))), round(float(time_s), 2)
 
 
