@@ -97,9 +97,8 @@ def find_pieces(mask: Array, bridges: Array | bool = False) -> tuple[Array, Arra
     return pieces, cells.reshape(-1, GRID**2)
 
 
-@dataclass(frozen=True)
 class Pieces:
-    """The N pieces of lesion in a frame.
+    """The N pieces of lesion in the probabilities [K,h,w] of a frame, given the mask values of the lesions.
 
     Attributes:
         probability: of all classes of lesions together, [h,w].
@@ -109,21 +108,13 @@ class Pieces:
         peaks: the highest probability in each piece, [N].
     """
 
-    probability: Array
-    numbers: Array
-    bridges: Array
-    cells: Array
-    peaks: Array
-
-
-def find_lesion_pieces(maps: Array, classes: list[int]) -> Pieces:
-    """Find the pieces in the probabilities [K,h,w] of a frame, given the mask values of the lesions."""
-    probability = maps[0] if len(maps) == 1 else maps[classes].sum(0)
-    mask = maps[0] > 0.5 if len(maps) == 1 else np.isin(maps.argmax(0), classes)
-    bridges = (probability > _FAINT) & ~mask
-    numbers, cells = find_pieces(mask, bridges)
-    peaks = np.array([probability[numbers == piece + 1].max() for piece in range(len(cells))], np.float64)
-    return Pieces(probability, numbers, bridges, cells, peaks)
+    def __init__(self, maps: Array, classes: list[int]) -> None:
+        self.probability = maps[0] if len(maps) == 1 else maps[classes].sum(0)
+        mask = maps[0] > 0.5 if len(maps) == 1 else np.isin(maps.argmax(0), classes)
+        self.bridges = (self.probability > _FAINT) & ~mask
+        self.numbers, self.cells = find_pieces(mask, self.bridges)
+        peaks = [self.probability[self.numbers == piece + 1].max() for piece in range(len(self.cells))]
+        self.peaks = np.array(peaks, np.float64)
 
 
 def measure_gap(times_s: Array) -> float:
@@ -233,7 +224,7 @@ class LesionFollower:
 
     def observe(self, number: int, time_s: float, maps: Array, affine: Array | None = None) -> _Frame:
         """Take in the probabilities [K,h,w] of the next frame. A stream passes the result to `decide` at once."""
-        pieces = find_lesion_pieces(maps, self.classes)
+        pieces = Pieces(maps, self.classes)
         clear_areas = np.bincount(pieces.numbers[pieces.probability >= self.threshold], minlength=MOST_PIECES + 1)[1:]
         tracks = self._linker.link(pieces.cells, time_s)
         hidden = [each for each in self._linker.tracks if each not in tracks and each.peak >= self.threshold]

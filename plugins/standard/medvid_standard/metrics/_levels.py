@@ -12,7 +12,7 @@ from medvid_core.arrays import Floats
 from medvid_core.data import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_standard._lesions.blocks import list_lesion_values
-from medvid_standard._lesions.following import find_lesion_pieces
+from medvid_standard._lesions.following import Pieces
 from medvid_standard.metrics._lesions import THRESHOLDS
 
 
@@ -26,7 +26,7 @@ class LevelCurves(Metric):
         values = list_lesion_values(self.outputs[0])
         curves = []
         for maps, mask in zip(frames.probabilities.numpy(), frames.mask_array, strict=True):
-            found = find_lesion_pieces(maps, values)
+            found = Pieces(maps, values)
             is_drawn = np.isin(mask, values)
             stays = found.peaks >= THRESHOLDS[:, None]
             areas = np.bincount(found.numbers[mask != UNLABELLED], minlength=len(found.peaks) + 1)[1:]
