@@ -175,6 +175,7 @@ def test_every_step_counts_however_long_or_uneven(seed):
     assert found.columns["step_time_left_s"] == pytest.approx(steps_s[1::2].mean(), abs=0.04)
     assert found.columns["step_time_left_sd_s"] == pytest.approx(steps_s[1::2].std(ddof=1), abs=0.04)
     assert (found.columns["step_time_left_count"], found.columns["stops"]) == (4, 0)
+    assert not any("step-to" in sentence for sentence in found.sentences)
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -189,12 +190,40 @@ def test_a_hesitation_is_a_long_step_and_a_stop_is_a_finding(seed):
     assert [step.duration_s for step in found.events] == pytest.approx(steps_s[steps_s < 2.5], abs=0.07)
     assert np.ravel(walk.stops_s) == pytest.approx([start_s, start_s + pause_s] * (seed % 2), abs=0.3)
     assert sum(finding.startswith("The person stops from") for finding in found.findings) == seed % 2
+    assert not any("step-to" in sentence for sentence in found.sentences)
 
 
 @pytest.mark.parametrize("start_s", [0.6, 5.4])
 def test_a_freeze_after_the_first_step_or_before_the_last_is_a_stop(start_s):
     times_s, joints, _ = retime([0.6] * 9, (start_s, 5))
     assert np.ravel(analyse(joints, times_s).stops_s) == pytest.approx([start_s, start_s + 5], abs=0.3)
+
+
+def step_to(times_s, passing, swing):
+    """Return the joints of 75 steps a minute, whose right foot lands only ``passing`` heights beyond the left."""
+    joints = walkers.stand(len(times_s))
+    joints[:, 9::2, :2] = joints[:, 10::2, :2]
+    cycles, phases = np.divmod(times_s[:, None] / 1.6 - [0, 0.5], 1)
+    swung = np.clip(phases / swing, 0, 1)
+    ahead = 0.25 * (cycles + (1 - np.cos(np.pi * swung)) / 2) + [0, passing]
+    ahead -= ahead.mean(1, keepdims=True)
+    joints[:, 9:11, 0] += ahead / 2
+    joints[:, 11:, 0] += np.tile(ahead, 3)
+    joints[:, 11:, 1] -= np.tile(0.02 * np.sin(np.pi * swung), 3)
+    return joints
+
+
+@pytest.mark.parametrize("heading_deg", [90, -70, 45])
+@pytest.mark.parametrize("swing", [0.3, 0.45])
+@pytest.mark.parametrize("passing", [-0.06, 0, 0.04, 0.07, 0.1, 0.125])
+def test_a_step_to_gait_is_counted_rightly_or_gets_a_caution(passing, swing, heading_deg):
+    joints = walkers.film(step_to(TIMES_S, passing, swing), heading_deg)
+    found = measure(analyse(joints + np.random.default_rng(0).normal(0, 1, joints.shape)))
+    steps, cadence = found.values[:2]
+    is_right = cadence.value == pytest.approx(75, rel=0.05)
+    assert steps.caution == cadence.caution
+    assert ("step-to gait" in cadence.caution) != is_right
+    assert sum("step-to gait" in sentence for sentence in found.sentences) != is_right
 
 
 def test_steps_that_are_hidden_are_said():

@@ -77,19 +77,26 @@ def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Me
     if not walk.steps:
         withheld = [_withhold(name, _NO_STEP) for name in _BLANKS if name != "steps"]
         return Measurements([count, *withheld], findings=[f"Nothing is measured, because {_NO_STEP}."])
-    values = [count, *_measure_times(walk, is_timed), *_measure_trunk(walk), *_measure_knees(walk)]
-    values += [Value("stops", len(walk.stops_s))]
+    caution = _warn_of_missed_steps(walk)
+    values = [replace(value, caution=caution) for value in (count, *_measure_times(walk, is_timed))]
+    values += [*_measure_trunk(walk), *_measure_knees(walk), Value("stops", len(walk.stops_s))]
     findings = [f"The person stops from {start_s:.1f} to {end_s:.1f} s." for start_s, end_s in walk.stops_s]
     for before, after in itertools.pairwise(walk.bouts):
         between_s = before.strikes_s[-1], after.strikes_s[0]
         if Activity.UNSEEN in itertools.compress(walk.activities, select_frames(walk, between_s)):
             findings.append("From {:.1f} to {:.1f} s, the person is hidden, and no step counts.".format(*between_s))
     if not all(bout.knows_sides for bout in walk.bouts):
-        findings.append(
-            "Where the legs cannot be told apart, no step counts for a side. If one foot never passes the other, two "
-            "steps are taken for one."
-        )
+        findings.append("Where the legs cannot be told apart, no step counts for a side.")
     return Measurements(values, list(_list_steps(walk, frames, is_timed)), findings)
+
+
+def _warn_of_missed_steps(walk: Walk) -> str:
+    if not (doubtful := sum(bout.doubtful_steps for bout in walk.bouts)):
+        return ""
+    return (
+        f"In {doubtful} of {counted(walk.steps, 'step')}, the same foot seems to lead again. If the other foot only "
+        "catches up with it (a step-to gait), two steps are taken for one, and the cadence is too low. Check the video."
+    )
 
 
 def _list_steps(walk: Walk, frames: Sequence[int], is_timed: bool) -> Iterator[Step]:

@@ -58,6 +58,8 @@ class Bout:
         sides: 0 for each strike of the left heel, and 1 for the right one.
         cadence: steps a minute.
         knows_sides: whether the left leg can be told from the right one.
+        doubtful_steps: in how many steps the same foot is ahead at both ends. Either the other foot has only caught up,
+            and its step is missing, or the network has exchanged the legs. The joints look alike in both cases.
         heading_deg: 90 if the person faces the right of the picture, -90 the left, and 0 the camera or away from it.
         slope_deg: by how much the path is turned clockwise in the picture; None if it does not show that.
     """
@@ -66,6 +68,7 @@ class Bout:
     sides: Array
     cadence: float
     knows_sides: bool
+    doubtful_steps: int
     heading_deg: float
     slope_deg: float | None
 
@@ -217,7 +220,8 @@ class _Body:
         slope_deg = _measure_slope(*(each[is_inside] for each in self.path))
         cadence = _fit_cadence(self.times_s, abs(lead), strikes_s)
         knows_sides = max(agreement, 1 - agreement) >= _LEAST_AGREEMENT
-        return Bout(strikes_s, sides, cadence, knows_sides, heading_deg, slope_deg)
+        doubtful_steps = int((np.diff(np.sign(self._average(lead, 0.1)[strikes])) == 0).sum())
+        return Bout(strikes_s, sides, cadence, knows_sides, doubtful_steps, heading_deg, slope_deg)
 
     def _expect_lead(self, strikes_s: Array, lead: Array) -> Array:
         """Return a wave that is 1 at the first heel strike, -1 at the second and so on, and 0 outside the bout.
