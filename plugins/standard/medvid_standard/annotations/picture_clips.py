@@ -12,7 +12,7 @@ from medvid_core.data import Case, stem
 from medvid_standard.annotations import cvat
 from medvid_standard.annotations.files import AnnotationFile, recognised
 from medvid_standard.datasets._manifest.manifest_rows import SPLITS
-from medvid_standard.datasets._stills import STILLS, find_numbered_folder
+from medvid_standard.datasets._stills import ADDED_BY_ROBOFLOW, STILLS, VIDEO_ENDING, find_numbered_folder
 from medvid_standard.datasets.media import Media
 
 CONTAINERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", "default", "data", *SPLITS))
@@ -21,14 +21,12 @@ CONTAINERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", 
 _NUMBERED = re.compile(r"(.*?)[-_. ]*(?:(?<![a-z])(?:frame|frm|image|img)[-_ ]?)?([0-9]{1,9})", re.IGNORECASE)
 UPLOAD_PREFIX = re.compile(r"^[0-9a-f]{8}-(?=.*[0-9])")
 """What Label Studio puts before the name of each upload. Dates and record numbers look the same."""
-_ADDED_BY_ROBOFLOW = re.compile(r"_[A-Za-z]{3,4}\.rf\.\w+$")
-_VIDEO_ENDING = re.compile(r"[_.](mp4|avi|mov|mkv|webm|wmv|mpg)$", re.IGNORECASE)
 
 
 def parse_picture_name(name: str) -> tuple[str, int] | None:
     """Return the video and the number in a name without ending, such as ``scan1_frame_0012``; None without a number."""
-    found = _NUMBERED.fullmatch(_ADDED_BY_ROBOFLOW.sub("", name))
-    return (_VIDEO_ENDING.sub("", found[1]), int(found[2])) if found else None
+    found = _NUMBERED.fullmatch(re.sub(ADDED_BY_ROBOFLOW, "", name))
+    return (re.sub(f"{VIDEO_ENDING}$", "", found[1]), int(found[2])) if found else None
 
 
 def divide_folder(media: Media) -> list[Media]:
@@ -43,7 +41,7 @@ def divide_folder(media: Media) -> list[Media]:
     tasks = _list_cvat_tasks(folder)
     videos: dict[str, list[tuple[int, Path]]] = {}
     for path, name, found in zip(media.paths, names, parsed, strict=True):
-        video, number = found or (_ADDED_BY_ROBOFLOW.sub("", name), 0)
+        video, number = found or (re.sub(ADDED_BY_ROBOFLOW, "", name), 0)
         task = next((task for task, frames in tasks.items() if number in frames), "")
         videos.setdefault(video or task, []).append((number, path))
     are_names = bool(tasks) or _is_dealt(folder) or (1 < len(videos) <= len(names) / 2 and all(map(_is_name, videos)))

@@ -31,8 +31,10 @@ BY_NAME: Final = "by-name"
 Stills = bool | Literal["by-name"] | None
 """The values of the setting ``dataset.stills``."""
 
+VIDEO_ENDING = r"[_.](?i:mp4|avi|mov|mkv|webm|wmv|mpg)"
+ADDED_BY_ROBOFLOW = r"_[A-Za-z]{3,4}\.rf\.\w+$"
 _VIDEO_WORD = re.compile(r"(?<![a-z])(frame|frm|video|clip|cine|seq|sequence|mp4|avi|mov)s?(?![a-z])", re.IGNORECASE)
-_CUT_FROM_VIDEO = re.compile(r"_(mp4|avi|mov|mkv|webm|wmv|mpg)-[0-9]+_[a-z]{3,4}\.rf\.", re.IGNORECASE)
+_CUT_FROM_VIDEO = re.compile(f"{VIDEO_ENDING}-[0-9]+{ADDED_BY_ROBOFLOW}")
 """How Roboflow names the frames that it takes from a video. They may lie a second apart, and look unrelated."""
 _PATIENT_NUMBER = re.compile(r"(patient|case|subject)[-_ ]*#$", re.IGNORECASE)
 _COLLECTION_WORD = re.compile(
@@ -121,7 +123,7 @@ def _decide(media: Media, root: Path, is_clip: bool, by_name: bool) -> str:
     for path in paths[:: 1 + len(paths) // _PAIRS]:
         with suppress(DataError):  # the reader names a damaged picture
             sizes.add(frame_files.size(str(path)))
-    if media.label and len(sizes) == 1 and not by_name and all(_CUT_FROM_VIDEO.search(path.name) for path in paths):
+    if media.label and len(sizes) == 1 and not by_name and all(_CUT_FROM_VIDEO.search(path.stem) for path in paths):
         return FRAMES
     patterns = {_hide_numbers(path.stem) for path in paths}
     has_own_names = len(patterns) > max(2, len(paths) / 2) or all(map(_PATIENT_NUMBER.search, patterns))
