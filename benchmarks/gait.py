@@ -82,7 +82,9 @@ class Bench:
         """Return a video, which is written unless it exists."""
         if not (path := self.out / f"{name}.mp4").exists():
             with av.open(path, "w") as file:
-                stream, pictures = file.add_stream("libx264", round(fps), {"preset": "veryfast", "g": "30"}), frames()
+                options = {"preset": "veryfast", "g": "30", "threads": "1"}  # the pixels depend on the threads
+                stream = file.add_stream("libx264", round(fps), options)
+                pictures = frames()
                 stream.height, stream.width = pictures[0].shape[:2]
                 for picture in pictures:
                     file.mux(stream.encode(av.VideoFrame.from_ndarray(picture, format="rgb24")))
