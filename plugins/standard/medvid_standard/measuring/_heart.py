@@ -13,7 +13,7 @@ from medvid_core import Event, Measurements, PredictedMasks, Value
 from medvid_core.arrays import Floats
 from medvid_standard.measuring import gate
 from medvid_standard.measuring._chambers import measure_atrium, measure_wall
-from medvid_standard.measuring._surroundings import find_class, find_sector, survey_frame
+from medvid_standard.measuring._surroundings import find_class
 from medvid_standard.measuring.beat import Beat
 from medvid_standard.measuring.ventricle import DISCS, Surroundings, average_discs, ejected, summed_discs
 
@@ -84,11 +84,7 @@ def measure_ventricle(masks: PredictedMasks) -> Measurements:
         return Measurements()
     case = masks.case
     masks = replace(masks, read=functools.lru_cache(2)(masks.read))
-    sector = None if gate.view_obstacle(case) else find_sector(case, masks.read(0).shape)
-
-    def survey(frame: int) -> Surroundings:
-        return survey_frame(masks.read(frame), masks.output, sector)
-
+    survey = gate.make_survey(case, masks.read, masks.output)
     measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt or False, masks.quality, survey=survey)
     ef, edv, esv = _list_function(measured.function)
     if ef.withheld:

@@ -24,6 +24,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, task_of
 from medvid_standard.formats.ultrasound import MODES
+from medvid_standard.measuring._surroundings import find_sector, survey_frame
 from medvid_standard.measuring.beat import WOBBLE, Beat, duration, find_beat, named_frames, outline
 from medvid_standard.measuring.reasons import Reason
 from medvid_standard.measuring.ventricle import UNKNOWN, Surroundings, ejected, elongation, largest_piece, summed_discs
@@ -34,6 +35,7 @@ __all__ = [
     "code_obstacle",
     "judged",
     "learnt",
+    "make_survey",
     "measure_cavity",
     "of_discs",
     "scale_of",
@@ -246,6 +248,12 @@ def list_changes(estimate: Estimate) -> list[int]:
     """Return the cuts at which the scale may change: all but those before which no mask of this class is trusted."""
     is_trusted = np.isfinite(estimate.dice) & (np.array(estimate.doubts) == "")
     return [cut for cut in estimate.cuts if is_trusted[:cut].any()]
+
+
+def make_survey(case: Case, read_mask: Callable[[int], Array], output: OutputSpec) -> Callable[[int], Surroundings]:
+    """Return a function that finds what lies around the cavity in a frame."""
+    sector = None if view_obstacle(case) else find_sector(case, read_mask(0).shape)
+    return lambda frame: survey_frame(read_mask(frame), output, sector)
 
 
 def measure_cavity(

@@ -9,7 +9,9 @@ from PIL import Image
 from scipy import ndimage
 
 import medvid
+from medvid.cohort import find_loose_videos
 from medvid_core import Case, OutputSpec, PredictedMasks
+from medvid_core.inference import Predicted
 from medvid_core.io import read_rows
 from medvid_standard.measuring._heart import join_views, measure_ventricle, summarise_beats
 from medvid_standard.measuring._surroundings import survey_frame
@@ -227,6 +229,19 @@ def test_a_ventricle_that_the_sector_cuts_off_is_withheld(run):
     whole, cut = (predictor(film(55, depth=depth)[0], fps=15, settings=["clip.adapt=false"]) for depth in (85, 54))
     assert whole.row["ejection_fraction_percent"] == pytest.approx(55, abs=3)
     assert Reason.CUT in cut.row["findings"]
+
+
+@pytest.mark.parametrize(("depth", "reason"), [(85, ""), (54, Reason.CUT)])
+def test_the_ventricle_of_serve_knows_the_sector_too(tmp_path, depth, reason):
+    measurements = pytest.importorskip("medvid_deploy.serve.measurements")
+    frames, _ = film(55, depth=depth)
+    save(tmp_path / "video", frames)
+    save(tmp_path / "masks", np.uint8(frames > 150))
+    (case,) = find_loose_videos(tmp_path / "video").cases
+    output = OutputSpec(name="mask", task="segmentation", classes=("lv",))
+    files = sorted((tmp_path / "masks").iterdir())
+    predicted = Predicted(folder=tmp_path, case=case, outputs=[output], masks=files, scored=None, video=False)
+    assert measurements.ventricle(predicted, output).function.ef.reason == reason
 
 
 @pytest.mark.slow
