@@ -132,7 +132,9 @@ def score_model(
             scored = _score(plan, predictor, folder, measured)
             try:
                 if not measured:
-                    scored.record["notes"] += _compare_with_stated(plan, plan_measuring, predictor, folder / STATED)
+                    scored.record["notes"].extend(
+                        _compare_with_stated(plan, plan_measuring, predictor, folder / STATED)
+                    )
             except Exception:  # the first evaluation stands in any case
                 _write(scored, accelerator)
                 raise

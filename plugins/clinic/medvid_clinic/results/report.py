@@ -203,7 +203,8 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
     cines = [used[0] for _, used in views]
     method = "biplane" if len(views) > 1 else cines[0].view
     first = views[0][0]
-    ef, edv, esv = join_views(np.array(first.beat), np.array(views[-1][0].beat), _in_mm(first, cines[0])).values
+    last = views[-1][0]
+    ef, edv, esv = join_views(np.array(first.beat), np.array(last.beat), in_mm=_in_mm(first, cines[0])).values
     cautions = dict.fromkeys(caution for found, _ in views for caution in found.cautions)
     group = _Group("Measured in masks", cines, algorithm, list(cautions))
     given = []

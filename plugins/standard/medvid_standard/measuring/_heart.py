@@ -194,7 +194,7 @@ def pair_views(views: Sequence[str], lengths: Sequence[float]) -> list[int]:
     return [longest[view] for view in BIPLANE_VIEWS] if longest.keys() >= {*BIPLANE_VIEWS} else []
 
 
-def join_views(one: Floats, other: Floats, in_mm: bool = True) -> Measurements:
+def join_views(one: Floats, other: Floats, *, in_mm: bool = True) -> Measurements:
     """Return the values from the discs [2,DISCS+1] of a two- and a four-chamber view; a single view is given twice."""
     short, long = sorted((one[0, DISCS], other[0, DISCS]))
     function = gate.of_discs(one, other, in_mm)
