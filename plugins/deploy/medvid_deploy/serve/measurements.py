@@ -109,13 +109,14 @@ def ventricle(predicted: Predicted, masks: OutputSpec) -> Any:
     values = [value for value, name in foreground(masks.classes).items() if term(name) == term("lv")]
     if len(values) != 1:
         return None
-
-    def read(frame: int) -> Array:
-        return read_mask(predicted.masks[frame])
-
-    survey = gate.make_survey(predicted.case, read, masks)
-    distrust = predicted.doubt or predicted.unlike
-    return gate.measure_cavity(predicted.case, read, values[0], distrust, predicted.quality, survey=survey)
+    return gate.measure_cavity(
+        predicted.case,
+        lambda frame: read_mask(predicted.masks[frame]),
+        values[0],
+        predicted.doubt or predicted.unlike,
+        predicted.quality,
+        output=masks,
+    )
 
 
 def caveats(case: Case, measured: Any) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
@@ -15,7 +15,7 @@ from medvid_standard.measuring import gate
 from medvid_standard.measuring._chambers import measure_atrium, measure_wall
 from medvid_standard.measuring._surroundings import find_class
 from medvid_standard.measuring.beat import Beat
-from medvid_standard.measuring.ventricle import DISCS, Surroundings, average_discs, ejected, summed_discs
+from medvid_standard.measuring.ventricle import DISCS, average_discs, ejected, summed_discs
 
 _NOT_SPECKLE_TRACKING = "The strain is the shortening of the cavity's outline. It is not speckle tracking."
 _STRAIN = Value(
@@ -84,13 +84,12 @@ def measure_ventricle(masks: PredictedMasks) -> Measurements:
         return Measurements()
     case = masks.case
     masks = replace(masks, read=functools.lru_cache(2)(masks.read))
-    survey = gate.make_survey(case, masks.read, masks.output)
-    measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt or False, masks.quality, survey=survey)
+    measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt or False, masks.quality, output=masks.output)
     ef, edv, esv = _list_function(measured.function)
     if ef.withheld:
         others = [replace(blank, title="", withheld=ef.withheld) for blank in (_RATE, _STRAIN, _ATRIUM)]
         return Measurements([ef, edv, esv, *others], findings=[f"No ejection fraction: {ef.withheld}."])
-    beats = _list_beats(masks, cavity, measured, survey)
+    beats = _list_beats(masks, cavity, measured)
     frames = [int(frame) for frame in measured.beat.frames]
     caveats = measured.list_caveats(case)
     caution = gate.PART_OF_A_BEAT if gate.PART_OF_A_BEAT in caveats else measured.function.caution
@@ -106,7 +105,7 @@ def measure_ventricle(masks: PredictedMasks) -> Measurements:
         values += [Value("ejection_fraction_sd", deviation, "%")]
     strain = round(float(np.mean([beat.strain for beat in beats])), 1)
     values += [_measure_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
-    values += _measure_atrium(masks, measured, survey)
+    values += _measure_atrium(masks, measured)
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
     return Measurements(values, beats, [f"Left ventricle: ejection fraction {ef.describe()}{volumes}.", *caveats])
 
@@ -121,13 +120,13 @@ def _list_function(function: gate.Function) -> list[Value]:
     return [replace(blank, value=round(reading.value, 1), withheld=reading.reason) for blank, reading in pairs]
 
 
-def _list_beats(
-    masks: PredictedMasks, cavity: int, measured: gate.Ventricle, survey: Callable[[int], Surroundings]
-) -> list[Heartbeat]:
+def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.Ventricle) -> list[Heartbeat]:
     beats = []
     times_s = masks.case.times_of(np.arange(masks.case.frames))
     for frames, discs in measured.beat.each:
-        relaxed, contracted = (measure_wall(masks.read(n) == cavity, measured.pixel, survey(n)) for n in frames)
+        relaxed, contracted = (
+            measure_wall(masks.read(n) == cavity, measured.pixel, measured.survey(n)) for n in frames
+        )
         end_s = round(float(times_s[frames[1]] - times_s[0]), 3)
         beat = Heartbeat(
             label="beat",
@@ -161,9 +160,7 @@ def _measure_rate(beats: Sequence[Heartbeat], found: Beat) -> Value:
     return replace(_RATE, value=round(rate, 1), caution=caution)
 
 
-def _measure_atrium(
-    masks: PredictedMasks, measured: gate.Ventricle, survey: Callable[[int], Surroundings]
-) -> list[Value]:
+def _measure_atrium(masks: PredictedMasks, measured: gate.Ventricle) -> list[Value]:
     """Return the atrium's mean volume at the ventricle's end systole, when it is largest; nothing without its class."""
     atrium = find_class(masks.output, "la")
     if atrium is None:
@@ -171,7 +168,9 @@ def _measure_atrium(
     frames = [int(ends[1]) for ends, _ in measured.beat.each]
     blank = replace(_ATRIUM, frames=frames)
     doubts = masks.quality.classes[atrium - 1].doubts if masks.quality and masks.quality.classes else ()
-    found = [measure_atrium(masks.read(frame), masks.output, measured.pixel, survey(frame)) for frame in frames]
+    found = [
+        measure_atrium(masks.read(frame), masks.output, measured.pixel, measured.survey(frame)) for frame in frames
+    ]
     reading = gate.judged("la_volume", float(np.mean([volume for volume, _ in found])))
     reasons = [measured.function.edv.reason, *(doubts[frame] for frame in frames if doubts)]
     reasons += [*(fault for _, fault in found), reading.reason]

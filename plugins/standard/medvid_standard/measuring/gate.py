@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import numpy as np
@@ -35,7 +35,6 @@ __all__ = [
     "code_obstacle",
     "judged",
     "learnt",
-    "make_survey",
     "measure_cavity",
     "of_discs",
     "scale_of",
@@ -152,6 +151,10 @@ def scale_of(case: Case, masks: Iterable[Mask]) -> tuple[tuple[float, float] | N
     return spacing, "" if spacing else Reason.REGIONS if drawn.any() else Reason.NO_SCALE
 
 
+def _survey_nothing(frame: int) -> Surroundings:
+    return UNKNOWN
+
+
 @dataclass(frozen=True)
 class Ventricle:
     """What is measured in the predicted masks of a video.
@@ -161,12 +164,14 @@ class Ventricle:
         beat: the beats in which they were measured.
         in_mm: whether its discs are in mm.
         pixel: the height and the width of a pixel, in the unit of the discs.
+        survey: returns what lies around the cavity in a frame.
     """
 
     function: Function
     beat: Beat
     in_mm: bool = False
     pixel: tuple[float, float] = (1.0, 1.0)
+    survey: Callable[[int], Surroundings] = field(default=_survey_nothing, compare=False, repr=False)
 
     def may_be_partial(self, case: Case) -> bool:
         """Whether a single beat, which the data do not name, touches an end of its video to within a frame."""
@@ -200,7 +205,7 @@ def ventricle(
     unlike: bool | str = False,
     coded: bool = False,
     estimate: Estimate | None = None,
-    survey: Callable[[int], Surroundings] = lambda frame: UNKNOWN,
+    survey: Callable[[int], Surroundings] = _survey_nothing,
 ) -> Ventricle:
     """Measure the left ventricle of a video by the method of discs.
 
@@ -241,7 +246,7 @@ def ventricle(
     if beat.fractions:
         function = function._replace(ef=Reading(float(np.mean(beat.fractions)), "%"))
     function = withheld(Reason.CHANGED)._replace(ef=function.ef) if spacing and not in_mm else function
-    return Ventricle(function, beat, in_mm, pixel)
+    return Ventricle(function, beat, in_mm, pixel, survey)
 
 
 def list_changes(estimate: Estimate) -> list[int]:
@@ -250,8 +255,12 @@ def list_changes(estimate: Estimate) -> list[int]:
     return [cut for cut in estimate.cuts if is_trusted[:cut].any()]
 
 
-def make_survey(case: Case, read_mask: Callable[[int], Array], output: OutputSpec) -> Callable[[int], Surroundings]:
+def _make_survey(
+    case: Case, read_mask: Callable[[int], Array], output: OutputSpec | None
+) -> Callable[[int], Surroundings]:
     """Return a function that finds what lies around the cavity in a frame."""
+    if output is None:
+        return _survey_nothing
     sector = None if view_obstacle(case) else find_sector(case, read_mask(0).shape)
     return lambda frame: survey_frame(read_mask(frame), output, sector)
 
@@ -263,14 +272,16 @@ def measure_cavity(
     unlike: bool | str,
     quality: Quality | None,
     coded: bool = False,
-    survey: Callable[[int], Surroundings] = lambda frame: UNKNOWN,
+    output: OutputSpec | None = None,
 ) -> Ventricle:
     """Measure the class of predicted masks that is the left ventricle; see `ventricle`.
 
     If the masks are doubted and ``quality`` says which, doubts about other classes and frames withhold nothing.
+    With the ``output`` that names the classes, the atrium, the wall and the sector are taken into account.
     """
     estimate = quality.classes[label - 1] if quality and quality.classes else None
     unlike = False if quality and estimate and quality.doubt else unlike
+    survey = _make_survey(case, read_mask, output)
     return ventricle(case, lambda frame: read_mask(frame) == label, unlike, coded, estimate, survey)
 
 
