@@ -40,6 +40,7 @@ from .pseudonyms import is_pseudonym as is_pseudonym
 from .pseudonyms import key_fingerprint as key_fingerprint
 from .pseudonyms import other_key as other_key
 from .pseudonyms import pseudonym as pseudonym
+from .pseudonyms import write_paths as write_paths
 from .splits import fixes_parts as fixes_parts
 from .splits import split_cases as split_cases
 from .strata import Cohort as Cohort

@@ -14,7 +14,7 @@ from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.io import checkpoint
-from medvid_core.io.files import write_text
+from medvid_core.io.files import whole
 from medvid_core.io.json import read_json
 from medvid_core.models.build import sha256
 from medvid_core.runs._flaws import Flaw
@@ -126,7 +126,8 @@ class Lineage:
             name: [{**memory.to_dict(), "place": place} for memory, place in each]
             for name, each in (("ancestors", self.ancestors), ("unlabelled", self.unlabelled))
         }
-        write_text(run / run.INHERITED, json.dumps({**memories, "is_complete": self.is_complete}))
+        with whole(run / run.INHERITED, private=True) as temporary:
+            temporary.write_text(json.dumps({**memories, "is_complete": self.is_complete}), "utf-8")
 
     def find_recordings(self, cases: Sequence[Case]) -> set[str]:
         """Return the ids of the cases whose very recordings were learnt from."""

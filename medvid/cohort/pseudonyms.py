@@ -13,10 +13,11 @@ import re
 import secrets
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from medvid_core.errors import ConfigError
+from medvid_core.io.tables import read_rows, write_rows
 
 KEY_FILE = "MEDVID_KEY_FILE"
 """The environment variable that names another key file, such as one that a group shares."""
@@ -51,6 +52,14 @@ def pseudonyms(domain: str, texts: Iterable[str]) -> list[str]:
 def is_pseudonym(name: str) -> bool:
     """Whether a name has the form of a pseudonym."""
     return re.fullmatch("[0-9a-f]{16}", name) is not None
+
+
+def write_paths(folder: Path, paths: Mapping[str, str]) -> str:
+    """Add to the private table of the file behind each pseudonym; return the line that tells the user of it."""
+    table = folder / "paths.csv"
+    earlier = [row for row in read_rows(table) if row.get("case_id") not in paths] if table.exists() else []
+    write_rows(table, [*earlier, *({"case_id": name, "path": path} for name, path in paths.items())], private=True)
+    return f"private  {table} lists the file behind each pseudonym: remove it before you share the folder"
 
 
 def key_fingerprint() -> str:

@@ -15,6 +15,7 @@ from torch import nn
 from medvid.cohort.changes import CaseFiles
 from medvid.cohort.identity import video_fingerprint
 from medvid.cohort.index import check_processes_have_same_data
+from medvid.cohort.pseudonyms import write_paths
 from medvid.media.fan import fan_mask
 from medvid.prediction.videos import Opened
 from medvid.system._bfloat16 import uses_bfloat16
@@ -25,7 +26,6 @@ from medvid_core.errors import DataError, StoppedError, counted
 from medvid_core.inference.threads import in_this_order
 from medvid_core.io.files import remove_abandoned, scratch
 from medvid_core.io.json import read_json, write_json
-from medvid_core.io.tables import write_paths
 from medvid_core.models.build import describe, weights_hash
 from medvid_core.plugins import registry
 from medvid_core.runtime.processes import create_waiting_group, gather_results

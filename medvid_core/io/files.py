@@ -155,14 +155,19 @@ def _changed_lately(folder: Path) -> bool:
 
 
 @contextmanager
-def whole(path: Path) -> Iterator[Path]:
+def whole(path: Path, private: bool = False) -> Iterator[Path]:
     """Yield a temporary file that replaces ``path`` at the end: readers see the old file or the new one.
 
     After an exception, the old file is unchanged. The temporary file lies in a `scratch` folder, which also takes what
     libraries write beside it.
+
+    A ``private`` file is one that identifies patients. Only its owner can read it, from before its first byte is
+    written. Where files have no modes, as on Windows, it gets the permissions of its folder.
     """
     with scratch(path.parent) as folder:
         temporary = folder / "new"
+        if private:
+            temporary.touch(0o600)
         yield temporary
         for pause in _PAUSES_S:
             try:

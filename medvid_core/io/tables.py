@@ -13,27 +13,21 @@ from medvid_core.errors import DataError
 from medvid_core.io.files import whole
 
 
-def write_rows(path: Path, rows: Iterable[Mapping[str, Any]], columns: Sequence[str] = ()) -> None:
+def write_rows(
+    path: Path, rows: Iterable[Mapping[str, Any]], columns: Sequence[str] = (), private: bool = False
+) -> None:
     """Write a table as CSV, atomically; an undefined value is an empty cell.
 
     Text that a spreadsheet would take for a formula gets an apostrophe in front, which `read_rows` takes away. Lone
     surrogates, which an id may contain but a file cannot, become question marks. If all ``columns`` are given, the
-    rows are written as they come, and not held in memory.
+    rows are written as they come, and not held in memory. For ``private``, see `whole`.
     """
     rows = rows if columns else list(rows)
     names = columns or list(dict.fromkeys(name for row in rows for name in row))
-    with whole(path) as temporary, open(temporary, "w", newline="", encoding="utf-8", errors="replace") as file:
+    with whole(path, private) as new, open(new, "w", newline="", encoding="utf-8", errors="replace") as file:
         writer = csv.writer(file)
         writer.writerow(map(_cell, names))
         writer.writerows([_cell(row.get(name)) for name in names] for row in rows)
-
-
-def write_paths(folder: Path, paths: Mapping[str, str]) -> str:
-    """Add to the user's own table of the file behind each pseudonym; return the line that tells the user of it."""
-    table = folder / "paths.csv"
-    earlier = [row for row in read_rows(table) if row.get("case_id") not in paths] if table.exists() else []
-    write_rows(table, [*earlier, *({"case_id": name, "path": path} for name, path in paths.items())])
-    return f"private  {table} lists the file behind each pseudonym: remove it before you share the folder"
 
 
 _FORMULA = re.compile(r"'*[=+\-@\t\r]")

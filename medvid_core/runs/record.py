@@ -58,7 +58,8 @@ class Run:
         if new or not (self.directory / StoredRun.SPLITS).is_file():
             write_json(self.directory / StoredRun.SPLITS, splits)
         if new or not (self.directory / StoredRun.IDENTITIES).is_file():  # nobody reads it, and indenting is slow
-            with whole(self.directory / StoredRun.IDENTITIES) as path, open(path, "w", encoding="utf-8") as file:
+            identities_file = self.directory / StoredRun.IDENTITIES
+            with whole(identities_file, private=True) as path, open(path, "w", encoding="utf-8") as file:
                 file.writelines(identities)
                 file.write("\n")
 

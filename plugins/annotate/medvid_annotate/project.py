@@ -11,7 +11,7 @@ from itertools import repeat
 from pathlib import Path
 from typing import Any, Literal
 
-from medvid.cohort import CaseFiles
+from medvid.cohort import CaseFiles, write_paths
 from medvid.system import hash_of
 from medvid_annotate.classes import add_class, limit_drawings
 from medvid_annotate.drawings import Drawing, Size
@@ -27,7 +27,7 @@ from medvid_annotate.tracking import Found, Frames, follow, pass_length, read_st
 from medvid_core.arrays import Array
 from medvid_core.data import Case, image_size, read_images
 from medvid_core.errors import DataError, StoppedError, did_you_mean
-from medvid_core.io import NoLocksError, locked, write_paths
+from medvid_core.io import NoLocksError, locked
 
 Origin = Literal["drawn", "model-labelled", "unlabelled"]
 Watcher = Callable[[int, int, dict[int, Array]], object]

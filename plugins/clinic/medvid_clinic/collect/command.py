@@ -83,12 +83,12 @@ def run(arguments: argparse.Namespace) -> None:
         slices = find_slices(root, records, "other" in arguments.include, progress)
     files = studies.judge(records, arguments.include, listed, slices)
     rows, notes = tables.manifest_rows(files, root, out.parent, labels)
-    write_rows(listing, tables.file_rows(files))
+    write_rows(listing, tables.file_rows(files), private=True)
     print(printable("\n".join(summary.counts(files, rows))))
     if not rows:
         raise DataError(f"No cine can be used; {listing} says why. To try other options, add --overwrite.")
-    write_rows(out, rows)
+    write_rows(out, rows, private=True)
     columns = list(labels.columns) if labels else []
     lines = [*summary.coverage(rows, columns), *(f"note     {note}" for note in (*notes, *studies.remarks(files)))]
-    lines.append(f"wrote    {out} and {listing}; their paths may name patients, so keep both private")
+    lines.append(f"wrote    {out} and {listing}; their paths may name patients, so only you can read them")
     print(printable("\n".join([*lines, *summary.next_steps(root, out, rows, columns)])))

@@ -135,7 +135,7 @@ def save(made: Dataset, path: Path) -> None:
         scheme = item(CodingSchemeDesignator=SCHEME, CodingSchemeName="Names from the model's training data")
         made.CodingSchemeIdentificationSequence = [scheme]
     path.parent.mkdir(parents=True, exist_ok=True)
-    with whole(path) as temporary:
+    with whole(path, private=True) as temporary:
         made.save_as(temporary, enforce_file_format=True)
 
 

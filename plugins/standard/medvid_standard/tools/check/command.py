@@ -22,10 +22,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data check``."""
+    from medvid.cohort import write_paths
     from medvid.settings import check_words
     from medvid.system import safe_names
     from medvid_core.errors import DataError
-    from medvid_core.io import remove_abandoned, write_paths
+    from medvid_core.io import remove_abandoned
     from medvid_core.runtime import Progress
     from medvid_standard.tools.check.look import check_data
     from medvid_standard.tools.check.page import is_of_other_data, lines, write_findings
