@@ -181,7 +181,7 @@ def _recognised(models: Sequence[ModelSpec], given: Path) -> Weights | None:
 
 def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Mapping[str, Any]) -> Found:
     """Describe a file that medvid wrote: it brings its settings, and the terms of the weights that it started from."""
-    info = ModelInfo.from_dict(header["model"])
+    info = ModelInfo.from_header(header)
     theirs = info.spec
     weights = info.as_weights(theirs, file.name)
     ours = theirs if theirs in models else models[0]

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.settings.launcher import LAUNCHER, launcher_settings
-from medvid.settings.parsing import is_complete, parse_overrides, read_config_file
+from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid_core.config.settings import AUGMENT_PRESETS, AugmentConfig, check_setting
 from medvid_core.errors import ConfigError
 from medvid_core.specs import Settings
@@ -82,14 +82,5 @@ def user_layers(overrides: Sequence[str], config_file: Path | None) -> Layers:
             "values in the file override every preset. Set the values you mean, or leave --config out."
         )
     user.add(words, "command line")
-    if config_file is not None and not user.get("dataset.mask_empty") and _predates_mask_empty(config_file):
-        user.add({"dataset.mask_empty": "absent_in_images"}, str(config_file))
     check_setting(isinstance(user.get("dataset.root"), str | None), "dataset.root", user.get("dataset.root"), "a path")
     return user
-
-
-def _predates_mask_empty(config_file: Path) -> bool:
-    """Whether this is a run of version 0.1.0 with sparse masks, in which an empty image file was labelled."""
-    written = read_config_file(config_file)
-    sparse = written.get("dataset.name") == "manifest" and written.get("dataset.mask_sparse") is True
-    return sparse and "dataset.mask_empty" not in written and is_complete(config_file)

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 
 import yaml
 
+from medvid.settings._stored import upgrade_config
 from medvid.settings._words import as_plain, as_word
 from medvid.settings._yaml import parse_yaml
 from medvid_core import remedies
@@ -95,7 +96,7 @@ def read_config_file(path: Path) -> dict[str, Any]:
     """Read a YAML configuration file as dotted settings; a run's own file keeps the defaults of its time.
 
     Raises:
-        ConfigError: the file is absent, not YAML, not a mapping, or holds an interpolation.
+        ConfigError: the file is absent, not YAML, not a mapping, of a later release, or holds an interpolation.
     """
     try:
         loaded, marked = parse_yaml(_decode(path.read_bytes()))
@@ -122,24 +123,10 @@ def read_config_file(path: Path) -> dict[str, Any]:
             if settings.setdefault(key, value) is not value and settings[key] != value:
                 raise ConfigError(f"Remove one: {path} sets {key} twice, to {settings[key]!r} and to {value!r}.")
     _refuse_interpolation(settings, str(path), marked)
-    if settings.keys() >= TOP_LEVEL.keys() and settings.keys() & {"dataset.frame_classes", "dataset.untagged"}:
-        settings.setdefault("dataset.unmarked", "unknown")  # stored before this setting existed
-    if settings.keys() >= TOP_LEVEL.keys() and "train.lesions" not in settings:  # stored by 0.6.0 or earlier
-        settings["train.lesions"] = []
-        if settings.get("dataset.name") in ("annotations", "class-folders"):
-            settings.setdefault("dataset.stills", False)
-    is_before_methods = settings.keys() >= TOP_LEVEL.keys() and "train.method" not in settings  # 0.7.0 or earlier
-    if is_before_methods and settings.get("dataset.stills", False) is None:
-        settings["dataset.stills"] = "by-name"
-    if StoredRun(path.parent).is_run:
-        settings.setdefault("clip.blend", "mean")  # a run from before this setting existed
-        settings.setdefault("clip.black_out", False)
-        settings.setdefault("clip.adapt", False)
-        settings.setdefault("study.pool", "none")
-    else:
+    if not StoredRun(path.parent).is_run:
         for key, value in settings.items():
             check_text(key, value, str(path))
-    return with_types(settings, SECTIONS)
+    return with_types(upgrade_config(settings, path), SECTIONS)
 
 
 def _decode(content: bytes) -> str:

@@ -11,6 +11,7 @@ from medvid.cohort.fingerprints import fingerprint, fingerprint_test, recordings
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.settings._method import describe_method, summarise_method
+from medvid.settings._stored import format_config
 from medvid.system.environment import describe_environment, get_command_line, now
 from medvid.system.nvidia import card_lines
 from medvid.training.advice import on_data
@@ -31,7 +32,7 @@ def write_first_record(session: Session, is_new: bool) -> None:
     unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
     omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
     others = unlabelled | ({"omitted": sorted(data.omitted)} if omitted else {})
-    run.begin(config.to_yaml(), parts | others, _list_identities(session), is_new)
+    run.begin(format_config(config), parts | others, _list_identities(session), is_new)
     parameters = list(session.network.parameters())
     by_model, masks = count_masks(data.splits["train"])
     method = run.record.get("method") or describe_method(session.composed)

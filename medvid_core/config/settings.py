@@ -9,7 +9,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from medvid_core.config.yaml_text import to_yaml
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.specs import NoSettings, Settings
 
@@ -663,10 +662,6 @@ class RunConfig:
                 plain[item.name] = dataclasses.asdict(value) if item.name in SECTIONS else value
         plain["dataset"]["root"] = plain.pop("data_root")
         return typing.cast("dict[str, Any]", with_lists(plain))
-
-    def to_yaml(self) -> str:
-        """Return the YAML text written to a run's ``config.yaml``."""
-        return to_yaml(self.to_dict())
 
 
 SECTIONS: Mapping[str, type] = {

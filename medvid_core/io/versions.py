@@ -15,7 +15,7 @@ Migration = Callable[[dict[str, Any], dict[str, Any]], None]
 """Changes a header and its tensors, in place, into those of the next version. Most readers have no tensors to give."""
 
 MIGRATIONS: Mapping[str, dict[int, Migration]] = {
-    name: {} for name in ("checkpoint", "run", "shards", "published", "annotated")
+    name: {} for name in ("checkpoint", "settings", "run", "shards", "published", "annotated")
 }
 """Format → version → how it becomes the next. A version that only added optional entries needs none."""
 

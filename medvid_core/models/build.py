@@ -104,17 +104,13 @@ def planned(
     given = {**(weights.settings if weights else {}), **{f"model.{key}": value for key, value in config.items()}}
     settings |= {**derive_settings(spec, settings | given), **given}
     own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
+    built = build_section(spec.config, "model", own)
     return ModelInfo(
         name=provided.full_name,
         version=provided.version,
-        config=own,
+        config=dataclasses.asdict(built),
         outputs=outputs,
-        clip=input_of(
-            spec,
-            build_section(spec.config, "model", own),
-            settings.get("clip.mean", ()),
-            settings.get("clip.std", ()),
-        ),
+        clip=input_of(spec, built, settings.get("clip.mean", ()), settings.get("clip.std", ())),
         frames=settings.get("clip.frames", spec.clip.frames),
         size=tuple(settings.get("clip.size", spec.clip.size)),
         stride=settings.get("clip.stride", 1),

@@ -10,10 +10,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from medvid_core import plugins
-from medvid_core.config.resolved import ResolvedConfig, derive_settings
+from medvid_core.config import earlier
+from medvid_core.config.resolved import derive_settings
 from medvid_core.config.settings import ClipConfig
+from medvid_core.config.values import flatten
 from medvid_core.errors import CheckpointError
 from medvid_core.io.json import restored
+from medvid_core.io.versions import upgraded
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, Weights, resolve
 from medvid_core.tasks import task_of
 
@@ -41,6 +44,9 @@ OF_TRAINING = (
     *OF_ANSWERS,
 )
 """Fields of `ModelInfo` about its training. A file has them under ``training``, which older versions ignore."""
+
+_SETTINGS = {"model": "config", "preprocess": "preprocess"}
+"""Section of the settings → the field of `ModelInfo` that holds it."""
 
 USUAL_FPS = 25.0
 """Assumed where no file states a frame rate."""
@@ -144,6 +150,7 @@ class ModelInfo:
         agreement: by measurement in its masks, the number of other ``patients`` on whom it was checked, its ``bias``,
             and the ``margin`` of that at 95 %: in points of an ejection fraction, and otherwise in percent.
             ``most_patients`` are those of an earlier, larger check.
+        added_settings: the dotted keys that its file lacked, and that have the defaults of release 0.8.0.
     """
 
     name: str
@@ -177,6 +184,7 @@ class ModelInfo:
     lesions: Mapping[str, float] = field(default_factory=dict, kw_only=True)
     shrinkage: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     agreement: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
+    added_settings: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
     @property
     def spec(self) -> ModelSpec:
@@ -254,14 +262,17 @@ class ModelInfo:
         """Return all that determines the network and its clips, as plain data."""
         data = {name: value for name, value in dataclasses.asdict(self).items() if name not in OF_TRAINING}
         data["outputs"] = tuple(output.to_dict() for output in self.outputs)
-        # Stored predictions name their model by a hash of this, so later fields count only if they are set.
+        # Stored predictions name their model by a hash of this, so what came later counts only if it was stored.
+        for section, _, name in (key.partition(".") for key in data.pop("added_settings")):
+            data[_SETTINGS[section]].pop(name, None)
         return {name: value for name, value in data.items() if value or name not in ("windows", "rate", "shrinkage")}
 
     def to_header(self) -> dict[str, Any]:
         """Return the entries of a model file's header that describe the model."""
         training = {name: value for name in OF_TRAINING if (value := getattr(self, name))}
         training |= {"depends_on_position": False} if self.depends_on_position is False else {}
-        return {"model": self.to_dict()} | ({"training": training} if training else {})
+        header = {"model": dataclasses.replace(self, added_settings=()).to_dict(), "settings_format": earlier.FORMAT}
+        return header | ({"training": training} if training else {})
 
     @staticmethod
     def from_header(header: Mapping[str, Any]) -> ModelInfo:
@@ -269,9 +280,17 @@ class ModelInfo:
         training = header.get("training", {})
         if not isinstance(training, Mapping):
             raise CheckpointError("The model file's description of its training is damaged.")
-        return ModelInfo.from_dict(
-            {**header["model"], **{key: training[key] for key in OF_TRAINING if key in training}}
-        )
+        info = ModelInfo.from_dict(header["model"] | {key: training[key] for key in OF_TRAINING if key in training})
+        if "settings_format" in header:
+            upgraded("settings", {"format": header["settings_format"]}, earlier.FORMAT, "The model", CheckpointError)
+            return info
+        stored = flatten({"model": {"name": info.name, **info.config}, "preprocess": info.preprocess})
+        added = earlier.list_missing_settings(stored)
+        completed: dict[str, Any] = {field_name: dict(getattr(info, field_name)) for field_name in _SETTINGS.values()}
+        for key, value in added.items():
+            section, _, name = key.partition(".")
+            completed[_SETTINGS[section]][name] = value
+        return dataclasses.replace(info, added_settings=tuple(added), **completed)
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> ModelInfo:
@@ -313,8 +332,3 @@ def terms_of(weights: Weights | None) -> dict[str, str]:
         return {}
     datasets = " ".join(weights.datasets)
     return {"name": weights.name, "terms": weights.terms, "trained_on": weights.trained_on, "datasets": datasets}
-
-
-def input_spec(composed: ResolvedConfig) -> ClipSpec:
-    """Return `ResolvedConfig.input_spec`."""
-    return composed.input_spec

@@ -22,8 +22,8 @@ READERS = {
 
 
 def test_every_format_is_tested():
-    """The folder of ``annotate`` is not in the first release, and its versions are tested beside its package."""
-    assert set(formats.MIGRATIONS) == {*READERS, "annotated"}
+    """The first release had no folder of ``annotate`` and no format of settings, so these have tests of their own."""
+    assert set(formats.MIGRATIONS) == {*READERS, "annotated", "settings"}
 
 
 @pytest.mark.parametrize("name", READERS)

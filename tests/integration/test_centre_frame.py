@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from medvid import open_dataset
+from medvid.settings._stored import format_config
 from medvid.settings.composition import compose
 from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.config.settings import ClipConfig
@@ -59,7 +60,9 @@ def test_a_run_that_began_before_there_was_a_choice_goes_on_with_the_mean(tmp_pa
     """What its preset would give it now is not for it; a file that is no run's leaves it to the preset."""
     file = tmp_path / "config.yaml"
     file.write_text(
-        compose(registry(), "vivim", None, ["preset=full"]).config.to_yaml().replace("  blend: centre\n", "")
+        format_config(compose(registry(), "vivim", None, ["preset=full"]).config)
+        .replace("  blend: centre\n", "")
+        .removeprefix("format: 1\n")
     )
     assert "blend" not in file.read_text("utf-8")
     assert compose(registry(), config_file=file).config.clip.blend == "centre"

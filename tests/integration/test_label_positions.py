@@ -13,6 +13,7 @@ from torch import nn
 
 import medvid as api
 from medvid.prediction._positions import LIMIT, measure_disagreement
+from medvid.settings._stored import format_config
 from medvid.settings.composition import compose
 from medvid.training._epoch import training_items
 from medvid_core.config.settings import AugmentConfig, ClipConfig
@@ -206,7 +207,9 @@ def test_only_named_presets_and_stored_configurations_keep_their_clips(tmp_path)
         return compose(registry(), "vivim", overrides=words, **more).config
 
     stored = tmp_path / "config.yaml"
-    stored.write_text(compose_config().to_yaml().replace("  balance_positions: true\n", ""))
+    stored.write_text(
+        format_config(compose_config()).replace("  balance_positions: true\n", "").removeprefix("format: 1\n")
+    )
     assert compose_config().clip.balance_positions
     assert compose_config("preset=auto", plan=Plan()).clip.balance_positions
     assert not compose_config("preset=small").clip.balance_positions

@@ -16,7 +16,6 @@ from medvid.testing.parity import compare, fixture_file, part, print_table, read
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import window
-from medvid_core.models.info import input_spec
 from medvid_core.plugins import registry
 from medvid_core.weights import read_state
 from medvid_encoders import answers
@@ -247,7 +246,7 @@ def as_in_a_run(images, *words):
         case = Case(
             case_id="a", group_id="a", frames=len(images), streams={"video": Source(reader="frames", paths=paths)}
         )
-        plan = ClipPlan(config.clip, input_spec(composed), framing=of_probe(config.model.config))
+        plan = ClipPlan(config.clip, composed.input_spec, framing=of_probe(config.model.config))
         video = load_sample(case, *window(0, len(images), config.clip), plan)["video"]
     video = video.flip(1) if design.bgr else video
     return video.transpose(0, 1), (

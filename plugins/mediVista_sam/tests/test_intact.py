@@ -15,6 +15,7 @@ from torch import nn
 
 from medvid.cli.main import main
 from medvid.hub.published import find
+from medvid.settings._stored import format_config
 from medvid.settings.composition import compose
 from medvid.testing.conformance import model as conformance
 from medvid.testing.samples import ModelUnderTest
@@ -139,7 +140,7 @@ def test_which_wiring_a_command_gets(weights, words, wiring, tmp_path):
     config = compose(plugins.registry(), "medivista-sam", None, words, None, WEIGHTS.get(weights)).config
     assert config.model.config.wiring == wiring
     assert config.train.trainable == ("adapters" if wiring == "sam" else "all")
-    (tmp_path / "config.yaml").write_text(config.to_yaml())
+    (tmp_path / "config.yaml").write_text(format_config(config))
     again = compose(plugins.registry(), None, None, (), tmp_path / "config.yaml", WEIGHTS.get(weights))
     assert again.config.model.config == config.model.config
 

@@ -10,6 +10,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from omegaconf import OmegaConf
 
+from medvid.settings._stored import format_config
 from medvid.settings.composition import compose
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid_core.config.settings import AugmentConfig
@@ -121,7 +122,7 @@ def test_factors_of_the_learning_rate_are_one_setting(tmp_path):
     assert line == "optimizer.lr_scale={'frames.encoder': 0.5, '*.bias': 2.0}"
     assert composed(line).config == result.config
     file = tmp_path / "config.yaml"
-    file.write_text(result.config.to_yaml())
+    file.write_text(format_config(result.config))
     assert composed(file=file).config == result.config
     other = composed("optimizer={lr: 1e-3, lr_scale: {heads: 3}}", file=file).config.optimizer
     assert (other.lr, other.lr_scale) == (1e-3, {"heads": 3.0})
@@ -420,7 +421,7 @@ def test_class_names_stay_as_typed(tmp_path, names):
     first = composed(file=file)
     assert list(first.config.dataset.config.classes) == names.split(",")
     assert f"dataset.classes=[{names}] " in first.explain()
-    file.write_text(first.config.to_yaml())
+    file.write_text(format_config(first.config))
     assert composed(file=file).config == first.config
 
 
@@ -439,7 +440,7 @@ def test_config_yaml_reads_back_equal(tmp_path):
     words = ["train.precision=no", "optimizer.lr=3e-5", "train.max_steps=7", "metrics=[mae,dice]", "loss=dice"]
     first = composed(*words, "dataset.vendor=borea", "dataset.cases=3").config
     file = tmp_path / "config.yaml"
-    file.write_text(first.to_yaml())
+    file.write_text(format_config(first))
     again = compose(registry(), None, None, [], file)
     assert again.config == first
     assert set(again.origins.values()) == {str(file)}
@@ -449,7 +450,7 @@ def test_config_yaml_reads_back_equal(tmp_path):
 def test_config_of_one_data_set_serves_another(tmp_path, vtus):
     """--data with a stored configuration: settings of the old data set are left behind, the rest holds."""
     file = tmp_path / "config.yaml"
-    file.write_text(composed("dataset.cases=3", "train.epochs=3").config.to_yaml())
+    file.write_text(format_config(composed("dataset.cases=3", "train.epochs=3").config))
     result = composed(file=file, data=str(vtus()))
     assert (result.config.dataset.name, result.config.train.epochs) == ("vtus", 3)
 
@@ -461,7 +462,7 @@ def test_every_preset_of_every_installed_model_is_valid_and_round_trips(model, t
     for preset in spec.presets:
         first = composed(f"preset={preset}", model=model).config
         file = tmp_path / f"{preset}.yaml"
-        file.write_text(first.to_yaml())
+        file.write_text(format_config(first))
         assert compose(registry(), None, None, [], file).config == first
         for name in first.metrics if first.metrics != ("auto",) else ():
             assert isinstance(registry().find("metric", name).spec, MetricSpec)
@@ -489,7 +490,7 @@ def test_any_value_of_any_key_is_taken_or_refused_in_words(key, text):
     for value in flatten(config.to_dict()).values():
         assert "${" not in str(value)
         assert not isinstance(value, float) or not math.isnan(value)
-    back = OmegaConf.to_container(OmegaConf.create(config.to_yaml()))
+    back = OmegaConf.to_container(OmegaConf.create(format_config(config)))
     assert back == config.to_dict()
 
 
@@ -501,7 +502,7 @@ def test_paths_with_spaces_and_umlauts(tmp_path, vtus):
     config = composed(data=str(odd)).config
     assert config.data_root == str(odd.resolve())
     file = tmp_path / "config.yaml"
-    file.write_text(config.to_yaml(), encoding="utf-8")
+    file.write_text(format_config(config), encoding="utf-8")
     assert Path(compose(registry(), None, None, [], file).config.data_root) == odd.resolve()
 
 
@@ -517,7 +518,7 @@ def test_a_name_that_two_plugins_offer_stays_qualified(layered):
 def test_a_preset_cannot_be_laid_over_a_file_made_with_another(tmp_path):
     """The file's values outrank presets: the run would bear the name of a preset it does not have."""
     file = tmp_path / "config.yaml"
-    file.write_text(composed("preset=tiny").config.to_yaml())
+    file.write_text(format_config(composed("preset=tiny").config))
     assert refusal("preset=full", model=None, file=file) == (
         f"preset=full has no effect with {file}, which was made with preset 'tiny': the values in the file override "
         "every preset. Set the values you mean, or leave --config out."
@@ -589,7 +590,7 @@ def test_a_run_with_a_preset_of_augmentation_is_read_back(tmp_path):
     """The file names every value; another preset typed over it replaces them."""
     one = composed("augment.preset=heavy", "augment.gamma=0.7")
     path = tmp_path / "config.yaml"
-    path.write_text(one.config.to_yaml())
+    path.write_text(format_config(one.config))
     assert compose(registry(), config_file=path).config.augment == one.config.augment
     other = compose(registry(), config_file=path, overrides=["augment.preset=light"]).config.augment
     assert other == composed("augment.preset=light").config.augment

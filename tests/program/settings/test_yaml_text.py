@@ -4,14 +4,15 @@ import shlex
 
 import pytest
 
+from medvid.settings._stored import format_config
 from medvid.settings._words import as_word
 from medvid.settings._yaml import parse_yaml
+from medvid.settings._yaml_writing import to_yaml
 from medvid.settings.composition import compose
 from medvid.settings.parsing import parse_overrides, read_config_file
 from medvid_core import limits
 from medvid_core.config import format_value
 from medvid_core.config.sections import build_section
-from medvid_core.config.yaml_text import to_yaml
 from medvid_core.errors import ConfigError, quoted
 from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
@@ -81,7 +82,7 @@ def test_names_and_paths_survive_a_stored_configuration(tmp_path):
     words = ["dataset=manifest", as_word("dataset.classes", NAMES), f"cache={root / 'new'}"]
     config = compose(registry(), "cnn", str(root), words).config
     assert list(config.dataset.config.classes) == NAMES
-    (tmp_path / "config.yaml").write_text(config.to_yaml(), "utf-8")
+    (tmp_path / "config.yaml").write_text(format_config(config), "utf-8")
     root.rmdir()
     assert compose(registry(), config_file=tmp_path / "config.yaml").config == config
 

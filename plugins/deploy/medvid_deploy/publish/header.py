@@ -79,6 +79,7 @@ def public(info: ModelInfo, stated: Settings, origin: Mapping[str, str]) -> Mode
         "preprocess": preprocess,
         "fps": tuple(float(f"{rate:.2g}") for rate in info.fps),  # an exact rate tells one recording from all others
         "form": info.form,
+        "added_settings": (),
         "pooling": {k: v for k, v in info.pooling.items() if k in ("pool", "views", "top", "features", "fitted")},
         "weights": dict(origin),
         "calibration": tuple(map(_counted_only, info.calibration)),

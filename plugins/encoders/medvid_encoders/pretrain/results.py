@@ -21,7 +21,7 @@ def write_results(scored: Scored) -> None:
     if not isinstance(model, MaskedAutoencoder):
         return
     weights, picture = scored.folder / "encoder.safetensors", scored.folder / "reconstruction.webp"
-    header = {"kind": "encoder", "model": describe(model).to_dict()}
+    header = {"kind": "encoder", **describe(model).to_header()}
     checkpoint.write(weights, model.encoder.network.state_dict(), header)
     damaged = {row["case_id"] for row in scored.rows if "problem" in row}
     cases = [case for case in scored.cases if case.case_id not in damaged][:SHOWN]

@@ -119,7 +119,7 @@ def read_finished(directory: Path) -> FinishedRun:
         record=run.record,
         settings=read_settings(run.path),
         splits=run.splits,
-        info=ModelInfo.from_dict(header["model"]),
+        info=ModelInfo.from_header(header),
         rows=rows,
     )
 

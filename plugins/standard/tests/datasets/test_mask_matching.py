@@ -14,6 +14,7 @@ from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import DeflatedExplicitVRLittleEndian, ExplicitVRLittleEndian, generate_uid
 
 from medvid.cohort.index import open_data
+from medvid.settings._stored import format_config
 from medvid.settings.composition import compose
 from medvid.system._hashes import hash_of
 from medvid_core import limits
@@ -521,14 +522,16 @@ def test_stored_runs_keep_their_empty_images_and_the_header_counts_masks(tmp_pat
             save(tmp_path / f"{name}/{frame}.png", noise(*SIZE))
             save(tmp_path / f"{name}_m/{frame}.png", 255 * np.uint8(mask > 0))
     opened(tmp_path, *(f"{name},{name}_m" for name in "abcdef"))
-    written = compose(registry(), "unet", str(tmp_path), ["dataset.mask_sparse=true", "preset=tiny"]).config.to_yaml()
+    written = format_config(
+        compose(registry(), "unet", str(tmp_path), ["dataset.mask_sparse=true", "preset=tiny"]).config
+    )
 
     def notes(text, *settings):
         (tmp_path / "config.yaml").write_text(text)
         return open_data(compose(registry(), overrides=settings, config_file=tmp_path / "config.yaml")).notes
 
     assert notes(written)[-1] == "12 of 30 frames have masks; the others are unlabelled"
-    earlier = re.sub(r" *mask_(empty|first_frame):.*\n", "", written)
+    earlier = re.sub(r" *(mask_empty|mask_first_frame|format):.*\n", "", written)
     assert notes(earlier)[-1].startswith("18 of 30 masks are empty")
     assert notes(earlier, "dataset.mask_empty=unlabelled") == notes(written)
 

@@ -1,0 +1,55 @@
+"""Write a run's ``config.yaml``, and bring one of an earlier release up to date."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from medvid.settings._yaml_writing import to_yaml
+from medvid_core.config.earlier import FORMAT, list_missing_settings
+from medvid_core.config.settings import TOP_LEVEL, RunConfig
+from medvid_core.errors import ConfigError
+from medvid_core.io.versions import upgraded
+from medvid_core.runs.stored import StoredRun
+
+_BEFORE_IN_RUNS = {"clip.blend": "mean", "clip.black_out": False, "clip.adapt": False, "study.pool": "none"}
+"""What a run did before these settings existed. A copy of its file outside its folder starts a new run without them."""
+
+
+def format_config(config: RunConfig) -> str:
+    """Return the text of a run's ``config.yaml``."""
+    return to_yaml({"format": FORMAT, **config.to_dict()})
+
+
+def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
+    """Return the dotted settings of a file without its ``format``, and with what an earlier release left unsaid.
+
+    Raises:
+        ConfigError: a later release has written the file.
+    """
+    if "format" in settings:
+        current = upgraded("settings", settings, FORMAT, path, ConfigError)
+        del current["format"]
+        return current
+    if StoredRun(path.parent).is_run:
+        settings = settings | {key: value for key, value in _BEFORE_IN_RUNS.items() if key not in settings}
+    if not settings.keys() >= TOP_LEVEL.keys():  # written by hand
+        return settings
+    return settings | list_missing_settings(settings) | _list_earlier_readings(settings)
+
+
+def _list_earlier_readings(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings with which the data are read as by a release before 0.8.0, which its keys reveal."""
+    layout = stored.get("dataset.name")
+    readings: dict[str, Any] = {}
+    if layout == "manifest" and stored.get("dataset.mask_sparse") is True and "dataset.mask_empty" not in stored:
+        readings["dataset.mask_empty"] = "absent_in_images"  # 0.1.0
+    if stored.keys() & {"dataset.frame_classes", "dataset.untagged"} and "dataset.unmarked" not in stored:
+        readings["dataset.unmarked"] = "unknown"  # up to 0.5.0
+    if "train.lesions" not in stored:  # up to 0.6.0
+        readings["train.lesions"] = []
+        if layout in ("annotations", "class-folders") and "dataset.stills" not in stored:
+            readings["dataset.stills"] = False
+    if "train.method" not in stored and stored.get("dataset.stills", False) is None:  # 0.7.0
+        readings["dataset.stills"] = "by-name"
+    return readings
