@@ -24,19 +24,15 @@ And where to look for the rest:
 - ``models/`` builds, saves and loads models, and ``weights.py`` reads the weights of others.
 - ``runs/`` reads and writes the folder of a run, and ``io/`` has atomic files, JSON, CSV and safetensors.
 - ``runtime/`` deals with processes, progress and requests to stop.
-- ``_moved.py`` keeps the import paths of earlier releases working, and ``_moved.toml`` lists them.
 """
 
 from __future__ import annotations
 
 import getpass
 import os
-import sys
 import warnings
 
 import lazy_loader
-
-from medvid_core import _moved
 
 __version__ = "0.8.0"
 
@@ -53,6 +49,3 @@ os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")
 warnings.filterwarnings("ignore", "IProgress not found", module="tqdm")
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)
-
-_moved.install()
-_moved.forward_exports(sys.modules[__name__])

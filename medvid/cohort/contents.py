@@ -18,7 +18,6 @@ from typing import Any, TypeVar
 import numpy as np
 
 from medvid.system._hashes import hash_of, reader_name
-from medvid_core._moved import released_names
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.loader import read_case_masks
@@ -38,7 +37,6 @@ _FRAMES_AT_ONCE = 32
 _THREADS = 8
 
 
-@released_names(listed="build_importer")
 @dataclass(frozen=True)
 class Content:
     """The classes that one case holds.
@@ -155,7 +153,6 @@ def _build_class_adder(masks: OutputSpec) -> Callable[..., frozenset[str]]:
     return add_classes
 
 
-@released_names(contents="scan")
 class MaskScanner:
     """Finds the content of cases, and reads only the masks that have not been scanned before.
 

@@ -12,13 +12,11 @@ from medvid.training._options import TrainingOptions
 from medvid.training._planner import Planner
 from medvid.training._weights import PlanAndWeights
 from medvid_core import plugins
-from medvid_core._moved import released_names
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.errors import printable
 from medvid_core.runtime.progress import Progress
 
 
-@released_names(outset="plan_and_fetch")
 @dataclass(frozen=True, kw_only=True)
 class TrainingRequest(TrainingOptions):
     """A training as the user asks for it. Each field is the option of ``medvid-run train`` with its name."""

@@ -28,7 +28,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid_core._moved import released_names
 from medvid_core.arrays import Bools, Integers
 from medvid_core.config.settings import AugmentConfig, ClipConfig
 from medvid_core.data import geometry
@@ -101,7 +100,6 @@ def load_sample(
 # -- How clips are made ------------------------------------------------------------------------------------------------
 
 
-@released_names(of="adapt_to")
 @dataclass(frozen=True)
 class ClipPlan:
     """How the frames of a video become a model's input.
@@ -227,7 +225,6 @@ class FrameCache(Protocol):
         """Return a message for the user that was not returned before, such as that the cache is full, or ``""``."""
 
 
-@released_names(of="from_config")
 @dataclass(frozen=True)
 class Augmentation:
     """The random changes of a training clip.

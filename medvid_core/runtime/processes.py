@@ -17,8 +17,6 @@ import torch
 from accelerate.utils import GradientAccumulationPlugin
 from torch import distributed
 
-from medvid_core._moved import released_names
-
 T = TypeVar("T")
 
 PATIENCE = datetime.timedelta(days=7)
@@ -42,7 +40,6 @@ def leave_groups() -> None:
         distributed.destroy_process_group()
 
 
-@released_names(largest="reduce_max", of_everyone="gather_objects")
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
     """Accelerate's interface, with patient waiting. It neither accumulates nor compiles: medvid's settings do."""
 

@@ -22,7 +22,6 @@ import torch
 from accelerate.utils import DistributedDataParallelKwargs
 from torch import Tensor, distributed, nn
 
-from medvid_core._moved import released_names
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import RunConfig
 from medvid_core.data.cases import Case
@@ -75,13 +74,6 @@ class State:
     unavailable: tuple[str, ...] = ()
 
 
-@released_names(
-    evaluated="scored_network",
-    training_clips="training_clip_plan",
-    training_set="build_dataset",
-    reported="reported_split",
-    studies="list_cases_to_score",
-)
 @dataclass
 class Session:
     """Everything that belongs to one training. Each process has a session of its own.
@@ -248,9 +240,6 @@ class Session:
         return self.registry.get(MetricSpec, name).higher_is_better
 
 
-@released_names(
-    batch_size="choose_batch_size", whole="gather_weights", save_now="should_save", to_save="gather_checkpoint"
-)
 class Strategy:
     """How several processes train one network: by default, each holds all of it (DistributedDataParallel).
 

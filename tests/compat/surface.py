@@ -13,14 +13,17 @@ import inspect
 import json
 import lzma
 import pkgutil
+import re
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 from unittest import mock
 
 from medvid.cli import main
 from medvid_core import hookspecs, plugins, specs
 from medvid_core.config import settings as config
 
+ROOT = Path(main.__file__).parents[2]
 POSITIONAL = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
 NAMED = ("POSITIONAL_OR_KEYWORD", "KEYWORD_ONLY")
 REQUIRED, OPAQUE = "<required>", "<object>"
@@ -63,10 +66,6 @@ def is_public_module(name: str) -> bool:
     return not any(part.startswith("_") for part in name.split(".")) and not f"{name}.".startswith("medvid.template.")
 
 
-def _is_from_private_module(thing: object) -> bool:
-    return _ours(thing) and not is_public_module(thing.__module__)
-
-
 def _constants(module):
     """Return the names that the source of a module assigns to at its top level."""
     statements = ast.parse(inspect.getsource(module)).body
@@ -75,17 +74,25 @@ def _constants(module):
     return [node.id for node in names if isinstance(node.ctx, ast.Store) and node.id in vars(module)]
 
 
-def python_names():
-    """Yield ``module:name`` of all that a public module exports or defines, and ``module:Class.member``.
+def list_shown_words():
+    """Return the identifiers and dotted paths that the manual sets as code."""
+    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("plugins/*/README.md")]
+    code = " ".join(re.findall(r"```.*?```|`[^`\n]+`", "\n".join(page.read_text("utf-8") for page in pages), re.S))
+    return {*re.findall(r"\w+", code), *re.findall(r"\w+(?:\.\w+)+", code)}
 
-    The members of a class from a private module are listed under the public modules that export the class.
+
+def python_names():
+    """Yield ``module:name`` and ``module:Class.member`` of what the manual shows.
+
+    That is a name which a package exports, or a module that the manual names, if the manual has the name too.
     """
+    shown = list_shown_words()
     packages = sorted(
         {name.partition(".")[0] for name in sys.modules if _is_our_module(name)} | {"medvid", "medvid_scan"}
     )
     for package in map(importlib.import_module, packages):
-        below = (each.name for each in pkgutil.walk_packages(package.__path__, f"{package.__name__}."))
-        for name in (package.__name__, *below):
+        below = pkgutil.walk_packages(package.__path__, f"{package.__name__}.")
+        for name in (package.__name__, *(each.name for each in below if each.ispkg or each.name in shown)):
             if not is_public_module(name):
                 continue
             try:
@@ -93,13 +100,11 @@ def python_names():
             except ImportError:  # it needs an optional library
                 continue
             defined = [key for key, item in vars(module).items() if getattr(item, "__module__", "") == name]
-            for key in {*defined, *_constants(module), *vars(module).get("__all__", ())}:
+            for key in shown & {*defined, *_constants(module), *vars(module).get("__all__", ())}:
                 if not key.startswith("_"):
                     yield f"{name}:{key}"
-                    cls = getattr(module, key, None)
-                    if inspect.isclass(cls) and (key in defined or _is_from_private_module(cls)):
-                        members = [member for member in vars(cls) if not member.startswith("_")]
-                        yield from (f"{name}:{key}.{member}" for member in members if member != "model_config")
+                    if inspect.isclass(cls := getattr(module, key, None)) and _ours(cls):
+                        yield from (f"{name}:{key}.{member}" for member in shown & {*vars(cls)} if member[0] != "_")
 
 
 def python(names):

@@ -1,23 +1,21 @@
-"""Programs keep working: nothing that a release offered is gone or narrowed, and no named preset has changed."""
+"""A program that follows the manual keeps working: nothing is gone, narrowed or changed without its upgrade step."""
 
 import asyncio
 import json
 import lzma
+import re
 import runpy
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
-from medvid_core.specs import PLUGIN_API
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
 
 surface = SimpleNamespace(**runpy.run_path(str(Path(__file__).with_name("surface.py"))))
 RELEASES = sorted(Path(__file__).with_name("stored").glob("*.json.xz"))
 ROOT = Path(__file__).parents[2]
-NEW_PUBLIC_MODULES: set[str] = set()
-"""The modules and packages that are meant for users, and that no release has yet. Keep this list short."""
 ROUTES = {
     "GET": "/ /config /theme.css /favicon.ico /manifest.json /assets/a.js /static/a.js /svelte/a.js /gradio_api/info "
     "/gradio_api/upload_progress /gradio_api/queue/data /gradio_api/heartbeat/a",
@@ -30,65 +28,64 @@ def released(request):
     return json.loads(lzma.decompress(request.param.read_bytes()))
 
 
+def list_unexplained(section, released, now):
+    """Return the losses whose name the upgrade steps since the latest release do not mention."""
+    manual = (ROOT / "docs" / "upgrading.md").read_text("utf-8")
+    steps = manual.partition(f"## Upgrading to {RELEASES[-1].name.removesuffix('.json.xz')}")[0]
+    explained = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`[^`]+`", steps))))
+    losses = surface.losses(section, released.get(section, {}), now)
+    return [loss for loss in losses if find_lost_name(loss) not in explained]
+
+
+def find_lost_name(loss):
+    """Return the last part of the name that a loss is about: of a parameter, flag or key if it has one."""
+    entry, _, change = loss.rpartition(": ")
+    inner = re.match(r"(?:the default of )?(?!is gone|the default|no longer|can no)(\S+)", change)
+    return re.split(r"[.: /]", inner[1] if inner else entry)[-1]
+
+
+@pytest.mark.parametrize(
+    ("loss", "name"),
+    [
+        ("medvid:Predictor.load: is gone", "load"),
+        ("medvid:train: the default of out was 1, and is 2", "out"),
+        ("medvid:train: weights is gone", "weights"),
+        ("clip.frames: the default was 1, and is 2", "frames"),
+        ("model medvid-vivim/vivim: tiny: clip.size was 1, and is 2", "size"),
+        ("serve: --port is gone", "--port"),
+    ],
+)
+def test_a_loss_is_explained_under_its_own_name(loss, name):
+    assert find_lost_name(loss) == name
+
+
 def test_there_is_something_to_compare_with():
     assert RELEASES
     assert all(path.with_name(path.name.replace(".json", ".tar")).is_file() for path in RELEASES)
 
 
-def test_python_names_and_signatures(released):
-    """If this fails, keep the old name as an alias, and put new parameters last, with a default."""
-    losses = surface.losses("python", released["python"], surface.python(released["python"]))
-    then = [int(number) for number in released["names"]["plugin API"][-1].split(".")]
-    # This default is the current plugin API in every release.
-    expected = f"medvid_core.plugins:Provided: the default of api was {then}, and is {list(PLUGIN_API)}"
-    assert [loss for loss in losses if loss != expected] == []
-
-
-def test_new_modules_are_private_unless_they_are_listed() -> None:
-    names = {name for path in RELEASES for name in json.loads(lzma.decompress(path.read_bytes()))["python"]}
-    modules = {name.partition(":")[0] for name in names}
-    released = {module.rsplit(".", up)[0] for module in modules for up in range(module.count(".") + 1)}
-    present = {
-        ".".join(path.relative_to(package.parent).with_suffix("").parts).removesuffix(".__init__")
-        for package in (ROOT / "medvid", ROOT / "medvid_core", *ROOT.glob("plugins/*/medvid_*"))
-        for path in package.rglob("*.py")
-    }
-    new = set(filter(surface.is_public_module, present - released))
-    assert not new - NEW_PUBLIC_MODULES, "Begin these names with an underscore, or add them to NEW_PUBLIC_MODULES."
-    assert not NEW_PUBLIC_MODULES - new, "These modules are released or gone. Remove them from NEW_PUBLIC_MODULES."
-
-
-@pytest.mark.parametrize(
-    ("module", "is_public"),
-    [
-        ("medvid_core.data.extra_streams", True),
-        ("medvid.templates", True),
-        ("medvid_core.data._streams", False),
-        ("medvid_core._data.streams", False),
-        ("medvid.template.medvid_pulse", False),
-    ],
-)
-def test_a_leading_underscore_makes_a_module_or_package_private(module: str, is_public: bool) -> None:
-    assert surface.is_public_module(module) == is_public
+def test_the_python_names_and_signatures_that_the_manual_shows():
+    """If this fails, keep the name, and put new parameters last, with a default. Or add an upgrade step."""
+    latest = json.loads(lzma.decompress(RELEASES[-1].read_bytes()))
+    assert list_unexplained("python", latest, surface.python(latest["python"])) == []
 
 
 @pytest.mark.parametrize("section", ["names", "settings", "presets"])
 def test_what_the_core_and_its_plugins_declare(released, section):
-    """Stored configurations rely on defaults and presets: offer a better choice under a new name."""
-    assert surface.losses(section, released[section], surface.offered()[section]) == []
+    assert list_unexplained(section, released, surface.offered()[section]) == []
 
 
 def test_commands_and_flags(released):
-    assert surface.losses("commands", released["commands"], surface.commands()) == []
+    assert list_unexplained("commands", released, surface.commands()) == []
 
 
 def test_the_routes_of_the_api(released):
-    assert surface.losses("api routes", released.get("api routes", {}), surface.api_routes()) == []
+    assert list_unexplained("api routes", released, surface.api_routes()) == []
 
 
 def test_the_routes_of_annotate(released):
     pytest.importorskip("starlette")
-    assert surface.losses("annotate routes", released.get("annotate routes", {}), surface.annotate_routes()) == []
+    assert list_unexplained("annotate routes", released, surface.annotate_routes()) == []
 
 
 def test_the_routes_of_the_page_are_let_through(tmp_path):

@@ -7,6 +7,6 @@
 - ``pretrain/``: learning without labels; ``answers.py``: what EchoPrime and PanEcho answer by themselves
 """
 
-import medvid_core  # noqa: F401  (it serves the old import paths of this package too)
+import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)
 
 __version__ = "0.8.0"

@@ -1,5 +1,5 @@
 """MediViSTA-SAM (Kim et al., 2023 and 2025) as a medvid plugin, written anew from its published description."""
 
-import medvid_core  # noqa: F401  (it serves the old import paths of this package too)
+import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)
 
 __version__ = "0.8.0"

@@ -47,7 +47,6 @@ Common to all:
 - ``stats/`` computes statistics on arrays, and ``render/`` makes text, plots and videos. Neither knows of runs.
 - ``vocabulary.py`` and ``quantities.py`` know clinical names, units and ranges. ``limits.py`` limits sizes of inputs.
 - ``hosting.py`` serves a page to a browser, and ``janitor.py`` removes patients' pictures even after a kill.
-- ``_retired.py`` holds released functions that no command uses.
 
 Most additions can be a plugin of their own. To add one to this package, edit these places:
 
@@ -68,6 +67,6 @@ Most additions can be a plugin of their own. To add one to this package, edit th
 - For another name of a structure or a view, add it to ``_TABLE`` in ``vocabulary.py``.
 """
 
-import medvid_core  # noqa: F401  (it serves the old import paths of this package too)
+import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)
 
 __version__ = "0.8.0"

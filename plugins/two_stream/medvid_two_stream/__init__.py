@@ -2,4 +2,4 @@
 
 __version__ = "0.8.0"
 
-import medvid_core  # noqa: F401  (it serves the old import paths of this package too)
+import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)

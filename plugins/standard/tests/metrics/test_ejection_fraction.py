@@ -10,7 +10,6 @@ import torch
 from medvid import create_metric
 from medvid_core import Case, ConfigError, OutputSpec, Source
 from medvid_core.metrics.base import ScoredFrames
-from medvid_standard._retired import biplane_view
 from medvid_standard.analysis.withheld import withheld_warnings
 from medvid_standard.measuring.ventricle import DISCS, discs, left_ventricle
 from medvid_standard.metrics.ejection_fraction import QUANTITIES, agreement
@@ -371,13 +370,6 @@ def test_data_without_a_scale_get_no_warning():
 
 
 # --- two views ----------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("name", "view"), [("2CH", "2"), ("a2c", "2"), ("A4C", "4"), ("AP-4", "4"), ("PLAX", ""), ("", "")]
-)
-def test_names_of_views(name, view):
-    assert biplane_view(name) == view
 
 
 def study(*views, spacing=(0.5, 0.5), name="ejection-fraction"):

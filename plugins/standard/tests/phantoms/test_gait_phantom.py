@@ -17,7 +17,6 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import ClipSpec
-from medvid_standard._retired import flexion_deg
 from medvid_standard.datasets._layouts.gait_phantom import index, read_gait
 from medvid_standard.phantoms import gait, walker
 from medvid_standard.phantoms.gait import CLASSES, GaitPhantomConfig, body, draw_patient, render, truth
@@ -26,6 +25,14 @@ from medvid_standard.phantoms.walker import STANCE, Style, joints
 PHASE = np.arange(400) / 200
 SMALL = (48, 72)
 LIMBS = [f"{side}_{name}" for side in ("right", "left") for name in ("knee", "ankle", "toe", "elbow", "wrist")]
+
+
+def flexion_deg(found, side):
+    """Return hip and knee flexion [T] as the joints show them, the hip's from the vertical."""
+    thigh = found[f"{side}_knee"] - found[f"{side}_hip"]
+    shank = found[f"{side}_ankle"] - found[f"{side}_knee"]
+    hip, lower = (np.rad2deg(np.arctan2(part[:, 0], -part[:, 1])) for part in (thigh, shank))
+    return hip, hip - lower
 
 
 def walks(patients=2, **settings):
