@@ -26,6 +26,11 @@ def find_normal_time(case: ScoredCase, output: str) -> tuple[Bools, Floats]:
     return (labels == 0) & ~is_near_event, borders_s
 
 
+def is_timed(case: ScoredCase, output: str) -> bool:
+    """Whether a video states its times. If not, the seconds of `find_normal_time` must not reach any result."""
+    return FrameClock(case, len(case.predicted[output])).seconds is not None
+
+
 def need_alarms(metrics: Sequence[Metric | CaseMetric]) -> list[str]:
     """Return the names of the metrics that need alarm thresholds."""
     return [metric.name for metric in metrics if isinstance(metric, CaseMetric) and metric.of_alarms]

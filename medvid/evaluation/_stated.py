@@ -87,6 +87,7 @@ def measure_stated(
     Raises:
         DataError: a column cannot be compared.
     """
+    predictor = predictor.unchecked()
     names = list(dict.fromkeys(name for case in videos for name in list_stated(case)))
     probes = (_measure(predictor, case, windows).values for case in videos[:3])
     known = next(filter(None, probes), ()) if names else ()

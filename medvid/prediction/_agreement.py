@@ -30,6 +30,12 @@ FEWEST_PATIENTS = 5
 TOLERATED_BIAS = 4.0
 """In points of an ejection fraction, and in percent of a volume or an area."""
 
+GRAVE_BIAS = 5.0
+"""In the same units. A value of the heart is withheld if the whole 95 % interval of its bias lies beyond this."""
+
+_FROM_EJECTION_FRACTION = ("edv_ml", "esv_ml", "ejection_fraction_sd_percent", "ejection_fraction_spread")
+"""These are withheld with a biased ejection fraction, which the two volumes would give again."""
+
 _TOLERATED_FLAWS = (Flaw.UNTESTED_CLASSES, Flaw.SKIPPED_CASES)
 """These only make a check smaller. With any other flaw, patients may not be new, or masks are not fully drawn."""
 
@@ -46,18 +52,38 @@ _OF_VENTRICLE = {
 """For each measurement, its column in ``cases.csv`` and its title. The area of a class is named ``area/CLASS``."""
 
 
+def find_biases(agreement: Agreement, *, biplane: bool = False) -> dict[str, str]:
+    """Return by column why a measurement is withheld. Two views share the biases of one, and may have their own."""
+    reasons = {}
+    for name in _OF_VENTRICLE:
+        check = agreement.get(name, {})
+        is_proven = abs(check.get("bias", 0)) - check.get("margin", math.inf) > GRAVE_BIAS
+        if is_proven and (biplane or not name.startswith("biplane/")):
+            reasons[name.removeprefix("biplane/")] = f"on {_describe_bias(name, check)}"
+    if reason := reasons.get("ejection_fraction_percent"):
+        return dict.fromkeys(_FROM_EJECTION_FRACTION, reason) | reasons
+    return reasons
+
+
+def _describe_bias(name: str, check: Mapping[str, float]) -> str:
+    bias = check["bias"]
+    amount = f"{abs(bias):.0f} {'points' if _is_in_points(name) else '%'} too {'high' if bias > 0 else 'low'}"
+    return f"{check.get('patients', 0):.0f} other patients, the {_get_title(name)} was {amount} on average"
+
+
+def _get_title(name: str) -> str:
+    return _OF_VENTRICLE[name][1] if name in _OF_VENTRICLE else name.replace("/", " of ", 1)
+
+
 def warn_of_measurements(agreement: Agreement, names: Iterable[str]) -> list[str]:
     """Say which of the named measurements are unchecked, and which are clearly biased. Other names are ignored."""
     unchecked, biased = [], []
     for name in (name for name in names if name in _OF_VENTRICLE or name.startswith("area/")):
-        title = _OF_VENTRICLE[name][1] if name in _OF_VENTRICLE else name.replace("/", " of ", 1)
         check = agreement.get(name, {})
-        patients, bias = check.get("patients", 0), check.get("bias", 0)
         if _count_checked_patients(check) < ENOUGH_PATIENTS:
-            unchecked.append(title)
+            unchecked.append(_get_title(name))
         if _is_biased(check):
-            amount = f"{abs(bias):.0f} {'points' if _is_in_points(name) else '%'} too {'high' if bias > 0 else 'low'}"
-            biased.append(f"On {patients:.0f} other patients, the {title} was {amount} on average.")
+            biased.append(f"On {_describe_bias(name, check)}.")
     if not unchecked:
         return biased
     reason = f"Not checked on enough other patients (a check needs {ENOUGH_PATIENTS})"
@@ -150,11 +176,14 @@ def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
 
 
 def _read_stated(folder: StoredRun, rows: Sequence[Mapping[str, str]]) -> Iterator[tuple[str, str, float, float]]:
-    """Yield the pairs of a comparison with stated values. Those of CAMUS have another formula, and prove nothing."""
+    """Yield the pairs of a comparison with stated values.
+
+    Those of another method prove nothing: CAMUS has its own formula, and a stated strain comes from speckle tracking.
+    """
     for stated, name in folder.record["stated"].items() if folder.record["dataset"]["name"] != "camus" else ():
         for row in rows:
             true, predicted = (float(row.get(f"{side}/{stated}") or math.nan) for side in ("true", "predicted"))
-            if name in _OF_VENTRICLE and math.isfinite(true + predicted):
+            if name in _OF_VENTRICLE and name != "longitudinal_strain_percent" and math.isfinite(true + predicted):
                 is_biplane = row.get("biplane") and f"biplane/{name}" in _OF_VENTRICLE
                 yield f"biplane/{name}" if is_biplane else name, row["group_id"], true, predicted
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -15,22 +15,33 @@ from medvid_core.tasks import task_of
 HOLD_S = 0.999
 """An alarm ends a second after its last high score. This is a little less, since time stamps are rounded."""
 
+UNSUPPORTED = "the left-out normal video cannot support the wanted rate of false alarms"
+
 _ENOUGH_PATIENTS = 10
 
 
 @dataclass(frozen=True)
 class AlarmRule:
-    """The score above which a frame raises an alarm, and the rate that so many left-out patients support."""
+    """The score above which a frame raises an alarm, and the rate that so many left-out patients support.
+
+    A rule is not armed if that rate is higher than was wanted. It is then scored, but predictions raise no alarm.
+    Model files up to release 0.8.0 do not say whether a user chose their threshold, and may be watching patients, so
+    they stay armed.
+    """
 
     threshold: float
     false_alarms_per_hour: float
     patients: float
+    is_armed: bool = True
 
     @classmethod
     def find(cls, alarms: Mapping[str, Mapping[str, float]], output: str) -> AlarmRule | None:
         """Return the rule of an output in `ModelInfo.alarms` or `ScoredCase.alarms`, if it has one."""
-        entry, names = alarms.get(output, {}), [field.name for field in fields(cls)]
-        return cls(*(entry[name] for name in names)) if entry.keys() >= set(names) else None
+        entry = alarms.get(output, {})
+        if not entry.keys() >= {"threshold", "false_alarms_per_hour", "patients"}:
+            return None
+        is_armed = bool(entry.get("is_armed", True))
+        return cls(entry["threshold"], entry["false_alarms_per_hour"], entry["patients"], is_armed)
 
     def apply(self, scores: Floats, times_s: Floats, last_high_s: float = -math.inf) -> tuple[Bools, float]:
         """Return whether the alarm is on in each frame [T], and ``last_high_s`` for the frames that follow."""
@@ -40,8 +51,13 @@ class AlarmRule:
     def describe(self) -> str:
         """Say what raises an alarm, and how many false ones to expect."""
         rule = f"A score above {self.threshold:.4g} raises an alarm."
+        if not self.is_armed:
+            rule = (
+                f"No alarm is raised, because {UNSUPPORTED}. To choose a threshold, run medvid-run calibrate RUN "
+                f"--threshold SCORE. Evaluations score the threshold {self.threshold:.4g}."
+            )
         if self.false_alarms_per_hour >= 3600:  # alarms cannot follow each other faster
-            return f"{rule} Too little normal video was left out to say how often it is false."
+            return f"{rule} Too little normal video of a known frame rate was left out to say how often it is false."
         rate = f"In normal video, expect false alarms at a rate of up to {self.false_alarms_per_hour:g} an hour."
         doubt = f" It may be far higher, since it was measured on fewer than {_ENOUGH_PATIENTS} patients."
         return f"{rule} {rate}{doubt * (self.patients < _ENOUGH_PATIENTS)}"

@@ -45,6 +45,7 @@ class Ensemble(nn.ModuleList):
                 alarms[name] = {key: fmean(rule[key] for rule in rules) for key in ("threshold", "patients")}
                 # The mean score exceeds the mean threshold only if some model exceeds its own.
                 alarms[name]["false_alarms_per_hour"] = sum(rule["false_alarms_per_hour"] for rule in rules)
+                alarms[name]["is_armed"] = all(rule.get("is_armed", True) for rule in rules)
         lesions = _average_lesions([each.lesions for each in (first, *others)])
         first = dataclasses.replace(first, alarms=alarms, alarm_curves={}, lesions=lesions)
         if any(each.depends_on_position for each in others):

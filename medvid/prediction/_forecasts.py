@@ -1,4 +1,4 @@
-"""The forecast of a number, and the cautions about numbers that are shrunk towards a baseline."""
+"""The forecast of a number, and the caution about one that lies far ahead."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from torch import nn
 
 from medvid_core.data.cases import Case
-from medvid_core.inference.windows import INTERVAL, list_members
+from medvid_core.inference.windows import INTERVAL
 from medvid_core.metrics.base import ScoredCase
 from medvid_core.models.build import describe
 
@@ -22,7 +22,7 @@ class Forecast:
     Attributes:
         earlier: the day and the value of each measurement, the oldest first.
         days_ahead: the day that the forecast is for.
-        value: what is expected then.
+        value: what is expected then; NaN if it is withheld.
         interval: the ends of its 90 % interval; empty if the model has none.
     """
 
@@ -44,16 +44,6 @@ def read_forecasts(case: Case, scored: ScoredCase) -> dict[str, Forecast]:
             interval=tuple(map(float, scored.predicted.get(name + INTERVAL, ()))),
         )
     return found
-
-
-def warn_of_constants(model: nn.Module) -> Iterator[str]:
-    """Yield a caution for each number that is the same for every video."""
-    members = list_members(model)
-    for output in describe(model).outputs:
-        fits = [describe(member).shrinkage.get(output.name) for member in members]
-        for column, label in enumerate(output.classes):
-            if all(fit and "forecast" not in fit and not fit["shares"][column] for fit in fits):
-                yield f"{label} is no measurement: every video gets the training mean, as the network added nothing."
 
 
 def warn_of_horizon(model: nn.Module, case: Case, scored: ScoredCase) -> Iterator[str]:

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.prediction._alarm_rule import AlarmRule
+from medvid.prediction._alarm_rule import HOLD_S, UNSUPPORTED, AlarmRule
 from medvid.prediction._lesions import Lesion
 from medvid.prediction._order import ClassOrder, has_segments
 from medvid_core.arrays import Array, Floats
@@ -25,6 +25,10 @@ LEAST_PROBABILITY = 0.6
 
 _DOUBTFUL_SHARE = 0.25
 """A segment is doubtful if more than this share of it is. Some doubt at its borders is normal."""
+
+_MOST_MOMENTS = 10
+_MOMENTS_APART_S = 5.0
+"""Without alarms, so many of the most unusual moments are listed, whose peaks lie at least so far apart."""
 
 _ORDER_CAUTION = "The classes follow each other in an order that no training video shows: check the marked segments."
 _UNLIKE_CAUTION = (
@@ -49,6 +53,7 @@ class Segment:
         doubtful: whether that probability is below 0.6 for more than a quarter of the time.
         unusual_order: whether its class never follows that of the previous segment in the training labels.
         peak: for an alarm, its most abnormal frame and the x and y of the place, if the model knows where it is.
+        score: for an ``unusual`` moment, its highest score.
     """
 
     label: str
@@ -61,6 +66,7 @@ class Segment:
     doubtful: bool = False
     unusual_order: bool = False
     peak: tuple[int, float, float] | None = None
+    score: float | None = None
 
     @property
     def span(self) -> tuple[float, float]:
@@ -124,7 +130,8 @@ class Timeline:
         truth: as labelled; empty if there are no labels.
         doubts: the spans of the doubtful frames.
         is_instant: whether each segment is a single moment. The background between them is then left out.
-        alarm_rule: for anomalies, what has raised the alarms, which are the segments of the class ``abnormal``.
+        alarm_rule: for anomalies, what has raised the alarms, which are the segments of the class ``abnormal``. If
+            it is not armed, the segments are the most ``unusual`` moments instead, the highest first.
         lesions: for masks, the lesion of each segment by its label. These segments may overlap.
         is_still: whether these lesions lie in a single picture, so that there is no time to show.
         is_measured: whether a preprocessor has found the segments, so that they are no answer of the model.
@@ -152,10 +159,15 @@ class Timeline:
         return cls(**{**data, **segments, "alarm_rule": rule, "lesions": lesions})
 
     @property
+    def lists_moments(self) -> bool:
+        """Whether the segments are the most unusual moments, because no alarm is raised."""
+        return self.alarm_rule is not None and not self.alarm_rule.is_armed
+
+    @property
     def totals(self) -> dict[str, float]:
         """The total length and the number of each class's segments, as columns of ``predictions.csv``."""
         columns: dict[str, float] = {}
-        for label in self.classes:
+        for label in () if self.lists_moments else self.classes:
             lengths = [segment.length for segment in self.segments if segment.label == label]
             if not self.is_instant:
                 columns[f"{'duration_s' if self.is_timed else 'frames'}/{self.name}/{label}"] = round(sum(lengths), 3)
@@ -167,6 +179,9 @@ class Timeline:
         """Whether an alarm was raised, and by which rule, as columns of ``predictions.csv``."""
         if self.alarm_rule is None:
             return {}
+        if self.lists_moments:
+            highest = {f"highest_score/{self.name}": each.score for each in self.segments[:1]}
+            return highest | {f"withheld/alarm/{self.name}": UNSUPPORTED}
         return {
             f"alarm/{self.name}": "yes" if any(each.label == "abnormal" for each in self.segments) else "no",
             f"threshold/{self.name}": self.alarm_rule.threshold,
@@ -195,6 +210,7 @@ class Timeline:
                 "start_frame": segment.start_frame,
                 "end_frame": segment.end_frame,
                 "confidence": segment.confidence,
+                **({"score": segment.score} if self.lists_moments else {}),
                 "doubtful": "yes" if segment.doubtful else "no",
                 "unusual_order": "yes" if segment.unusual_order else "no",
                 "as_predicted": original + f" at {segment.start_s} to {segment.end_s} s" * self.is_timed,
@@ -248,17 +264,16 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
             doubtful=bool(np.average(is_doubtful[frames], weights=weights[frames]) > _DOUBTFUL_SHARE),
             unusual_order=bool(segments) and order.is_unusual(segments[-1].label, output.classes[index]),
         )
-        if rule and index and (places := case.predicted.get(output.name + PLACE)) is not None:
+        if rule and index:
             frame = frames.start + int(np.nanargmax(case.predicted[output.name][frames]))
-            x, y = places[frame].round(1).tolist()
-            segment = replace(segment, peak=(int(clock.frames[frame]), x, y))
+            segment = replace(segment, peak=_locate_peak(case, output.name, clock, frame))
         segments.append(segment)
     labels = np.nan_to_num(case.true_frames.get(output.name, np.full(1, np.nan)), nan=-1)
     truth = [clock.make_segment(output.classes[index], frames) for index, frames in _list_runs(labels) if index >= 0]
     names = (*order.classes, *(segment.label for segment in (*truth, *segments)), *output.classes)
     is_instant = task_of(output).is_instant
     shown = output.classes[1:] if is_instant else output.classes
-    return Timeline(
+    timeline = Timeline(
         name=output.name,
         classes={name: output.classes.index(name) for name in names if name in shown},
         span=(segments[0].span[0], segments[-1].span[1]),
@@ -269,6 +284,33 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
         alarm_rule=rule,
         doubts=[clock.make_segment("", frames).span for value, frames in _list_runs(is_doubtful) if value],
     )
+    if not timeline.lists_moments:
+        return timeline
+    classes = {each.label: timeline.classes[each.label] for each in truth} | {"unusual": len(output.classes)}
+    return replace(timeline, classes=classes, segments=list(_find_moments(case, output.name, clock)))
+
+
+def _find_moments(case: ScoredCase, output: str, clock: FrameClock) -> Iterator[Segment]:
+    """Yield the seconds around the highest peaks of an anomaly's scores, the highest first."""
+    scores = case.predicted[output].copy()
+    times_s = clock.assumed_seconds[:-1]
+    for _ in range(_MOST_MOMENTS):
+        if np.isnan(scores).all():
+            return
+        frame = int(np.nanargmax(scores))
+        distances_s = np.abs(times_s - times_s[frame])
+        near = np.flatnonzero(distances_s < HOLD_S)
+        segment = clock.make_segment("unusual", slice(near[0], near[-1] + 1))
+        peak = _locate_peak(case, output, clock, frame)
+        yield replace(segment, confidence=None, peak=peak, score=float(f"{scores[frame]:.4g}"))
+        scores[distances_s < _MOMENTS_APART_S] = np.nan
+
+
+def _locate_peak(case: ScoredCase, output: str, clock: FrameClock, frame: int) -> tuple[int, float, float] | None:
+    if (places := case.predicted.get(output + PLACE)) is None:
+        return None
+    x, y = places[frame].round(1).tolist()
+    return int(clock.frames[frame]), x, y
 
 
 def _list_runs(values: Array) -> list[tuple[int, slice]]:

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
-from medvid.prediction._agreement import Agreement, warn_of_measurements
+from medvid.prediction._agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction._doubts import tabulate_quality
 from medvid.prediction._forecasts import Forecast, read_forecasts
+from medvid.prediction._gate import describe_withheld, erase_answers, judge_numbers, withhold_values
 from medvid.prediction._lesions import Lesion
 from medvid.prediction._measuring import UNLIKE, ask_plugins
 from medvid.prediction._remarks import Kind, Remark, make_remarks
@@ -75,6 +76,7 @@ class Prediction:
         values: each `Value` behind `measurements`, with its unit; also those that are withheld, with their reasons.
         events: each `Event` that was measured, such as a beat or a lesion.
         remarks: each `Remark` behind `findings`, `caveats`, `cautions` and `notes`.
+        withheld: why an answer is NaN, by its name in `numbers`, or by that of its output or label.
     """
 
     case: Case
@@ -98,6 +100,7 @@ class Prediction:
     values: tuple[Value, ...] = ()
     events: tuple[Event, ...] = ()
     remarks: tuple[Remark, ...] = ()
+    withheld: Mapping[str, str] = field(default_factory=dict)
 
     def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
         """Return a copy with further remarks, whose texts also join the attribute of their kind."""
@@ -160,6 +163,23 @@ class Prediction:
         areas = (f"area/{name}" for name, pixels in self._count_pixels().items() if pixels.any())
         return warn_of_measurements(self.agreement, [*self.measurements, *areas])
 
+    def withhold_answers(self, constants: Mapping[str, str]) -> Prediction:
+        """Return a copy without the answers that are known to be wrong; ``constants``: see `find_constants`."""
+        if self.scored is None:
+            return self
+        doubt = (self.quality.doubt if self.quality else "") or (UNLIKE if self.is_distrusted else "")
+        judged = judge_numbers(self.scored, self.outputs, doubt)
+        of_video = {name: reason for name, reason in judged.items() if name not in constants}
+        withheld = {**constants, **of_video}
+        scored = erase_answers(self.scored, self.outputs, withheld)
+        unusual = [
+            f"Check {column.partition('/')[2]}: {cell}."
+            for column, cell in case_columns(scored, without_masks(self.outputs)).items()
+            if column.startswith("implausible/")
+        ]
+        cautions = make_remarks("caution", [*describe_withheld(of_video), *unusual])
+        return replace(self, scored=scored, withheld=withheld).add_remarks(cautions)
+
     def add_measurements(
         self, read_mask: Callable[[int], Array], unlike: bool, blocks: TrackedBlocks | None = None
     ) -> Prediction:
@@ -176,7 +196,8 @@ class Prediction:
             adaptation=blocks.adaptation if blocks else None,
             tracks=blocks.tracks if blocks else None,
         )
-        answers = ask_plugins(masks, blocks)
+        biases = find_biases(self.agreement)
+        answers = [withhold_values(answer, biases) for answer in ask_plugins(masks, blocks)]
         values = [value for answer in answers for value in answer.values]
         events = tuple(event for answer in answers for event in answer.events)
         measured = replace(
@@ -192,7 +213,7 @@ class Prediction:
         """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""
         from medvid.prediction.plotting import plot_prediction
 
-        numbers = (f"{name}: {value:.4g}" for name, value in self.numbers.items())
+        numbers = (f"{name}: {value:.4g}" for name, value in self.numbers.items() if name not in self.withheld)
         lines = [*numbers, *self.findings, *self.caveats, *self.cautions]
         return plot_prediction(
             lines, self.stills or {}, self._collect_curves(), self.probabilities, self._find_events(), self.forecasts
@@ -243,7 +264,10 @@ class Prediction:
 
     @property
     def numbers(self) -> dict[str, float]:
-        """The numbers for the whole video; an output with several has ``<output>/<number>`` for each."""
+        """The numbers for the whole video; an output with several has ``<output>/<number>`` for each.
+
+        One that is `withheld` is NaN.
+        """
         return {
             name if len(values) == 1 else f"{name}/{label}": value
             for name, values in self._of_video(numeric=True).items()
@@ -254,7 +278,7 @@ class Prediction:
     def labels(self) -> dict[str, str]:
         """The predicted class or grade of the whole video."""
         row = self.row
-        return {name: row[f"predicted/{name}"] for name in self.probabilities if f"predicted/{name}" in row}
+        return {name: row[f"predicted/{name}"] for name in self.probabilities if row.get(f"predicted/{name}")}
 
     @property
     def per_frame(self) -> dict[str, Floats]:
@@ -291,6 +315,7 @@ class Prediction:
         row |= self.measurements
         row |= {name: " ".join(said) for name, said in (("caveats", self.caveats), ("findings", self.findings)) if said}
         row |= case_columns(self.scored, without_masks(self.outputs)) if self.scored else {}
+        row |= {f"withheld/{name}": reason for name, reason in self.withheld.items()}
         for timeline in self.timelines:
             row |= timeline.alarm_columns | timeline.totals
         row |= {f"days_ahead/{name}": round(each.days_ahead, 3) for name, each in self.forecasts.items()}
@@ -347,6 +372,7 @@ class Prediction:
             listed = ", ".join(f"{label} {p:.2f}" for label, p in likeliest)
             words[name] = f"{self.labels[name]} ({listed})" if name in self.labels else listed
         words |= {name: f"{value:.4g}" for name, value in self.numbers.items()}
+        words |= dict.fromkeys(self.withheld, "withheld")
         return words | {output.name: str(list(values.shape)) for output, values in self._arrays("frame")}
 
     def __repr__(self) -> str:

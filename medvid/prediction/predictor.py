@@ -21,7 +21,7 @@ from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction._alarm_rule import describe_alarms
 from medvid.prediction._ensemble import Ensemble
-from medvid.prediction._forecasts import warn_of_constants
+from medvid.prediction._gate import find_constants, warn_of_constants
 from medvid.prediction._order import read_orders
 from medvid.prediction._remarks import make_remarks
 from medvid.prediction._segments import make_timelines
@@ -248,6 +248,12 @@ class Predictor:
         """Return a predictor with the same weights that applies no calibration of its own."""
         return self._with(uncalibrated(self.model))
 
+    def unchecked(self) -> Predictor:
+        """Return a predictor with the same weights that withholds no value for its bias, so that it can be scored."""
+        model = copy.copy(self.model)
+        model.medvid = replace(self.info, agreement={})  # type: ignore[assignment]
+        return self._with(model)
+
     def _with(self, model: nn.Module) -> Predictor:
         return replace(self, model=model, loaded=replace(self.loaded, model=model) if self.loaded else None)
 
@@ -417,6 +423,9 @@ class Predictor:
         found = found.add_remarks(remark_on_model(self.cautions()))
         found = found.add_remarks(remark_on_video(self.model, found, windows.clip, adaptations))
         found = found.add_remarks(remark_on_trust(found, difference))
+        found = found.withhold_answers(find_constants(self.model))
+        if found.scored:
+            found = replace(found, decisions=Decision.all_for(self.info, found.scored.predicted))
         if read_mask:
             found = found.add_measurements(read_mask, found.is_distrusted, blocks)
         return found.add_remarks(make_remarks("caveat", found.caveats))
@@ -431,9 +440,7 @@ class Predictor:
         answers = self.answers(case, windows.with_adaptation(adaptation))
         scored = replace(with_truth(case, others, answers), alarms=self.info.alarms)
         timelines = make_timelines(scored, others, read_orders(self.model), case.source_frames)
-        return replace(
-            found, scored=scored, decisions=Decision.all_for(self.info, scored.predicted), timelines=timelines
-        )
+        return replace(found, scored=scored, timelines=timelines)
 
 
 @dataclass(frozen=True, eq=False)

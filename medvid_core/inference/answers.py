@@ -104,7 +104,7 @@ def _identity(case: Case) -> dict[str, Any]:
 
 def unread_clips(case: Case, scored: ScoredCase | None) -> list[str]:
     """Return a line for each video that the answer for a study lacks."""
-    answers = next(iter(scored.clips.values()), ()) if scored else ()
+    answers = next(iter(scored.weights.values()), ()) if scored else ()
     lost = [clip.case_id for clip, answer in zip(case.clips, answers, strict=False) if np.isnan(answer).all()]
     return [f"left out {name} of study {case.case_id}: it cannot be read (see medvid-run data check)" for name in lost]
 

@@ -76,7 +76,8 @@ def test_the_curve_gives_the_price_of_each_further_event():
 
 
 def test_a_minute_cannot_prove_one_alarm_an_hour():
-    assert fit_alarm_rule([scored(range(120))], "stall", 1) == AlarmRule(119, 180, 1)
+    assert fit_alarm_rule([scored(range(120))], "stall", 1) == AlarmRule(119, 180, 1, is_armed=False)
+    assert fit_alarm_rule([scored(range(120))], "stall", 180) == AlarmRule(119, 180, 1)
     assert "up to 180 an hour. It may be far higher" in AlarmRule(119, 180, 1).describe()
     assert "Too little" in fit_alarm_rule([scored([0, 1])], "stall", 1).describe()
 
@@ -114,6 +115,33 @@ def test_segments_and_metrics_by_hand():
     assert make_timelines(scored([np.nan]), [OUTPUT], {})[0].segments[0].doubtful
 
 
+def test_a_rule_that_is_not_armed_lists_the_highest_peaks_and_is_still_scored():
+    scores = np.zeros(60)
+    scores[[10, 13, 40]] = 3, 2, 7
+    case = replace(scored(scores), alarms={"stall": asdict(replace(RULE, is_armed=False))})
+    (timeline,) = make_timelines(case, [OUTPUT], {})
+    assert [(each.span, each.score) for each in timeline.segments[:2]] == [((19.5, 21), 7), ((4.5, 6), 3)]
+    assert {each.label for each in timeline.segments} == {"unusual"}
+    assert 2 not in [each.score for each in timeline.segments]  # it belongs to the moment before it
+    assert (timeline.alarm_columns | timeline.totals).keys() == {"highest_score/stall", "withheld/alarm/stall"}
+    assert Timeline.from_dict(asdict(timeline)) == timeline
+    assert measure("false-alarms", case) == pytest.approx(3 * 120)
+
+
+def test_a_stored_rule_stays_armed():
+    assert AlarmRule.find({"stall": {"threshold": 1, "false_alarms_per_hour": 500, "patients": 3}}, "stall").is_armed
+
+
+def test_videos_without_a_frame_rate_give_nothing_in_hours_or_seconds():
+    untimed = scored([0] * 50 + [1] + [0] * 49 + [1] * 50, [0] * 100 + [1] * 50, fps=np.nan)
+    assert np.isnan([measure(name, untimed) for name in ("false-alarms", "alarm-delay")]).all()
+    assert measure("events-found", untimed) == 1
+    assert measure("false-alarms", untimed, scored([1] + [0] * 119)) == pytest.approx(60)
+    long = scored(range(9000), fps=np.nan)
+    assert not fit_alarm_rule([long], "stall", 1000).is_armed
+    assert fit_alarm_rule([long, scored(range(120))], "stall", 180) == AlarmRule(119, 180, 1)
+
+
 @pytest.mark.parametrize("rate", [0, -1, np.nan, np.inf])
 def test_an_impossible_rate_is_refused(rate):
     with pytest.raises(ConfigError, match="false_alarms_per_hour"):
@@ -137,8 +165,9 @@ def with_rule(model, rule):
 def test_the_model_file_the_export_and_the_report_have_the_alarms(run):
     predictor = api.Predictor.load(run)
     assert predictor.info.alarms == json.loads((run / "run.json").read_text("utf-8"))["alarm_thresholds"]
-    rule = AlarmRule.find(predictor.info.alarms, "stall")
-    assert metadata(predictor.model, None)["outputs"][0]["alarm"] == asdict(rule)
+    assert not AlarmRule.find(predictor.info.alarms, "stall").is_armed
+    assert metadata(predictor.model, None)["outputs"][0]["alarm"] is None
+    assert metadata(with_rule(predictor.model, RULE), None)["outputs"][0]["alarm"] == asdict(RULE)
     page = (run / "report.html").read_text("utf-8")
     assert all(words in page for words in ("False alarms an hour", "within videos", "Timeline of stall"))
     with pytest.raises(CheckpointError):
@@ -150,6 +179,8 @@ def test_an_ensemble_has_alarms_if_all_its_models_do(run):
     model = api.Predictor.load(run).model
     first, second, without = (with_rule(model, rule) for rule in (RULE, AlarmRule(1.5, 20, 12), None))
     assert AlarmRule.find(Ensemble([first, second]).medvid.alarms, "stall") == AlarmRule(1, 30, 12)
+    unarmed = with_rule(model, replace(RULE, is_armed=False))
+    assert not AlarmRule.find(Ensemble([first, unarmed]).medvid.alarms, "stall").is_armed
     assert "no alarms" in " ".join(api.Predictor.load(Ensemble([first, without])).notes())
 
 
@@ -171,6 +202,23 @@ def test_a_stream_raises_the_alarms_of_a_prediction(run, tmp_path):
 
 
 @pytest.mark.slow
+def test_no_output_has_an_alarm_until_a_threshold_is_chosen(run, tmp_path):
+    (video := tmp_path / "video").mkdir()
+    for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (20, 32, 32), np.uint8)):
+        Image.fromarray(frame).save(video / f"{number:03}.png")
+    model = with_rule(api.Predictor.load(run).model, AlarmRule(-1e9, 500, 12, is_armed=False))
+    api.predict(model, video, tmp_path / "out")
+    predict_stream(model, str(video), tmp_path / "live", idle_s=0.2)
+    for table in ("out/predictions.csv", "live/stream.csv"):
+        assert all("alarm/stall" not in row for row in read_rows(tmp_path / table))
+    (moment,) = read_rows(tmp_path / "out/video/segments.csv")
+    highest = max(float(row["score/stall"]) for row in read_rows(tmp_path / "out/video/frames.csv"))
+    assert (moment["class"], float(moment["score"])) == ("unusual", pytest.approx(highest, rel=1e-3))
+    page = (tmp_path / "out/predictions.html").read_text("utf-8")
+    assert all(words in page for words in ("1 moment", "No alarm is raised", f"score {float(moment['score']):g}"))
+
+
+@pytest.mark.slow
 def test_another_threshold_needs_no_training_and_a_deaf_one_gets_a_caution(run, medvid, refused, tmp_path):
     medvid("calibrate", run, "--threshold", 50, "--name", "deaf")
     found = api.evaluate(run / "deaf.safetensors", split="all", out=tmp_path / "deaf")
@@ -181,6 +229,8 @@ def test_another_threshold_needs_no_training_and_a_deaf_one_gets_a_caution(run, 
     medvid("calibrate", run, "--false-alarms", 3600, "--name", "keen")
     keen = api.Predictor.load(run / "keen.safetensors").info
     assert keen.alarms["stall"]["threshold"] == keen.alarm_curves["stall"][-1][0]
+    assert AlarmRule.find(keen.alarms, "stall").is_armed
+    assert AlarmRule.find(api.Predictor.load(run / "deaf.safetensors").info.alarms, "stall").is_armed
     assert "cannot support" in refused("calibrate", run, "--false-alarms", 1)
     assert "finite" in refused("calibrate", run, "--threshold", "nan")
     assert "give --threshold" in refused("calibrate", run)
@@ -201,4 +251,4 @@ class Remembering(torch.nn.Linear):
 def test_left_out_scores_need_no_validation_cases(tmp_path):
     api.train(Remembering, None, {"dataset": "motion-phantom", **QUICK, "split.val": 0}, out=tmp_path / "run")
     record = json.loads((tmp_path / "run/run.json").read_text("utf-8"))
-    assert record["alarm_thresholds"] == {"stall": asdict(AlarmRule(119, 180, 1))}
+    assert record["alarm_thresholds"] == {"stall": asdict(AlarmRule(119, 180, 1, is_armed=False))}

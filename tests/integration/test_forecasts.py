@@ -172,7 +172,7 @@ def test_the_model_file_holds_the_share(tmp_path):
     assert run.record["results"]["mae"] == pytest.approx(run.record["baselines"]["constant"]["mae"])
     model = medvid.load_model(run)
     assert model(torch.randn(1, 4, 3, 32, 32))["size"].item() == pytest.approx(model.medvid.outputs[0].center[0])
-    assert "no measurement" in medvid.Predictor.load(run).cautions()[0]
+    assert "size is withheld" in medvid.Predictor.load(run).cautions()[0]
     settings |= {"train.max_steps": 0, "train.shrink": False}
     undone = medvid.train("cnn-gru", table, settings, weights=tmp_path / "run", out=tmp_path / "undone")
     assert not medvid.load_model(undone).medvid.shrinkage

@@ -21,6 +21,7 @@ from pydicom import uid
 from pydicom.pixels.encoders.base import RLELosslessEncoder
 
 from medvid.cli.main import main
+from medvid.prediction import Predictor
 from medvid.prediction.writing import predict
 from medvid_clinic.results import overlay as overlays
 from medvid_clinic.results import segmentation
@@ -317,8 +318,8 @@ def test_volumes_have_the_scale_of_their_pane(data, out, border, measured):
 
 @pytest.mark.parametrize("unlike", [False, True])
 def test_cautions_accompany_every_result_and_strange_pictures_get_no_measurement(data, out, monkeypatch, unlike):
-    write = DicomWriter.write
-    monkeypatch.setattr(DicomWriter, "write", lambda self, made: write(self, replace(made, unlike=unlike)))
+    monkeypatch.setattr(Predictor, "unlike", lambda self, case: "The video is strange." * unlike)
+    monkeypatch.setattr("medvid.prediction.predictor.unlike_training", lambda *_: "The video is strange." * unlike)
     cine(data / "a.dcm", ViewName="A4C")
     model = Known(MASKS, EF, ef=[60])
     model.medvid = replace(model.medvid, synthetic=True)
@@ -368,9 +369,9 @@ def test_no_volumes_without_spacing(data, out):
         (replace(EF, name="LVIDd", classes=("LVIDd",), center=(48.0,)), 50.0, "US", {"LVIDd": 50}),
         (replace(EF, name="la_volume", classes=("la_volume",)), 50.0, "US", {"la_volume": 50}),
         (EF, 104.0, "US", {}),
-        (EF, 2.0, "US", {}),
+        (EF, 2.0, "US", {"ef": 2}),  # unusual, but possible
         (replace(EF, center=(0.55,)), 1.4, "US", {}),
-        (replace(EF, classes=("IVSd",), center=(2.2,)), 30.0, "US", {}),
+        (replace(EF, classes=("IVSd",), center=(2.2,)), 30.0, "US", {"ef": 30}),  # it may be in mm
         (EF, math.nan, "US", {}),
     ],
 )
@@ -670,15 +671,15 @@ def test_real_cines(unet, tmp_path):
 
 
 def test_results_hold_the_estimate_the_doubt_and_the_notes(data, out, monkeypatch):
-    def write_doubted(self, made, write=DicomWriter.write):
-        noted = replace(made.prediction, notes=("The video was mirrored.",))
-        write(self, replace(made, unlike=True, quality=Quality(0.41, "the outlines jump"), prediction=noted))
+    def conclude_doubted(self, *arguments, blocks, conclude=Predictor.conclude, **more):
+        blocks.quality = Quality(0.41, "the outlines jump")
+        return replace(conclude(self, *arguments, blocks=blocks, **more), notes=("The video was mirrored.",))
 
-    monkeypatch.setattr(DicomWriter, "write", write_doubted)
+    monkeypatch.setattr(Predictor, "conclude", conclude_doubted)
     cine(data / "a.dcm", ViewName="A4C")
     predict(Known(MASKS, EF, ef=[60]), data, out, format="dicom", video=False)
     (group,) = groups(out).values()
-    assert (len(numbers(group)), comments(group).count("the outlines jump")) == (0, 2)
+    assert (len(numbers(group)), comments(group).count("the outlines jump")) == (0, 3)
     for text in (comments(group), pydicom.dcmread(only(out, "seg")).ImageComments):
         assert "estimated Dice of 0.41" in text
         assert "mirrored" in text

@@ -394,7 +394,7 @@ def test_a_shrunk_number_is_exported_and_a_forecast_is_refused(tmp_path):
     output = OutputSpec(name="x", task="regression", classes=("a", "b"), center=(50.0, 5.0), scale=(9.0, 2.0))
     model = create_model("cnn", outputs=[output], preset="tiny")
     model.medvid = replace(model.medvid, shrinkage={"x": {"shares": [0.5, 0.0]}})
-    assert "b is no measurement" in export(model, tmp_path / "out").about["cautions"][0]  # it compares the answers
+    assert "/b is withheld" in export(model, tmp_path / "out").about["cautions"][0]  # it compares the answers
     model.medvid = replace(model.medvid, shrinkage={"x": {"shares": [0.5, 0.0], "forecast": {}}})
     with pytest.raises(ExportError, match="earlier values"):
         export(model, tmp_path / "forecast")

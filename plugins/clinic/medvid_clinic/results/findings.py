@@ -28,7 +28,7 @@ class Findings:
     Attributes:
         cines: the pseudonyms of the videos.
         used: which of them count for the answer, as indices.
-        answers: output → its numbers or probabilities [K].
+        answers: output → its numbers or probabilities [K]; None for one that is withheld.
         decided: output → the index of its class, or 0 or 1 for each label.
         beat: the left ventricle's discs [2,DISCS+1] at end diastole and end systole; empty if not measured.
         beat_frames: these two frames, counted from 1.
@@ -45,7 +45,7 @@ class Findings:
 
     cines: list[str]
     used: list[int]
-    answers: dict[str, list[float]] = field(default_factory=dict)
+    answers: dict[str, list[float | None]] = field(default_factory=dict)
     decided: dict[str, list[int]] = field(default_factory=dict)
     beat: list[list[float]] = field(default_factory=list)
     beat_frames: list[int] = field(default_factory=list)
@@ -69,10 +69,10 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
         task, values = task_of(output), predicted.scored.predicted[output.name]
         if task.belongs_to != "clip" or not (task.numeric or task.exclusive or task.several):
             found.comments += task.words(output, predicted.scored) or [f"{output.name}: not part of this report."]
-        elif not np.isfinite(values).all():
+        elif not np.isfinite(values).any():
             found.comments.append(f"{output.name}: the model gave no answer.")
         else:
-            found.answers[output.name] = values.tolist()
+            found.answers[output.name] = [float(value) if np.isfinite(value) else None for value in values]
             if not task.numeric:
                 made = [each for each in predicted.decisions if each.output == output.name]
                 found.decided[output.name] = _decided(output, values, made)
@@ -90,14 +90,15 @@ def _add_ventricle(found: Findings, predicted: Predicted, declared: Case) -> Non
     """Take over what was measured of the left ventricle, if the cine's header allows standard codes for it."""
     prediction = predicted.prediction
     if prediction is None or gate.view_of(declared) != gate.view_of(predicted.case):  # only the header names the view
-        prediction = Prediction(case=declared, outputs=predicted.outputs, quality=predicted.quality)
+        agreement = prediction.agreement if prediction else {}
+        prediction = Prediction(
+            case=declared, outputs=predicted.outputs, quality=predicted.quality, agreement=agreement
+        )
         prediction = prediction.add_measurements(lambda frame: read_mask(predicted.masks[frame]), predicted.unlike)
     ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)
     if ef is None:
         return
-    has_estimates = bool(predicted.quality and predicted.quality.classes)  # these have chosen the trusted frames
-    distrust = (predicted.doubt or Reason.UNLIKE) if predicted.unlike and not has_estimates else ""
-    found.unmeasured = str(gate.code_obstacle(declared) or ef.withheld or distrust)
+    found.unmeasured = str(gate.code_obstacle(declared) or ef.withheld)
     if not found.unmeasured:
         values = {value.name: value for value in prediction.values}
         found.beat = summarise_beats(prediction.events).tolist()
@@ -142,6 +143,6 @@ def _used(predicted: Predicted, cines: Sequence[Cine]) -> list[int]:
     """Return the indices of the cines that could be prepared and read."""
     if not predicted.scored or not predicted.scored.clips:
         return list(range(len(cines)))
-    answers = next(iter(predicted.scored.clips.values()))
+    answers = next(iter(predicted.scored.weights.values()))
     read = {clip.case_id for clip, own in zip(predicted.case.clips, answers, strict=True) if not np.isnan(own).all()}
     return [number for number, cine in enumerate(cines) if not read or cine.case.case_id in read]

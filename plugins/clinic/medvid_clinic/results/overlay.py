@@ -17,8 +17,7 @@ from medvid_clinic.results.cines import Cine, is_dicom
 from medvid_clinic.results.objects import Maker, begin, derived, item, source_image
 from medvid_core.data import Case, image_size, read_images
 from medvid_core.inference import Predicted
-from medvid_core.tasks import masks_of, without_masks
-from medvid_standard.measuring import gate
+from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.render import (
     captions_for,
     fitted_size,
@@ -91,7 +90,7 @@ def _pictures(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.I
         *(["From several cines together:"] if len(predicted.case.clips) > 1 else []),
     ]
     if scored:
-        words += [line for output in others for line in gate.words(output, scored, predicted.doubt or predicted.unlike)]
+        words += [line for output in others for line in task_of(output).words(output, scored)]
         words += map(str, predicted.decisions)
     captions = captions_for(words, tracks(scored, others) if scored else [], square)
     legend = _legend(masks.classes if masks else (), captions.width)

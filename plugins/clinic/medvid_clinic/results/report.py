@@ -19,7 +19,7 @@ from pydicom.dataset import Dataset
 from pydicom.sr.codedict import CONCEPTS, codes  # type: ignore[attr-defined]
 from pydicom.sr.coding import Code
 
-from medvid.prediction import warn_of_measurements
+from medvid.prediction import find_biases, warn_of_measurements, withhold_values
 from medvid_clinic.measurements import EDV, EF, ESV, METHODS, Quantity, quantity_named
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.findings import APICAL, Findings
@@ -135,11 +135,11 @@ def _of_case(entry: Entry, outputs: Sequence[OutputSpec], algorithm: sr.Algorith
             _add_classes(group, output, found)
         elif output.name in found.answers:
             for number, value in enumerate(found.answers[output.name]):
+                if value is None:  # a caution gives the reason
+                    continue
                 quantity = learnt_quantity(output, number)
-                reason = gate.learnt(output, number, value, found.doubt or found.unlike).reason
-                if reason := reason or (gate.judged(quantity.name, value).reason if quantity else ""):
-                    group.comments.append(f"{ends(output)[number]}: left out, because {reason}.")
-                elif quantity and all(cine.is_ultrasound and not cine.oddity for cine in cines):
+                is_scan = all(cine.is_ultrasound and not cine.oddity for cine in cines)
+                if quantity and is_scan and not gate.judged(quantity.name, value).reason:  # else the unit is in doubt
                     group.add_coded(quantity, value)
                 else:
                     group.add(code_of(ends(output)[number]), value, _UNKNOWN_UNIT)
@@ -160,14 +160,17 @@ def learnt_quantity(output: OutputSpec, number: int) -> Quantity | None:
 def _add_classes(group: _Group, output: OutputSpec, found: Findings) -> None:
     """Add the chosen class or the presence of each label, and all probabilities."""
     task, decided = task_of(output), found.decided[output.name]
+    probabilities = found.answers[output.name]
     if task.exclusive:
         group.classes.append(sr.QualitativeEvaluation(_named(output.name), _named(output.classes[decided[0]])))
     else:
-        for name, present in zip(output.classes, decided, strict=True):
-            value = codes.SCT.Present if present else codes.SCT.Absent
-            group.classes.append(sr.QualitativeEvaluation(_named(name), value))
-    for name, probability in zip(task.labels(output), found.answers[output.name], strict=True):
-        group.add(code_of(f"Probability of {name} ({output.name})"), probability, _NO_UNIT)
+        for name, present, probability in zip(output.classes, decided, probabilities, strict=True):
+            if probability is not None:
+                value = codes.SCT.Present if present else codes.SCT.Absent
+                group.classes.append(sr.QualitativeEvaluation(_named(name), value))
+    for name, probability in zip(task.labels(output), probabilities, strict=True):
+        if probability is not None:
+            group.add(code_of(f"Probability of {name} ({output.name})"), probability, _NO_UNIT)
 
 
 def _named(name: str) -> Code:
@@ -204,7 +207,8 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
     method = "biplane" if len(views) > 1 else cines[0].view
     first = views[0][0]
     last = views[-1][0]
-    ef, edv, esv = join_views(np.array(first.beat), np.array(last.beat), in_mm=_in_mm(first, cines[0])).values
+    measured = join_views(np.array(first.beat), np.array(last.beat), in_mm=_in_mm(first, cines[0]))
+    ef, edv, esv = withhold_values(measured, find_biases(agreement, biplane=len(views) > 1)).values
     cautions = dict.fromkeys(caution for found, _ in views for caution in found.cautions)
     group = _Group("Measured in masks", cines, algorithm, list(cautions))
     given = []
@@ -221,6 +225,8 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
     group.comments += warn_of_measurements(agreement, dict.fromkeys(given))
     if edv.withheld:
         group.comments.append(f"No {'ejection fraction or ' if ef.withheld else ''}volumes: {edv.withheld}.")
+    elif esv.withheld:
+        group.comments.append(f"No end-systolic volume: {esv.withheld}.")
     for found, (cine,) in views:
         largest, smallest = found.beat_frames
         group.comments.append(f"{cine.view.upper()}: largest in frame {largest}, smallest in frame {smallest}.")

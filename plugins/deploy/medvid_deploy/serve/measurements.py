@@ -13,7 +13,17 @@ import numpy as np
 from PIL import Image
 
 from medvid import Prediction
-from medvid.prediction import foreground, has_segments, make_timelines, palette, read_mask, to_hex, warn_of_measurements
+from medvid.prediction import (
+    describe_withheld,
+    foreground,
+    has_segments,
+    make_timelines,
+    name_answers,
+    palette,
+    read_mask,
+    to_hex,
+    warn_of_measurements,
+)
 from medvid_core import Measurements, Value
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Assessment, Case
@@ -22,7 +32,7 @@ from medvid_core.io import read_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
-from medvid_standard.measuring import Reason, gate
+from medvid_standard.measuring import Reason
 from medvid_standard.render import INK, UNDEFINED, esc, in_legend, number, plot, shortened, table, tag
 from medvid_standard.vocabulary import term
 
@@ -37,14 +47,14 @@ Curves = Mapping[str, tuple[Floats, str]]
 
 def blocks(predicted: Predicted) -> Iterator[str]:
     """Yield a card for each thing to read: answers first, then what is measured in masks."""
+    found = get_prediction(predicted)
     for output in without_masks(predicted.outputs):
         assert predicted.scored is not None
         if has_segments(output):  # its timeline needs the whole width of the page
             continue
-        parts = _answer(output, predicted.scored, predicted.doubt or predicted.unlike)
+        parts = _answer(output, predicted.scored, found.withheld)
         parts += _course(output, predicted.scored, predicted.case)
         yield _card(output.name.replace("_", " "), parts or _quiet("Shown in the video."))
-    found = get_prediction(predicted)
     titled = {value.name: value for value in found.values if value.title}
     has_ventricle = titled.keys() >= {*_OF_VENTRICLE} and any(map(_names_ventricle, predicted.outputs))
     of_ventricle = [titled.pop(name) for name in _OF_VENTRICLE if has_ventricle]
@@ -104,30 +114,13 @@ def pixel_area(predicted: Predicted) -> tuple[float | None, str]:
     return None, next((value.withheld for value in found.values if value.name == "pixel"), Reason.NO_SCALE)
 
 
-def ventricle(predicted: Predicted, masks: OutputSpec) -> Any:
-    """Measure the ventricle anew, for a program that needs more than `Prediction.values`; None if there is none."""
-    values = [value for value, name in foreground(masks.classes).items() if term(name) == term("lv")]
-    if len(values) != 1:
-        return None
-    return gate.measure_cavity(
-        predicted.case,
-        lambda frame: read_mask(predicted.masks[frame]),
-        values[0],
-        predicted.doubt or predicted.unlike,
-        predicted.quality,
-        output=masks,
-    )
-
-
-def caveats(case: Case, measured: Any) -> list[str]:
-    """Return what a reader must know about the ejection fraction of a `ventricle`."""
-    return list(measured.list_caveats(case))
-
-
-def _answer(output: OutputSpec, scored: ScoredCase, unlike: bool | str) -> str:
+def _answer(output: OutputSpec, scored: ScoredCase, withheld: Mapping[str, str]) -> str:
     """Return the task's own words, or else its columns; and bars, if it gives probabilities of classes."""
     task, values = task_of(output), scored.predicted[output.name]
-    words = gate.words(output, scored, unlike) or [
+    reasons = {name: withheld[name] for name in name_answers(output) if name in withheld}
+    if len(reasons) == len(name_answers(output)):
+        return _strong(describe_withheld(reasons))
+    words = task.words(output, scored) or [
         f"{name}: {number(value) if isinstance(value, float) else value}"
         for name, value in task.columns(output, scored).items()
         if task.belongs_to == "clip" and not name.startswith("true/")
@@ -141,6 +134,7 @@ def _answer(output: OutputSpec, scored: ScoredCase, unlike: bool | str) -> str:
         + tag("meter", "", value=f"{values[k]:.3f}")
         + tag("span", number(100 * values[k], 0) + " %")
         for k in np.argsort(-values)[:MOST]
+        if not math.isnan(values[k])
     ]
     caveat = _quiet("These are the model's own estimates. Unless it was calibrated, they may be overconfident.")
     chosen = re.sub(r" \([01]\.\d+\)(?=</p>)", "", said) if task.exclusive else ""  # the bars show its probability
@@ -207,8 +201,9 @@ def _ventricle(values: Sequence[Value], warnings: Sequence[str]) -> str:
         shown = f"frame {frame}"
         size, where = (shown, name) if volume.withheld else (volume.describe(), f"{name}, {shown}")
         tiles.append(tag("button", tag("b", esc(size)) + where, data_seek=frame, title="Show this frame"))
+    missing = Measurements([each for each in volumes if each.withheld not in ("", Reason.NO_SCALE)]).sentences
     limits = " ".join(caveat for caveat in ef.caveats if caveat != ef.caution)
-    warning = _strong([ef.caution, *warnings] if ef.caution else warnings)
+    warning = _strong([*filter(None, [ef.caution]), *warnings, *missing])
     return tag("div", "".join(tiles), class_="tiles") + warning + _quiet(limits)
 
 

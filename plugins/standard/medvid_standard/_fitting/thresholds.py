@@ -12,7 +12,7 @@ import numpy as np
 from scipy.ndimage import maximum_filter1d
 from torch import nn
 
-from medvid.evaluation import find_normal_time
+from medvid.evaluation import find_normal_time, is_timed
 from medvid.prediction import AlarmRule
 from medvid_core.arrays import Floats
 from medvid_core.metrics import CaseMetric, ScoredCase
@@ -49,9 +49,9 @@ class AlarmCurve:
         return cls(info.alarm_curves.get(output) or ((rule.threshold, rule.false_alarms_per_hour),), rule.patients)
 
     def choose_by_rate(self, wanted_per_hour: float) -> AlarmRule:
-        """Return the lowest threshold that supports a rate, or else the highest one."""
+        """Return the lowest threshold that supports a rate, or else the highest one, which is not armed."""
         supported = [point for point in self.points if point[1] <= wanted_per_hour]
-        return AlarmRule(*min(supported, default=self.points[0]), self.patients)
+        return AlarmRule(*min(supported, default=self.points[0]), self.patients, is_armed=bool(supported))
 
     def choose_by_threshold(self, threshold: float) -> AlarmRule:
         """Return the rule of a threshold, with the rate of the next point that is no higher."""
@@ -62,9 +62,6 @@ class AlarmCurve:
 def fit_thresholds(session: Session, left_out: LeftOut) -> dict[str, Any]:
     """Return the thresholds of the session's network and their curves, and say what these cannot promise."""
     found = choose_thresholds(session, session.network, left_out, "alarm thresholds")
-    wanted = session.config.train.false_alarms_per_hour
-    if any(rule.get("false_alarms_per_hour", 0) > wanted for rule in found["alarms"].values()):
-        session.note(f"more left-out normal video is needed to support train.false_alarms_per_hour={wanted:g}")
     if found["alarm_curves"] and session.reported_split != "test":
         session.note("there are no test cases, so false alarms are counted on cases that have chosen the threshold")
     return found
@@ -94,10 +91,12 @@ def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | No
     """Return the curve from just below the oddest normal moments down to the median; None without normal time.
 
     Each second with a high score counts as an alarm, or else one endless alarm would seem best. Each patient is judged
-    by the threshold of the others, which shows how much patients differ.
+    by the threshold of the others, which shows how much patients differ. Videos without a frame rate count only
+    if there are no others, and then support no rate.
     """
+    timed = [case for case in cases if is_timed(case, output)]
     by_patient, moments, hours = defaultdict[str, list[float]](list), list[float](), 0.0
-    for case in cases:
+    for case in timed or cases:
         is_normal, borders_s = find_normal_time(case, output)
         is_normal &= np.isfinite(case.predicted[output])
         _, starts = np.unique(np.floor(borders_s[:-1][is_normal]), return_index=True)
@@ -114,6 +113,7 @@ def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | No
     first = int(np.count_nonzero(falling > sorted(moments, reverse=True)[odd])) + 1
     ranks = np.unique(np.geomspace(first, max(first, len(falling) // 2), _POINTS).round().astype(int)) - 1
     rates = (_count_left_out_alarms(peaks, ranks / len(falling)) + _UNSEEN_ALARMS) / hours
+    rates = rates if timed else np.full(len(ranks), _HIGHEST_RATE)
     rounded = [float(f"{rate:.2g}") for rate in rates.clip(max=_HIGHEST_RATE)]
     return AlarmCurve(tuple(zip(falling[ranks].tolist(), rounded, strict=True)), len(peaks))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
@@ -44,6 +44,7 @@ class Heartbeat(Event):
         view: such as ``a4c``; empty if unknown.
         end_s: the time of end systole.
         strain: the change in the length of the outline, in percent.
+        withheld: the columns of its row that stay empty.
     """
 
     TABLE: ClassVar[str] = "beats.csv"
@@ -53,12 +54,13 @@ class Heartbeat(Event):
     view: str
     end_s: float | None
     strain: float
+    withheld: tuple[str, ...] = ()
 
     @property
     def row(self) -> dict[str, Any]:
         """Its row of the table."""
         edv, esv = (summed_discs(each, each) for each in self.discs)
-        return {
+        row = {
             "end_diastole_frame": self.start_frame,
             "end_systole_frame": self.end_frame,
             "end_systole_s": self.end_s,
@@ -67,6 +69,12 @@ class Heartbeat(Event):
             "esv_ml": round(esv, 1) if self.in_mm else None,
             "longitudinal_strain_percent": round(self.strain, 1),
         }
+        return row | dict.fromkeys(self.withheld)
+
+    def withhold(self, columns: Collection[str]) -> Heartbeat:
+        """Return a copy without the values of some columns."""
+        strain = np.nan if _STRAIN.column in columns else self.strain
+        return replace(self, strain=strain, withheld=tuple(name for name in self.row if name in columns))
 
     @staticmethod
     def join_videos(videos: Sequence[Sequence[Heartbeat]]) -> Measurements:

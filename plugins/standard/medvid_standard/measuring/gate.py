@@ -20,9 +20,7 @@ from medvid_core.arrays import Array, Floats
 from medvid_core.data import Case
 from medvid_core.errors import counted
 from medvid_core.inference import Estimate, Quality
-from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import ends, task_of
 from medvid_standard.formats.ultrasound import MODES
 from medvid_standard.measuring._surroundings import find_sector, survey_frame
 from medvid_standard.measuring.beat import WOBBLE, Beat, duration, find_beat, named_frames, outline
@@ -40,7 +38,6 @@ __all__ = [
     "scale_of",
     "ventricle",
     "view_of",
-    "words",
 ]
 
 Mask = npt.NDArray[np.bool_]
@@ -311,11 +308,11 @@ def code_obstacle(case: Case) -> str:
     return {"": Reason.NO_VIEW, "a3c": Reason.NO_CODE}.get(view_of(case), "")
 
 
-def learnt(output: OutputSpec, number: int, value: float, unlike: bool | str = False) -> Reading:
+def learnt(output: OutputSpec, number: int, value: float) -> Reading:
     """Judge a number that a model predicts directly; one that is not among `QUANTITIES` passes as it is.
 
     A model records no units. The unit is the one in the number's name, or else one in which its mean over the training
-    cases is plausible; it is returned only if there is no other. ``unlike`` is as in `ventricle`.
+    cases is plausible; it is returned only if there is no other.
     """
     name = output.classes[number]
     known = quantity(name) or (quantity(output.name) if len(output.classes) == 1 else None)
@@ -323,24 +320,9 @@ def learnt(output: OutputSpec, number: int, value: float, unlike: bool | str = F
         return Reading(reason=Reason.NO_ANSWER)
     if known is None:
         return Reading(value)
-    if unlike:
-        return Reading(reason=unlike if isinstance(unlike, str) else Reason.UNLIKE)
     stated = split_unit(name.strip())[1]
     fitting = [unit for unit in known.sizes if not output.center or known.is_plausible(output.center[number], unit)]
     readings = [judged(known.name, value, unit) for unit in ([stated] if stated in known.sizes else fitting)]
     if len(readings) == 1:
         return readings[0]
     return readings[0] if readings and all(each.reason for each in readings) else Reading(value)
-
-
-def words(output: OutputSpec, scored: ScoredCase, unlike: bool | str = False) -> list[str]:
-    """Return an answer in the words of its task, with the reason in place of each number that is withheld."""
-    task = task_of(output)
-    said = task.words(output, scored)
-    if output.task != "regression":
-        return said
-    readings = [learnt(output, number, value, unlike) for number, value in enumerate(scored.predicted[output.name])]
-    return [
-        f"{name}: withheld, because {reading.reason}" if reading.reason else line
-        for name, reading, line in zip(ends(output), readings, said, strict=True)
-    ]

@@ -151,12 +151,14 @@ class LesionsFound(_LesionRatio):
 
 
 class FalseLesions(_LesionRatio):
-    """False alarms in a minute of annotated video. Stills have a count, but add nothing to the rate."""
+    """False alarms in a minute of annotated video. Without a frame rate, a case has a count but no rate."""
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the candidates, and the duration of each frame, which is 0 in a still."""
+        """Return the candidates, and the duration of each frame, which is 0 in a still and NaN without a frame rate."""
         last = frames.case.frames - 1 if frames.case else 1
         duration_s = np.ptp(find_seconds(frames.case, np.array([0, last]))) / max(1, last)
+        if frames.case and not (frames.case.fps or frames.case.times_s):
+            duration_s = math.nan
         durations = {f"{self.name}/durations": torch.full(frames.labelled.shape, duration_s, dtype=torch.float64)}
         return self._pack(frames, [each.candidates for each in self._match(frames)]) | durations
 
@@ -164,7 +166,7 @@ class FalseLesions(_LesionRatio):
         """Count the predicted lesions that overlap no drawn one."""
         is_marked, scores, overlaps = self._link(values)
         times_s, durations_s = (values.get(f"{self.name}/{name}", np.zeros(1)) for name in ("times", "durations"))
-        minutes = float(np.ptp(times_s) + durations_s[0]) / 60
+        minutes = float(np.nan_to_num(np.ptp(times_s) + durations_s[0])) / 60
         return self._tabulate(is_marked[overlaps == 0], scores[overlaps == 0], minutes)
 
 

@@ -29,9 +29,9 @@ _CLOCK_STEPS_S = (0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120,
 def choose_cards(timeline: Timeline) -> list[Segment]:
     """Return the segments that get a card with a picture: the longest but the background, in their order.
 
-    Lesions come by their confidence instead.
+    Lesions come by their confidence instead, and unusual moments by their score.
     """
-    if timeline.lesions:
+    if timeline.lesions or timeline.lists_moments:
         return list(timeline.segments[:MOST_CARDS])
     if timeline.is_measured and timeline.is_instant:
         return []
@@ -92,6 +92,7 @@ def render_cards(timeline: Timeline, sheet: str = "", shape: float = 1.0) -> str
         frames = f"frames {segment.start_frame} to {segment.end_frame}"
         length = _format_length(timeline, segment.length)
         certainty = "" if segment.confidence is None else f"{segment.confidence:.0%} sure"
+        certainty = certainty if segment.score is None else f"score {segment.score:g}"
         if timeline.is_instant:
             times, frames, length = format_position(timeline, start), f"frame {segment.start_frame}", ""
         warnings = ["doubtful"] * segment.doubtful + ["unusual order"] * segment.unusual_order
@@ -148,7 +149,7 @@ def _select_events(timeline: Timeline, segments: Sequence[Segment]) -> list[Segm
 def _count_events(timeline: Timeline, segments: Sequence[Segment]) -> str:
     noun = "instant" if timeline.is_instant else "bout" if _get_background(timeline) else "segment"
     if timeline.alarm_rule:
-        noun = "event" if segments is timeline.truth else "alarm"
+        noun = "event" if segments is timeline.truth else "moment" if timeline.lists_moments else "alarm"
     return counted(len(_select_events(timeline, segments)), "lesion" if timeline.lesions else noun)
 
 

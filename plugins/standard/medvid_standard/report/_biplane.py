@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 
 from medvid import Prediction
-from medvid.prediction import warn_of_measurements
+from medvid.prediction import find_biases, warn_of_measurements, withhold_values
 from medvid.system import hash_of
 from medvid_core import Case
 from medvid_core.io import read_json, write_json, write_rows
 from medvid_standard.formats._stages import stage_of
 from medvid_standard.formats.series import DICOM_READERS
 from medvid_standard.measuring import gate
-from medvid_standard.measuring._heart import BIPLANE_VIEWS, join_views, pair_views, summarise_beats
+from medvid_standard.measuring._heart import BIPLANE_VIEWS, Heartbeat, join_views, pair_views, summarise_beats
 from medvid_standard.measuring.ventricle import DISCS
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import esc, section, tag
@@ -32,13 +32,17 @@ def keep_view(prediction: Prediction, folder: Path) -> None:
     volume = next((value for value in prediction.values if value.name == "edv"), None)
     study = case.study_id or case.study_uid
     if volume and study and gate.view_of(case) in BIPLANE_VIEWS:
+        is_measured = any(isinstance(event, Heartbeat) and event.in_mm for event in prediction.events)
+        biases = find_biases(prediction.agreement, biplane=True)
+        given = [f"biplane/{name}" for name in _COLUMNS if name not in biases]
         kept = {
             "study": hash_of([case.group_id, study, case.metadata.get("stage") or _read_stress_stage(case)]),
             "view": gate.view_of(case),
-            "discs": [] if volume.withheld else summarise_beats(prediction.events).tolist(),
-            "withheld": volume.withheld,
+            "discs": summarise_beats(prediction.events).tolist() if is_measured else [],
+            "withheld": "" if is_measured else volume.withheld,
+            "biases": biases,
             "cautions": [*filter(None, [volume.caution]), *prediction.unused],
-            "caveats": warn_of_measurements(prediction.agreement, [f"biplane/{name}" for name in _COLUMNS]),
+            "caveats": warn_of_measurements(prediction.agreement, given),
         }
         write_json(folder / _FILE, kept)
 
@@ -88,7 +92,7 @@ def _join(videos: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     row = {each["view"]: each["case_id"] for each in pair} | dict.fromkeys(_COLUMNS)
     if reason := pair[0]["withheld"] or pair[1]["withheld"]:
         return row | {"findings": f"No biplane values: in one view, {reason}.", "cautions": "", "caveats": ""}
-    measured = join_views(*(np.array(each["discs"]) for each in pair))
+    measured = withhold_values(join_views(*(np.array(each["discs"]) for each in pair)), pair[0].get("biases", {}))
     findings = measured.sentences
     if len(videos) > len(pair):
         findings.append("A view has several videos: check that these two are of the same stage of the examination.")

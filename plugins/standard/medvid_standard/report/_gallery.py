@@ -15,7 +15,6 @@ from medvid_core import Value
 from medvid_core.errors import counted
 from medvid_core.io import read_json, read_rows, write_text
 from medvid_standard.measuring._heart import Heartbeat
-from medvid_standard.measuring.reasons import IMPLAUSIBLE
 from medvid_standard.render.tables import text_table
 from medvid_standard.render.text import UNDEFINED, as_float, document, esc, facts, section, table, tag
 from medvid_standard.report._assessment import read_values, render_assessment
@@ -47,16 +46,21 @@ def write_gallery(
     shared_caveats = caveats if len(caveats) == 1 and len(rows) > 1 else set()
     rows = [{**row, "caveats": ""} if shared_caveats else row for row in rows]
     cases = [(row, of_model.sub("", row.get("cautions") or "").strip()) for row in rows]
-    cases.sort(key=lambda case: (not case[1], -float(case[0].get("lesion_confidence") or 0)))
+    values = {row["folder"]: read_values(folder / row["folder"]) for row in rows}
+    to_check = {
+        row["folder"] for row, caution in cases if caution or any(each.caution for each in values[row["folder"]])
+    }
+    overview = _render_overview(cases, values)
+    cases.sort(key=lambda case: (case[0]["folder"] not in to_check, -float(case[0].get("lesion_confidence") or 0)))
     models = list(dict.fromkeys(row["model"] for row in rows if "model" in row))
     cards = [
         _make_card(folder / row["folder"], row, caution, plays=place < _MOST_PLAYERS, names_model=len(models) > 1)
         for place, (row, caution) in enumerate(cases)
     ]
-    doubtful = sum(bool(caution) for _, caution in cases)
+    doubtful = len(to_check)
     parts = [
         write_biplane(folder, rows),
-        _render_overview({row["case_id"]: folder / row["folder"] for row in rows}),
+        overview,
         section(f"Check these first: {counted(doubtful, 'case')} with a caution", *cards[:doubtful]),
         section(
             f"{counted(len(cards) - doubtful, 'case')} without a {'further ' * bool(cautions)}caution",
@@ -76,26 +80,34 @@ def write_gallery(
     return path
 
 
-def _render_overview(folders: Mapping[str, Path]) -> str:
-    """Return a table of the values of all cases, whose names lead to their cards; nothing for a single case."""
-    values = {name: {value.title: value for value in read_values(folder)} for name, folder in folders.items()}
-    titles = list(dict.fromkeys(title for own in values.values() for title in own))
-    if len(values) < 2 or not titles:
+def _render_overview(cases: Sequence[tuple[Mapping[str, str], str]], values: Mapping[str, Sequence[Value]]) -> str:
+    """Return a table of all cases, given each row with its caution, and the values by folder; nothing for one case."""
+    titles = list(dict.fromkeys(value.title for own in values.values() for value in own))
+    if len(cases) < 2 or not titles:
         return ""
     rows = []
-    for name, own in values.items():
-        link = tag("a", esc(name), href=f"#case-{quote(folders[name].name)}")
-        rows.append(tag("tr", tag("th", link, scope="row") + "".join(_render_cell(own.get(each)) for each in titles)))
+    for row, caution in cases:
+        own = {value.title: value for value in values[row["folder"]]}
+        name = tag("a", esc(row["case_id"]), href=f"#case-{quote(row['folder'])}")
+        if caution:
+            name += " " + tag("span", "doubtful" if row.get("doubtful") == "yes" else "caution", class_="bad")
+        cells = "".join(_render_cell(own.get(title), caution) for title in titles)
+        rows.append(tag("tr", tag("th", name, scope="row") + cells))
     head = [tag("th", esc(title), scope="col") for title in ("Case", *titles)]
-    lead = f"A value with * has a caution. One that is withheld shows {UNDEFINED}, and its case gives the reason."
+    lead = (
+        f"A value with * has a caution, or its case has one. A withheld value shows {UNDEFINED}. The name of a case "
+        "leads to the reasons."
+    )
     return section("All cases", table(head, rows), lead=lead)
 
 
-def _render_cell(value: Value | None) -> str:
+def _render_cell(value: Value | None, of_case: str) -> str:
     if value is None or value.withheld:
         return tag("td", UNDEFINED, title=value.describe() if value else "not measured")
-    number = replace(value, remark="").describe() + " *" * bool(value.caution)
-    return tag("td", esc(number), title=f"{value.describe()} {value.caution}".strip())
+    number = esc(replace(value, remark="").describe())
+    caution = f"{value.caution} {of_case}".strip()
+    shown = tag("span", f"{number} *", class_="bad") if caution else number
+    return tag("td", shown, title=f"{value.describe()} {caution}".strip())
 
 
 def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, names_model: bool) -> str:
@@ -175,10 +187,14 @@ def _list_numbers(row: Mapping[str, str], shows_areas: bool) -> Iterator[tuple[s
     yield from ((name, form.format(as_float(row[key]))) for key, (name, form) in _NUMBERS.items() if row.get(key))
     for column, cell in row.items():
         (kind, _, name), value = column.partition("/"), as_float(cell)
-        if kind in ("predicted", "decision", "score", "alarm") and cell:
+        if kind == "withheld" and cell:
+            yield name.replace("/", ", ").capitalize(), f"withheld, because {cell}"
+        elif row.get(f"withheld/{name}") and kind in ("predicted", "lower"):
+            continue
+        elif kind in ("predicted", "decision", "score", "highest_score", "alarm") and cell:
             is_class = math.isnan(value) or any(other.startswith(f"p/{name}/") for other in row)
-            doubt = f" ({row[IMPLAUSIBLE + name]})" if row.get(IMPLAUSIBLE + name) else ""
-            yield f"{kind.capitalize()} {name.replace('/', ', ')}", (cell if is_class else f"{value:.4g}") + doubt
+            title = f"{kind.capitalize().replace('_', ' ')} {name.replace('/', ', ')}"
+            yield title, cell if is_class else f"{value:.4g}"
         elif kind == "lower" and cell:
             yield "90 % interval", f"{value:.4g} to {as_float(row[f'upper/{name}']):.4g}"
         elif kind == "days_ahead" and cell:

@@ -34,15 +34,23 @@ def show_lesion_curve(run: RunData) -> list[str]:
         return np.divide(counts, total or sum(row[f"{name}/total"] for row in rows) or np.nan)
 
     shown = []
-    for is_still, unit in ((False, "false alarms a minute"), (True, "false alarms a still")):
-        rows = [row for row in run.scored if (row["frames"] == 1) == is_still]
+    for divisor in ("minute", "video", "still"):
+        rows = [row for row in run.scored if _choose_divisor(row) == divisor]
+        unit = f"false alarms a {divisor}"
         found, marked = add_up(rows, _FOUND), add_up(rows, _MARKED)
-        false = add_up(rows, _FALSE, len(rows) if is_still else None)
+        false = add_up(rows, _FALSE, None if divisor == "minute" else len(rows))
         if found[0] > 0:
-            own, title = (false[-1], found[-1]), counted(len(rows), "still" if is_still else "video")
+            own, title = (false[-1], found[-1]), counted(len(rows), "still" if divisor == "still" else "video")
             plot = figures.plot_froc(false[-2::-1], found[-2::-1], own, (unit, "share of lesions found"), title)
             places = figures.few(int(np.count_nonzero(found[:-1])), 8)
             cells = [[f"{THRESHOLDS[n]:g}", *(number(each[n], 2) for each in (found, false, marked))] for n in places]
             shown.append(side_by_side(plot, text_table(["threshold", "found", unit, "empty frames marked"], cells)))
     advice = "To choose another, run medvid-run calibrate RUN --threshold SCORE, and test it on other cases."
     return [said(f"A lesion needs a peak of {threshold:g}.", advice), *shown] if shown else []
+
+
+def _choose_divisor(row: Row) -> str:
+    """Return what a case's false alarms are counted in. A video without a frame rate has no minutes."""
+    if row["frames"] == 1:
+        return "still"
+    return "minute" if row[f"{_FALSE}/total"] else "video"

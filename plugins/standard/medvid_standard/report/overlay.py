@@ -11,7 +11,16 @@ import numpy as np
 from av.error import FFmpegError
 from PIL import Image
 
-from medvid.prediction import Timeline, foreground, has_segments, make_timelines, palette, read_mask, read_orders
+from medvid.prediction import (
+    Timeline,
+    describe_withheld,
+    foreground,
+    has_segments,
+    make_timelines,
+    palette,
+    read_mask,
+    read_orders,
+)
 from medvid.system import safe_names
 from medvid_core.arrays import Array
 from medvid_core.data import Case, image_size, read_case_masks, read_images
@@ -254,6 +263,7 @@ def write_predicted(predicted: Predicted) -> None:
         first = [each for each in predicted.decisions if each.rule == predicted.decisions[0].rule]
         positive = ", ".join(each.label for each in first if each.positive) or "none"
         more = [f"positive at {first[0].rule}: {positive}"] if first else []
+        more += describe_withheld(predicted.prediction.withheld) if predicted.prediction else []
         more += ["time-lapse"] * is_long
         write_captioned(folder / VIDEO, case, scored, predicted.outputs, shown, LONGEST if is_long else LARGEST, more)
         _write_poster(read_picture(folder / VIDEO), folder)

@@ -66,7 +66,7 @@ class Classification(Task):
         name, predicted, true = output.name, case.predicted[output.name], case.true.get(output.name)
         return {
             f"true/{name}": "" if true is None else output.classes[int(true)],
-            f"predicted/{name}": output.classes[int(self.decide(predicted))],
+            f"predicted/{name}": "" if np.isnan(predicted).all() else output.classes[int(self.decide(predicted))],
             **{f"p/{name}/{label}": float(p) for label, p in zip(self.labels(output), predicted, strict=True)},
         }
 
@@ -211,7 +211,8 @@ class Multilabel(Task):
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return all labels with their probabilities, and the true ones."""
         predicted, known = case.predicted[output.name], case.true.get(output.name, np.zeros(0))
-        labels = [f"{label} {p:.2f}" for label, p in zip(output.classes, predicted, strict=True)]
+        pairs = zip(output.classes, predicted, strict=True)
+        labels = [f"{label} {UNDEFINED if math.isnan(p) else format(p, '.2f')}" for label, p in pairs]
         present = [label for label, value in zip(output.classes, known, strict=False) if value > 0]
         truly = f"; truly {', '.join(present) or 'none'}" if len(known) and not np.isnan(known).all() else ""
         return [f"{output.name}: {', '.join(labels)}{truly}"]
@@ -304,8 +305,8 @@ class Regression(Task):
         for end in ends(output):
             known = row[f"true/{end}"]
             truly = "" if math.isnan(known) else f", truly {short(known)}"
-            doubt = _marked(row, end)
-            found.append(f"{end}: {short(row[f'predicted/{end}'])}{doubt}{truly}")
+            value = row[f"predicted/{end}"]
+            found.append(f"{end}: {'no answer' if math.isnan(value) else short(value)}{_marked(row, end)}{truly}")
         return found
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
@@ -358,10 +359,10 @@ def _marked(row: Mapping[str, Any], end: str) -> str:
 
 
 def _doubt(output: OutputSpec, number: int, value: float) -> str:
-    """Say why a trained model's number is no measurement. Tables keep it, since metrics must count its error."""
+    """Say whether a trained model's number is impossible or unusual. Metrics count its error all the same."""
     from medvid_standard.measuring import gate
 
-    return str(gate.learnt(output, number, value).reason) if output.center and math.isfinite(value) else ""
+    return str(gate.learnt(output, number, value).reason) if math.isfinite(value) else ""
 
 
 def has_findings(output: OutputSpec) -> bool:

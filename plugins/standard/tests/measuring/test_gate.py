@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from medvid.prediction import judge_numbers
 from medvid_core import Case, OutputSpec
 from medvid_core.inference import Estimate
 from medvid_core.inference.answers import case_columns, with_truth
@@ -210,7 +211,7 @@ def test_learnt_numbers_are_judged_in_the_unit_of_their_training(name, center, v
     output = OutputSpec(name=name, task="regression", classes=(name,), center=(center,), scale=(1.0,))
     scored = with_truth(case(), [output], {name: torch.tensor([value])})
     assert gate.learnt(output, 0, value).reason == reason
-    assert ("withheld" in gate.words(output, scored)[0]) == bool(reason)
+    assert judge_numbers(scored, [output], "") == ({name: reason} if reason == Reason.IMPOSSIBLE else {})
     columns = case_columns(scored, [output])
     assert reason in task_of(output).cells(output, columns)[1]
     assert (columns[f"predicted/{name}"], columns.get(f"implausible/{name}", "")) == (value, reason)

@@ -241,7 +241,8 @@ def test_the_ventricle_of_serve_knows_the_sector_too(tmp_path, depth, reason):
     output = OutputSpec(name="mask", task="segmentation", classes=("lv",))
     files = sorted((tmp_path / "masks").iterdir())
     predicted = Predicted(folder=tmp_path, case=case, outputs=[output], masks=files, scored=None, video=False)
-    assert measurements.ventricle(predicted, output).function.ef.reason == reason
+    values = {value.name: value for value in measurements.get_prediction(predicted).values}
+    assert values["ejection_fraction"].withheld == reason
 
 
 @pytest.mark.slow
@@ -278,10 +279,12 @@ def test_measurements_are_compared_with_stated_values_and_withheld_ones_are_coun
     assert any("withheld in 1 of 7 cases" in note for note in compared.record["notes"])
     assert [row[f"withheld/{column}"] for row in compared.table()] == [""] * 6 + [Reason.VIEW]
     assert (compared.path / "by_site.csv").is_file()
-    caveats = medvid.Predictor.load(run, model=Bright())(film(55)[0], fps=15).caveats
-    assert any(
-        f"ejection fraction was {results['bland-altman/bias']:.0f} points too high" in caveat for caveat in caveats
-    )
+    found = medvid.Predictor.load(run, model=Bright())(film(55)[0], fps=15)
+    assert "ejection_fraction_percent" not in found.row
+    assert f"ejection fraction was {results['bland-altman/bias']:.0f} points too high" in found.row["findings"]
+    again = medvid.evaluate(run, tmp_path, model=Bright(), out=tmp_path / "again")
+    again = type(again)(again.path / "stated") if drawn else again
+    assert again.record["results"]["bland-altman/bias"] == results["bland-altman/bias"]
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
@@ -18,13 +19,13 @@ from medvid_core.data import clip_suffixes, image_size
 from medvid_core.inference import Predicted
 from medvid_core.models import ModelInfo
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import ends, masks_of, task_of
 from medvid_deploy.serve import measurements
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.api.masks import encoded
 from medvid_deploy.serve.page import NOTICE, VISITORS
 from medvid_deploy.serve.trial import Trial
-from medvid_standard.measuring import gate
+from medvid_standard.measuring import Reason, gate
 
 _encode = msgspec.json.Encoder(enc_hook=lambda value: value.tolist() if hasattr(value, "tolist") else str(value)).encode
 """It writes null for NaN and infinity."""
@@ -132,10 +133,11 @@ def _areas(predicted: Predicted, masks: OutputSpec, found: Prediction) -> schema
 def _list_measurements(info: ModelInfo, predicted: Predicted, found: Prediction) -> Iterator[schema.Measurement]:
     for output in predicted.outputs:
         if output.task == "regression" and predicted.scored:
-            for number, value in enumerate(predicted.scored.predicted[output.name]):
-                reading = gate.learnt(output, number, value, predicted.doubt or predicted.unlike)
-                learnt = Value(output.classes[number], reading.value, reading.unit, withheld=reading.reason)
-                yield _describe_value(output, learnt)
+            for number, name in enumerate(ends(output)):
+                value = found.numbers[name]
+                unit = gate.learnt(output, number, value).unit
+                reason = found.withheld.get(name, "" if math.isfinite(value) else Reason.NO_ANSWER)
+                yield _describe_value(output, Value(output.classes[number], value, unit, withheld=reason))
     source = masks_of(predicted.outputs) or predicted.outputs[0]
     for value in found.values:
         if value.title:

@@ -113,6 +113,7 @@ class Segment(Struct, kw_only=True):
     doubtful: bool
     unusual_order: Annotated[bool, _is("Whether its class never follows the previous one in the training labels.")]
     peak: Annotated[tuple[int, float, float] | None, _is("The frame, x and y at which an alarm is strongest.")] = None
+    score: Annotated[Number, _is("The highest score of an `unusual` moment; these stand in for alarms.")] = None
 
 
 class Answer(Struct, kw_only=True):
@@ -126,7 +127,7 @@ class Answer(Struct, kw_only=True):
     classes: Annotated[dict[str, list[str]], _is("The K classes, numbers or points, in the order of the arrays.")]
     labels: Annotated[dict[str, str | None], _is("The class or grade of the whole clip.")]
     probabilities: Annotated[dict[str, dict[str, Number]], _is("Of the whole clip; calibrated if the model is.")]
-    numbers: Annotated[dict[str, Number], _is("Of the whole clip, unchecked: show `measurements` instead.")]
+    numbers: Annotated[dict[str, Number], _is("Of the whole clip; `measurements` says why one is withheld.")]
     per_frame: Annotated[dict[str, list[Any]], _is("Probabilities [T,K], numbers or scores of every frame.")]
     points: Annotated[dict[str, list[list[list[Number]]]], _is("x and y in pixels, [T,K,2].")]
     decisions: list[Decision]

@@ -12,11 +12,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction import AlarmRule, Lesion, Predictor
+from medvid.prediction import AlarmRule, Lesion, Predictor, erase_answers, find_constants, judge_numbers
 from medvid_core.arrays import Array
 from medvid_core.data import Batch, Case, normalise, resize_affine, resize_frames, to_device
 from medvid_core.errors import ConfigError
 from medvid_core.inference import read_step
+from medvid_core.metrics import ScoredCase
 from medvid_core.models import USUAL_FPS, describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
@@ -72,6 +73,8 @@ class Streamer:
         self._makes_one_pass = bool(self.info.rate) or is_of_video or hasattr(model, "revise_answers")
         self._segments_alone = _must_segment_alone(model)
         self._recording: Case | None = None  # it tells the size and shape of a pixel
+        self._constants = find_constants(model)
+        self.withheld = dict(self._constants)
         self.reset()
 
     def reset(self) -> None:
@@ -114,6 +117,7 @@ class Streamer:
             By output, on the CPU: for outputs with a value per frame, that of this frame; for the others, that of all
             frames so far. Probabilities, numbers and scores as in `ScoredCase.predicted`, without the frame axis.
             A mask is the class of each pixel of the image, uint8 [H,W]. ``<output>:alarm`` says if an alarm is on.
+            An answer that is known to be wrong is NaN, and the attribute ``withheld`` has the reason.
         """
         adapter = self._adapter
         frame = adapter.admitted or adapter.keep_pace(LiveFrame(next(self._frame_numbers), image, time_s))
@@ -124,7 +128,16 @@ class Streamer:
             found = self._analyse(replace(frame, image=image, time_s=time_s))
             alarms = self._raise_alarms(found, frame.number / USUAL_FPS if time_s is None else time_s)
             self._held = self.predictor.calibrated(found) | alarms
-        return {name: value.clone() for name, value in self._held.items()}
+        return self._withhold("")
+
+    def _withhold(self, doubt: str) -> dict[str, Tensor]:
+        """Return a copy of the latest answers, as far as they may be given; see `judge_numbers`."""
+        outputs = [output for output in self.info.outputs if task_of(output).belongs_to == "clip"]
+        answers = {output.name: self._held[output.name].numpy() for output in outputs}
+        scored = ScoredCase(case_id="", group_id="", predicted=answers, true={})
+        self.withheld = judge_numbers(scored, outputs, doubt) | self._constants
+        given = erase_answers(scored, outputs, self.withheld).predicted
+        return {name: torch.as_tensor(given.get(name, value)).clone() for name, value in self._held.items()}
 
     def _switch_state(self, image: Array, own_pass: int) -> None:
         """Take up the state of the frame's pass. Masks and points begin afresh in each stretch."""
@@ -166,7 +179,7 @@ class Streamer:
     def _raise_alarms(self, found: Mapping[str, Tensor], time_s: float) -> dict[str, Tensor]:
         alarms = {}
         for name, score in found.items():
-            if rule := AlarmRule.find(self.info.alarms, name):
+            if (rule := AlarmRule.find(self.info.alarms, name)) and rule.is_armed:
                 last_high_s = self._last_high_s.get(name, -math.inf)
                 is_on, last_high_s = rule.apply(np.array([float(score)]), np.array([time_s]), last_high_s)
                 self._last_high_s[name] = last_high_s

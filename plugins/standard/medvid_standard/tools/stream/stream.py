@@ -28,11 +28,12 @@ from medvid_core.errors import ConfigError, DataError, counted
 from medvid_core.inference import CONFIDENCE, Decision
 from medvid_core.io import write_json
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of, task_of
+from medvid_core.tasks import ends, masks_of, task_of
 from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import READING, Reading, harmonise_video
 from medvid_standard._adapting.unusable import list_cautions
 from medvid_standard.datasets.media import locate
+from medvid_standard.measuring import Reason
 from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
 from medvid_standard.tools.stream._lesions import LesionTable
 from medvid_standard.tools.stream._masks import MASKS, OVERLAY, record_masks
@@ -241,6 +242,7 @@ def stream(
     intake = _Intake(adapter.follow(arrivals, note), line, drop, adapter)
     watch = watch or Watch(streamer.info)
     masks = masks_of(streamer.info.outputs)
+    numbers = [name for output in streamer.info.outputs if output.task == "regression" for name in ends(output)]
     for taken in filter(Path.exists, [path, *map(path.with_name, (MASKS, OVERLAY, Lesion.TABLE) if masks else ())]):
         raise _taken(taken)
     if path.parent.exists() and not path.parent.is_dir():
@@ -256,17 +258,22 @@ def stream(
                 begun = time.perf_counter()
                 adapter.admitted = frame
                 found = streamer.push(frame.image, frame.time_s)
-                predicted = values(streamer.info.outputs, found)
-                for decision in Decision.all_for(streamer.info, found):
-                    predicted |= decision.columns
                 if isinstance(watch, Watch):  # a stand-in has only the columns
                     watch.look_for_flow(frame.image)
                 cautions = watch.columns(frame.image if adapter.redrawn is None else adapter.redrawn)
+                if numbers and getattr(watch, "unlike", ""):
+                    found = streamer._withhold(Reason.UNLIKE)
+                predicted = values(streamer.info.outputs, found)
+                for decision in Decision.all_for(streamer.info, found):
+                    predicted |= decision.columns
+                reasons = getattr(streamer, "withheld", {})
+                withheld = {f"withheld/{name}": reasons.get(name, "") for name in (*numbers, *reasons)}
                 now = time.perf_counter()
                 row = {
                     "frame": frame.number,
                     "time_s": "" if frame.time_s is None else round(frame.time_s, 6),
                     **predicted,
+                    **withheld,
                     "work_ms": round(1e3 * (now - begun), 3),
                     "latency_ms": round(1e3 * (now - arrived), 3),
                     **cautions,
@@ -443,7 +450,9 @@ def _line(row: Mapping[str, Any], outputs: Iterable[OutputSpec] = ()) -> str:
         if output.task == "frame_classification" and len(output.classes) > 1:
             probability, present = max((numbers.pop(f"{output.name}/{name}"), name) for name in output.classes)
             shown.append(f"{output.name} {present} ({probability:.2f})")
-    shown += [f"{name} {value:.3f}" for name, value in numbers.items() if not name.startswith("threshold/")]
+    for name, value in numbers.items():
+        if not name.startswith("threshold/"):
+            shown.append(f"{name} withheld" if row.get(f"withheld/{name}") else f"{name} {value:.3f}")
     return f"frame {row['frame']}: {', '.join(shown[:6])}"
 
 
