@@ -7,7 +7,7 @@ import re
 import pytest
 import yaml
 
-import medvid_core
+from medvid import open_dataset
 from medvid_core import plugins
 from medvid_core.config.settings import CHOSEN, SECTIONS, TOP_LEVEL
 from medvid_core.data.cases import Batch
@@ -117,7 +117,7 @@ def test_every_task_is_documented(docs):
 
 
 def test_every_key_of_a_batch_is_typed_and_documented():
-    index = medvid_core.open_dataset("echo-phantom", cases=1)
+    index = open_dataset("echo-phantom", cases=1)
     assert sample_keys(index.cases[0]) <= Batch.__annotations__.keys()
     for key in Batch.__annotations__:
         assert f"\n        {key}: " in Batch.__doc__, f"{key} is not documented"

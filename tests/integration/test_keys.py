@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import medvid_core
+from medvid import open_dataset, predict
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.pseudonyms import key_fingerprint, pseudonym
 from medvid.cohort.splits import split_cases
@@ -43,7 +44,7 @@ def manifest(keyed=False, numbers=range(16), name="manifest.csv"):
         for k in numbers
     ]
     write_rows(Path(name), rows)
-    return medvid_core.open_dataset(Path(name))
+    return open_dataset(Path(name))
 
 
 @pytest.mark.parametrize("keyed", [False, True])
@@ -69,11 +70,11 @@ def test_one_id_of_two_issuers_is_two_patients():
 def test_an_export_that_looks_like_class_folders_is_predicted_under_pseudonyms(capfd):
     outputs = [medvid_core.OutputSpec(name="label", task="classification", classes=("a", "b"))]
     model = medvid_core.create_model("cnn", outputs=outputs, preset="tiny")
-    folders = medvid_core.predict(model, "export", "out", video=False)
+    folders = predict(model, "export", "out", video=False)
     paths = {row["case_id"]: Path(row["path"]) for row in read_rows(Path("out/paths.csv"))}
     assert {paths[folder.name] for folder in folders} == set(Path("export").absolute().glob("*/*"))
     assert "Doe" not in "".join([*capfd.readouterr(), Path("out/predictions.csv").read_text("utf-8")])
-    assert medvid_core.predict(model, Path("export").rename("moved"), "out", video=False) == folders
+    assert predict(model, Path("export").rename("moved"), "out", video=False) == folders
 
 
 def test_prompts_name_a_file_by_as_much_of_its_path_as_tells_it_apart():
@@ -92,16 +93,17 @@ def test_prompts_name_a_file_by_as_much_of_its_path_as_tells_it_apart():
 
 
 OWN_KEYS = """
-import os, pathlib, pytest, medvid_core
+import os, pathlib, pytest
+from medvid import predict
 from medvid.evaluation.evaluator import evaluate
 from medvid_core.errors import ConfigError
 os.environ["MEDVID_KEY_FILE"] = "key" + os.environ["RANK"]
 run = pathlib.Path("run")
-for command in (lambda: medvid_core.predict(run, "export", "out"), lambda: evaluate(run, None, None, None, ())):
+for command in (lambda: predict(run, "export", "out"), lambda: evaluate(run, None, None, None, ())):
     with pytest.raises(ConfigError, match="different pseudonym keys"):
         command()
 os.environ["MEDVID_KEY_FILE"] = "shared"
-medvid_core.predict("run", "export", "out", video=False)
+predict("run", "export", "out", video=False)
 """
 
 

@@ -49,8 +49,10 @@ def callers_state():
 
 def test_the_short_name_offers_all_public_names():
     added = {"AsVolume", "FrameByFrame", "Lesion", "Remark", "Segment", "compare", "cross_validate", "export"}
+    added |= {"Clips", "PlainLoss", "Prediction", "Predictor", "Videos", "add_device", "clips", "evaluate", "predict"}
+    added |= {"create_loss", "create_metric", "list_datasets", "list_losses", "list_metrics", "open_dataset", "train"}
     assert dir(medvid) == sorted({*medvid_core.__all__, *added})
-    assert (medvid.train, medvid.__version__) == (medvid_core.train, medvid_core.__version__)
+    assert (medvid.load_model, medvid.__version__) == (medvid_core.load_model, medvid_core.__version__)
     with pytest.raises(AttributeError, match="trian"):
         _ = medvid.trian
 

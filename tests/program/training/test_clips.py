@@ -1,18 +1,18 @@
-"""``medvid_core.clips``: the clips of training in a plain DataLoader."""
+"""``medvid.clips``: the clips of training in a plain DataLoader."""
 
 from dataclasses import replace
 
 import pytest
 import torch
 from torch.utils.data import DataLoader, default_collate
+from training import loop
 
 import medvid_core
-from medvid import clips, create_loss, create_metric
+from medvid import clips, create_loss, create_metric, train
 from medvid.training.clips import Clips
 from medvid_core import ConfigError, MedvidError, OutputSpec, StoredRun
 from medvid_core.data.batches import collate
 from medvid_core.data.sampling import ClipKey
-from medvid_core.training import loop
 
 SMALL = {"preset": "tiny", "dataset.cases": 5, "dataset.frames": 8, "dataset.size": [48, 48]}
 TURNED = SMALL | {"augment.rotation_deg": 20, "clip.sampling": "random", "clip.per_case": 2}
@@ -32,7 +32,7 @@ def test_they_are_the_clips_that_training_sees(tmp_path, monkeypatch):
 
     monkeypatch.setattr(loop, "train_step", watched)
     settings = TURNED | {"train.batch_size": 2, "train.epochs": 2, "train.max_steps": None, "evaluate.overlays": 0}
-    run = medvid_core.train("unet", settings=settings, out=tmp_path / "run")
+    run = train("unet", settings=settings, out=tmp_path / "run")
     for dataset in (clips(model="unet", settings=settings), clips(model=run)):
         first = videos(dataset)
         dataset.set_epoch(1)

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from medvid import clips
+from medvid import clips, open_dataset
 from medvid.evaluation._exchanged import warn_of_exchanged_classes
 from medvid.evaluation.plan import plan_evaluation
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.videos import find_videos
-from medvid_core import OutputSpec, create_model, open_dataset, save_model
+from medvid_core import OutputSpec, create_model, save_model
 from medvid_core.data import read_masks
 from medvid_core.errors import ConfigError
 from medvid_core.evaluation.scoring import CaseRow

@@ -19,7 +19,7 @@ import pytest
 import torch
 from PIL import Image
 
-import medvid_core
+from medvid import clips as open_clips
 from medvid.testing.parity import load_module
 from medvid_core.config.settings import AUGMENT_PRESETS, AugmentConfig, ClipConfig, TrainConfig
 from medvid_core.data import Box, Case, ClipPlan, Source, read_images
@@ -385,7 +385,7 @@ def test_a_run_decodes_less_and_ends_as_without_the_cache(medvid, tmp_path, deco
 
 @pytest.mark.slow
 def test_the_clips_of_ones_own_loop_are_kept_while_they_live(tmp_path, decoded):
-    clips = medvid_core.clips(classes(tmp_path), "cnn", settings=["preset=tiny", f"cache={tmp_path / 'cache'}"])
+    clips = open_clips(classes(tmp_path), "cnn", settings=["preset=tiny", f"cache={tmp_path / 'cache'}"])
     first, count = clips[0], len(decoded)
     assert same(clips[0], first)
     assert len(decoded) == count > 0
