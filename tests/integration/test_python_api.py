@@ -52,7 +52,7 @@ def test_the_short_name_offers_all_public_names():
     added |= {"Clips", "PlainLoss", "Prediction", "Predictor", "Videos", "add_device", "clips", "evaluate", "predict"}
     added |= {"create_loss", "create_metric", "list_datasets", "list_losses", "list_metrics", "open_dataset", "train"}
     assert dir(medvid) == sorted({*medvid_core.__all__, *added})
-    assert (medvid.load_model, medvid.__version__) == (medvid_core.load_model, medvid_core.__version__)
+    assert (medvid.OutputSpec, medvid.__version__) == (medvid_core.OutputSpec, medvid_core.__version__)
     with pytest.raises(AttributeError, match="trian"):
         _ = medvid.trian
 
