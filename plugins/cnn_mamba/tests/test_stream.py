@@ -16,6 +16,7 @@ from medvid.cli.main import main
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
 from medvid_standard.tools.stream.live import LiveFrame, live_frames
 from medvid_standard.tools.stream.stream import Latency, Streamer, stream
+from medvid_standard.tools.stream.watch import Watch
 
 OUTPUTS = (
     OutputSpec(name="view", task="classification", classes=("a", "b", "c")),
@@ -65,6 +66,25 @@ def command(*words):
 
 def frames_of(images):
     return (LiveFrame(number, image, number / 25) for number, image in enumerate(images))
+
+
+def test_a_stream_withholds_a_constant_and_the_numbers_of_strange_frames(images, tmp_path):
+    output = OutputSpec(name="size", task="regression", classes=("a", "b"), center=(5.0, 7.0), scale=(1.0, 1.0))
+    model = create_model("cnn-mamba", outputs=(output,), preset="tiny").eval()
+    model.medvid = replace(model.medvid, shrinkage={"size": {"shares": [0, 1]}})
+    streamer = Streamer(model, torch.device("cpu"))
+    assert streamer.push(images[0])["size"].isnan().tolist() == [True, False]
+
+    class Wary(Watch):
+        def columns(self, image):
+            self.count += 1
+            self.unlike = "Strange." * (self.count == 2)
+            return {}
+
+    stream(streamer, frames_of(images[:3]), tmp_path / "stream.csv", watch=Wary(streamer.info))
+    assert all(row["size/a"] == "nan" and "training mean" in row["withheld/size/a"] for row in rows(tmp_path))
+    found = [(row["size/b"] == "nan", "unlike" in row["withheld/size/b"]) for row in rows(tmp_path)]
+    assert found == [(False, False), (True, True), (False, False)]
 
 
 def test_the_stream_says_what_the_whole_clip_says(model, images):

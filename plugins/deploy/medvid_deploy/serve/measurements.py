@@ -174,7 +174,7 @@ def _areas(predicted: Predicted, masks: OutputSpec) -> str:
         rows.append(tag("tr", tag("th", chip + esc(name), scope="row") + cells))
     head = [tag("th", text) for text in ("", f"smallest, {unit}", f"largest, {unit}", "frames found")]
     found = {name: curve for name, curve in curves.items() if curve[0].any()}
-    why = _quiet(f"Areas are in pixels: {unscaled}.") if unscaled == Reason.REGIONS else ""
+    why = _quiet(f"Areas are in pixels: {unscaled}.") if unscaled not in ("", Reason.NO_SCALE) else ""
     return (_over_time(found, case, f"area, {unit}", legend=False) if found else "") + table(head, rows) + why
 
 

@@ -166,7 +166,8 @@ def show_predicted(predicted: Predicted) -> None:
     if predicted.prediction is not None and predicted.prediction.forecasts:
         write_figure(predicted.prediction.plot_curves(), predicted.folder / "course.svg")
     if predicted.scored and predicted.scored.clips:
-        write_study_tables(predicted.folder, [(predicted.case, predicted.scored)], predicted.outputs)
+        withheld = predicted.prediction.withheld if predicted.prediction else None
+        write_study_tables(predicted.folder, [(predicted.case, predicted.scored)], predicted.outputs, withheld)
     if predicted.video:
         write_predicted(predicted)
     elif predicted.prediction is not None and predicted.prediction.shown_timelines:

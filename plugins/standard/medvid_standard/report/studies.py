@@ -59,7 +59,9 @@ def _named(kind: str, output: OutputSpec, values: Floats) -> dict[str, float]:
     return {f"{kind}/{end}": float(value) for end, value in zip(ends, values, strict=True)}
 
 
-def write_study_tables(folder: Path, studies: Sequence[Answered], outputs: Sequence[OutputSpec]) -> None:
+def write_study_tables(
+    folder: Path, studies: Sequence[Answered], outputs: Sequence[OutputSpec], withheld: Mapping[str, str] | None = None
+) -> None:
     """Write ``studies.csv``, with the standard deviation over videos as ``spread``, and ``clips.csv`` with weights."""
     lines, clips = [], []
     for study, answer in studies:
@@ -76,8 +78,9 @@ def write_study_tables(folder: Path, studies: Sequence[Answered], outputs: Seque
             for output in outputs:
                 own |= _named("weight", output, answer.weights[output.name][number])
             clips.append(own)
-    write_rows(folder / "studies.csv", lines)
-    write_rows(folder / "clips.csv", clips)
+    reasons = {f"withheld/{name}": reason for name, reason in (withheld or {}).items()}
+    write_rows(folder / "studies.csv", [line | reasons for line in lines])
+    write_rows(folder / "clips.csv", [clip | reasons for clip in clips])
 
 
 def write_studies(scored: Scored) -> None:
