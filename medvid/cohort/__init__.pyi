@@ -28,6 +28,7 @@ from .index import try_splitting as try_splitting
 from .known_files import PlainInfo as PlainInfo
 from .known_files import recall as recall
 from .memory import Memory as Memory
+from .notes import Guess as Guess
 from .notes import Remark as Remark
 from .notes import UnlabelledRemark as UnlabelledRemark
 from .notes import case_notes as case_notes

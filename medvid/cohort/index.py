@@ -16,12 +16,13 @@ from torch import distributed
 
 from medvid.cohort._answers import require_two_answers
 from medvid.cohort._held_out import exclude_held_out
+from medvid.cohort._new_data import NewData
 from medvid.cohort._partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
 from medvid.cohort.known_files import load_facts, remembering_files, store_facts
-from medvid.cohort.notes import case_notes
+from medvid.cohort.notes import Guess, case_notes
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.reuse import reused
 from medvid.cohort.splits import (
@@ -68,8 +69,8 @@ def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unl
         unlabelled: whether to also list the videos without annotation, if the data set can.
 
     Raises:
-        DataError: there is no usable case, a case id occurs twice, a target is invalid, or the data set puts one
-            recording into two parts.
+        DataError: there is no usable case, a case id occurs twice, a target is invalid, the files are ambiguous, or
+            the data set puts one recording into two parts.
     """
     with remembering_files(root):
         return _list_cases(spec, root, settings, unlabelled)
@@ -83,6 +84,12 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
         raise DataError(f"Data set {spec.name!r} at {root or '(generated)'} holds no usable case. {reasons}")
     check_index(index)
     index = replace(index, notes=(*index.notes, *case_notes(index.cases)))
+    new = NewData.get_current()
+    needs_labels = new is None or new.outputs
+    guesses = [note for note in index.notes if isinstance(note, Guess)]
+    if guesses and needs_labels and not getattr(settings, "accept_guesses", True):
+        causes = "; ".join(guesses)
+        raise DataError(f"The data are ambiguous: {causes}. To read them as guessed, set dataset.accept_guesses=true.")
     if unlabelled and spec.unlabelled:
         return _identify_with_unlabelled(index, all_videos=resolve(spec.unlabelled)(root, settings))
     return identify(index)

@@ -20,6 +20,15 @@ class UnlabelledRemark(Remark):
     __slots__ = ()
 
 
+class Guess(str):
+    """A doubt about which the files are silent, and which makes the labels wrong if it is decided wrongly.
+
+    Its text names the cause and the remedy. The data are refused, unless ``dataset.accept_guesses`` is set.
+    """
+
+    __slots__ = ()
+
+
 def case_notes(cases: Iterable[Case]) -> list[str]:
     """Return one line for each distinct text in `Case.notes`, with the number of its cases and the first of them."""
     found: dict[str, list[str]] = {}

@@ -278,7 +278,6 @@ def test_volumes_are_those_of_half_an_ellipsoid_and_stages_stay_apart(data, out,
         ({"ViewName": ""}, "view is unknown"),
         ({"ViewName": "PLAX"}, "not an apical"),
         ({"Modality": "XA"}, "not an ultrasound"),
-        ({"ImageType": ["ORIGINAL", "PRIMARY", "", "0002"]}, "M-mode"),
         ({"FrameTime": 10}, "too short"),
         ({"pixels": 0 * heart()}, "not found in some or all frames"),
         ({"pixels": heart(beat=(1, 0.9, 0.2, 0.8, 0.9))}, "jumps"),
@@ -393,9 +392,29 @@ def test_strips_stills_and_stress_do_not_pass_for_cines_at_rest(data, out, capsy
     monkeypatch.setattr(overlays, "captions_for", captions)
     predict(Known(EF, ef=[50]), data, out, format="dicom")
     found = {title.partition(", ")[2]: [*numbers(group)] for title, group in groups(out).items()}
-    assert found == {"stress stage Peak": ["18043-0"], "spectral Doppler": ["ef"], "one frame": ["ef"]}
+    assert found == {"stress stage Peak": ["18043-0"], "one frame": ["ef"]}
     assert {call.args[0][1] for call in captions.call_args_list} == {*found}
-    assert "data collect" in capsys.readouterr().err
+    assert "no DICOM results for 1 case of spectral Doppler" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("bits", "mode"), [("0002", "M-mode"), ("0004", "spectral Doppler")])
+def test_other_modes_get_no_dicom_results_unless_the_manifest_expects_them(data, out, bits, mode):
+    cine(data / "a.dcm", ImageType=["ORIGINAL", "PRIMARY", "", bits])
+    for _ in range(2):
+        predict(Known(MASKS), data, out / "unexpected", format="dicom")
+    assert not list(out.rglob("*.dcm"))
+    (data / "manifest.csv").write_text(f"file,view\na.dcm,{mode}\n")
+    predict(Known(EF, ef=[50]), data, out / "expected", format="dicom", video=False)
+    (group,) = groups(out / "expected").values()
+    assert numbers(group) == {"ef": 50}
+
+
+def test_doppler_is_not_pooled_with_cines(data, out):
+    cine(data / "a.dcm")
+    cine(data / "b.dcm", heart(corner=1), ImageType=["ORIGINAL", "PRIMARY", "", "0004"])
+    (data / "manifest.csv").write_text("file,study_id\na.dcm,s\nb.dcm,s\n")
+    with pytest.raises(DataError, match="would mix cines with spectral Doppler"):
+        predict(Known(EF, ef=[50]), data, out, format="dicom", settings=["study.pool=mean"])
 
 
 @pytest.mark.parametrize("pool", ["mean", "median"])

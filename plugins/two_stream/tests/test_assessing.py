@@ -89,9 +89,29 @@ def test_preprocess_measures_a_folder_without_labels(with_network, tmp_path):
     strikes = [row for row in read_rows(tmp_path / "out/walks/times.csv") if "heel" in row["label"]]
     assert np.diff([float(row["start_s"]) for row in strikes]) == pytest.approx([0.55] * 3, abs=0.02)
 
-    (tmp_path / "out/measurements.html").unlink()
+    (tmp_path / "out/measurements.json").unlink()
     with pytest.raises(SystemExit):  # the table may be the user's own
         main(words)
+
+
+@pytest.mark.slow
+def test_a_cohort_may_grow_but_does_not_replace_another(with_network, tmp_path, monkeypatch, capsys):
+    def measure(cohort):
+        main(["preprocess", "--model", "two-stream", "--data", cohort])
+        return {row["case_id"]: row["cautions"] for row in read_rows(tmp_path / "measurements/measurements.csv")}
+
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path / "monday/a.mp4", "nobody")
+    assert list(measure("monday")) == ["a"]
+    write(tmp_path / "monday/b.mp4", "stands")
+    assert list(measure("monday")) == ["a", "b"]
+    table = (tmp_path / "measurements/measurements.csv").read_bytes()
+    write(tmp_path / "friday/a.mp4", "stands", 2)
+    write(tmp_path / "friday/b.mp4", "stands", 4)
+    with pytest.raises(SystemExit):
+        measure("friday")
+    assert "holds the measurements of other videos" in capsys.readouterr().err
+    assert (tmp_path / "measurements/measurements.csv").read_bytes() == table
 
 
 @pytest.mark.parametrize("settings", [[], [BY_POSE], [BY_POSE, "preset=tiny", "preprocess.flow=dis"]])

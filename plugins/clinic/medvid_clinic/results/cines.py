@@ -80,6 +80,12 @@ class Cine:
         return words if kind in ("spectral", "m-mode", "3d", "still") else ""
 
     @property
+    def unexpected_mode(self) -> str:
+        """The mode that it shows, such as M-mode, unless the data set gives that as its view; else empty."""
+        shown = mode(self.header)
+        return "" if shown.casefold() == self.case.view.casefold() else shown
+
+    @property
     def stage(self) -> str:
         """The stage of a stress protocol in words; empty at rest."""
         _, rest = stage_of(self.header)

@@ -65,16 +65,16 @@ class DicomWriter:
         self.maker = Maker(label(model.name), label(version), hash_of(request.made))
         self.recorded = {self._key(video): case for case, _ in request.cases for video in case.videos}
         self.studies: dict[str, _Study] = {}
-        self.oddities = Counter[str]()
+        self.left_out = Counter[str]()
         with request.progress:
             for case, folder in request.progress.track(request.cases, "headers"):
                 self._add(case, folder)
         for name in self.studies:
             self._check_study(name)
-        if self.oddities:
+        for mode, count in self.left_out.items():
             request.progress.say(
-                f"note     no B-mode cine in {counted(self.oddities.total(), 'file')} ({', '.join(self.oddities)}): "
-                "answers may be meaningless. To leave such files out, predict on a manifest from data collect"
+                f"note     no DICOM results for {counted(count, 'case')} of {mode}. If the model is made for that, "
+                f"write {mode!r} in the column view of a manifest"
             )
 
     def write(self, predicted: Predicted) -> None:
@@ -82,6 +82,8 @@ class DicomWriter:
         shown = leading(predicted.case, predicted.scored) if predicted.scored else predicted.case
         cines = _cines(self.recorded[self._key(shown)])
         cine = next(cine for cine in cines if cine.case.case_id == shown.case_id)
+        if cine.unexpected_mode:
+            return
         found = findings_of(predicted, cines, [self._name(each) for each in cines])
         found.comments += self.comments
         made = {}
@@ -131,13 +133,21 @@ class DicomWriter:
                     f"The answer for {case.case_id} would mix {len(found)} {what}, say the DICOM headers. Give each "
                     "its own study_id, or set study.pool=none."
                 )
+        modes = [cine.unexpected_mode for cine in cines]
+        if all(modes):
+            self.left_out[modes[0]] += 1
+            return
+        if any(modes):
+            raise DataError(
+                f"The answer for {case.case_id} would mix cines with {max(modes)}. Predict on a manifest from data "
+                "collect, or set study.pool=none."
+            )
         rows = read_rows(table) if (table := folder / "prediction.csv").is_file() else ()
         is_answered = folder.exists() and not any(row.get("refused") for row in rows)
         if is_answered and read_json(folder / FINDINGS).get("cines") != [self._name(cine) for cine in cines]:
             raise DataError(
                 f"{folder} was predicted with another header, view, spacing or pseudonym key. Choose another --out."
             )
-        self.oddities.update(cine.oddity for cine in cines if cine.oddity)
         study = self.studies.setdefault(cines[0].study, _Study())
         study.cases.append((case, folder))
         for file in (file for cine in cines for file in cine.files):

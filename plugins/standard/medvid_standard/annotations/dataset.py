@@ -16,7 +16,7 @@ from typing import Literal
 
 import numpy as np
 
-from medvid.cohort import NewData, Remark, UnlabelledRemark
+from medvid.cohort import Guess, NewData, Remark, UnlabelledRemark
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Index, Source
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
@@ -53,6 +53,10 @@ _NO_SPLITS = Remark(
 )
 _BOXES = "frames with a box or clicks in place of an outline are unlabelled: medvid-run annotate makes masks of them"
 _NO_PROMPTS = Remark("the points are read as landmarks; if they mark objects, make masks with medvid-run annotate")
+_NOT_TRACKED = (
+    "frames with an interpolated outline count as showing no class that is drawn only on other frames ({}): if it is "
+    "visible there, draw it as a track too, or set dataset.interpolated=false"
+)
 _MASK_SETTINGS = ("classes", "mask_nonzero", "mask_empty")
 _LANDMARKS = "Landmarks are skeletons, named keypoints, or single points with a label each."
 
@@ -75,6 +79,7 @@ class AnnotationsConfig(TagConfig):
         landmarks: learn the points and skeletons, and no outlines or tags. ``unet-points`` sets it.
         stills: whether the pictures of a folder are separate stills, or the frames of a video. By default, their sizes,
             names and content decide. With ``by-name``, each numbered folder is a video of a patient of its own.
+        accept_guesses: read ambiguous labels by medvid's guess, with a note, instead of refusing them.
     """
 
     annotations: str = ""
@@ -85,10 +90,11 @@ class AnnotationsConfig(TagConfig):
     mask_first_frame: int = -1
     landmarks: bool = False
     stills: bool | Literal["by-name"] | None = None
+    accept_guesses: bool = False
 
     OF_FOLDER = frozenset(
         ("annotations", "classes", "labels", "unmarked", "mask_nonzero", "mask_empty", "mask_first_frame", "stills")
-    )
+    ) | {"timeline_fps", "accept_guesses"}
 
 
 class Outlines(str):
@@ -194,10 +200,7 @@ def index(root: Path | None, config: AnnotationsConfig) -> Index:
         else:
             unwanted[case.case_id] = _NO_OUTLINE if drawing.frames else _NOT_DRAWN
     if lacking:
-        notes.append(
-            f"frames with an interpolated outline count as showing no class that is drawn only on other frames "
-            f"({few(lacking)}): if it is visible there, draw it as a track too, or set dataset.interpolated=false"
-        )
+        notes.append(Guess(_NOT_TRACKED.format(few(lacking))))
     if labels:
         outputs.insert(
             0, OutputSpec(name="mask", task="segmentation", classes=classes if len(classes) > 2 else classes[1:])
@@ -386,11 +389,12 @@ def _chosen(drawing: Drawing, labels: dict[str, str], config: AnnotationsConfig)
 
 
 def _lacking_between(drawing: Drawing) -> list[str]:
-    """Return the classes that are outlined in a video, but not on every frame with an interpolated outline."""
+    """Return the classes that are outlined without a track, and not on every frame with an interpolated outline."""
     frames = [[s for s in drawing.frames[frame] if s.label not in (BACKGROUND, IGNORE)] for frame in drawing.outlined]
     between = [{s.label for s in shapes} for shapes in frames if any(s.origin == "interpolated" for s in shapes)]
     used = {shape.label for shapes in frames for shape in shapes}
-    return sorted(label for label in used if any(label not in there for there in between))
+    tracked = {shape.label for shapes in frames for shape in shapes if shape.track}
+    return sorted(label for label in used - tracked if any(label not in there for there in between))
 
 
 def _with_masks(video: AnnotatedVideo, classes: tuple[str, ...]) -> Case:

@@ -30,7 +30,8 @@ class Tag:
     Attributes:
         label: the name of its class.
         frames: those that have it; None for the video as a whole.
-        by_player: whether they are counted at the rate of Label Studio's player, which the file does not state.
+        by_player: whether they are counted at the rate of Label Studio's player, which the tag does not state.
+        player_fps: that rate, if something else in its task states it; else 0.
         seconds: its start and end, if it was marked on a sound track; the file then gives no ``frames``.
     """
 
@@ -38,6 +39,7 @@ class Tag:
     frames: range | None = None
     by_player: bool = False
     seconds: tuple[float, float] | None = None
+    player_fps: float = 0.0
 
 
 @dataclass(frozen=True, kw_only=True)

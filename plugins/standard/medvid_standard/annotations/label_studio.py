@@ -148,9 +148,19 @@ def _list_tags(base: Drawing, data: Entry, results: Sequence[Entry], uploads: Up
             if reader_by_name(name) == "frames":
                 yield replace(base, image=name, tags=tuple(Tag(label, range(1)) for label in labels))
             elif spans:
-                yield replace(base, video=name, tags=tuple(Tag(label, s, True) for label in labels for s in spans))
+                rate = _find_player_rate(data, results)
+                tags = (Tag(label, span, by_player=True, player_fps=rate) for label in labels for span in spans)
+                yield replace(base, video=name, tags=tuple(tags))
             else:
                 yield replace(base, video=name, tags=tuple(map(Tag, labels)))
+
+
+def _find_player_rate(data: Entry, results: Sequence[Entry]) -> float:
+    """Return the rate that a task states by the times of its keyframes, or as data for ``frameRate="$fps"``; or 0."""
+    keys = (key for result in results for key in (result.get("value") or {}).get("sequence") or ())
+    timed = (number(key["frame"]) / number(key["time"]) for key in keys if key.get("time"))
+    given = (value for name, value in data.items() if name.lower() in ("fps", "framerate", "frame_rate"))
+    return next(timed, 0.0) or next((value for value in given if isinstance(value, int | float) and value > 0), 0.0)
 
 
 def _media(data: Entry, key: str, uploads: Uploads) -> list[str]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from statistics import median_low
 
-from medvid.cohort import NewData, Remark
+from medvid.cohort import Guess, NewData, Remark
 from medvid_core.data import Case, CineInfo
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.specs import OutputSpec
@@ -23,10 +24,12 @@ _WHOLE = Remark(
     "the tags of each video stand on one frame or on all, so they are the label of the video. For labels of frames, "
     "set dataset.tags=frames"
 )
-_PLAYER = (
+_PLAYER = Guess(
     "Label Studio counts the frames of a timeline at the frameRate of the labelling configuration, 24 by default, and "
-    "does not export it. It is taken to be each video's own rate: give it with dataset.timeline_fps"
+    "does not export it. Give it with dataset.timeline_fps; the guess, 0, is each video's own rate"
 )
+_DEFAULT_FPS = 24.0
+_TEMPLATE_FPS = 25.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,14 +43,15 @@ class TagConfig:
         untagged: the class of frames that were shown in the annotation tool but have no tag.
         unmarked: without ``untagged``, what such frames mean: ``background`` if nothing happens in them, or
             ``unknown``. ``auto`` decides where the tags show it, and otherwise stops.
-        timeline_fps: the ``frameRate`` of Label Studio's labelling configuration; 0: each video's own frame rate.
+        timeline_fps: the ``frameRate`` of Label Studio's labelling configuration; 0: each video's own frame rate;
+            -1: detect it from the export.
     """
 
     tags: str = ""
     labels: tuple[str, ...] = ()
     untagged: str = ""
     unmarked: str = "auto"
-    timeline_fps: float = 0.0
+    timeline_fps: float = -1.0
 
 
 def add_labels(
@@ -76,11 +80,12 @@ def add_labels(
         if any(own & chosen and own - chosen for own in tagged):  # the others answer another question, such as quality
             config = replace(config, **new.inherit("labels"))
     names, cases, outputs = config.labels or found, [video.case for video in videos], []
-    tags = [[_count_in_video(t, v.case, config) for t in v.drawing.tags if t.label in names] for v in videos]
-    if not any(tag.by_player for video in videos for tag in video.drawing.tags):
+    usual_fps = 0.0
+    if not any(tag.by_player and tag.label in names for video in videos for tag in video.drawing.tags):
         notes += describe_unused(config, "timeline labels", "timeline_fps")
-    elif not config.timeline_fps:
-        notes.append(_PLAYER)
+    elif config.timeline_fps < 0 and config.tags != "video":
+        usual_fps = _detect_player_rate(videos, notes)
+    tags = [[_count_in_video(t, v.case, config, usual_fps) for t in v.drawing.tags if t.label in names] for v in videos]
     is_decided = config.tags or config.untagged or config.unmarked == "background"
     are_whole = not is_decided and all(map(_describe_whole_video, tags, videos))
     if are_whole and any(tag.frames is not None for own in tags for tag in own):
@@ -103,7 +108,28 @@ def add_labels(
     return [replace(video, case=case) for video, case in zip(videos, cases, strict=True)], outputs
 
 
-def _count_in_video(tag: Tag, case: Case, config: TagConfig) -> Tag:
+def _detect_player_rate(videos: Sequence[AnnotatedVideo], notes: list[str]) -> float:
+    """Return the rate of the timelines that state none: that at which most end with their video, and none after it."""
+    timelines = []
+    for video in videos:
+        ends = [tag.frames.stop for tag in video.drawing.tags if tag.frames and tag.by_player and not tag.player_fps]
+        if ends and video.case.fps:
+            timelines.append((max(ends), video.case.frames, video.case.fps))
+    errors = {}
+    for rate in (0.0, _DEFAULT_FPS, _TEMPLATE_FPS):
+        overruns = [end - frames * (rate or fps) / fps for end, frames, fps in timelines]
+        if overruns and max(overruns) <= 1 and median_low(overruns) > -1:
+            errors[rate] = sum(map(abs, overruns))
+    if errors:
+        return min(errors, key=errors.__getitem__)
+    if (new := NewData.get_current()) and new.of_run.get("timeline_fps"):
+        return float(new.inherit("timeline_fps")["timeline_fps"])
+    if any(end * abs(fps / _DEFAULT_FPS - 1) >= 1 for end, _, fps in timelines):  # the default would move a label
+        notes.append(_PLAYER)
+    return 0.0
+
+
+def _count_in_video(tag: Tag, case: Case, config: TagConfig, usual_fps: float) -> Tag:
     """Return a tag with the frames of its video. Label Studio's player may show one frame more than there is."""
     if tag.seconds:
         track = Track([Span(*tag.seconds, tag.label, f"the label {tag.label!r} of the sound track")], "bout")
@@ -111,7 +137,8 @@ def _count_in_video(tag: Tag, case: Case, config: TagConfig) -> Tag:
         return replace(tag, frames=range(mark.first, mark.last + 1))
     if tag.frames is None or not tag.by_player:
         return tag
-    ratio = case.fps / config.timeline_fps if case.fps and config.timeline_fps else 1.0
+    rate = config.timeline_fps if config.timeline_fps >= 0 else tag.player_fps or usual_fps
+    ratio = case.fps / rate if case.fps and rate else 1.0
     start, stop = (math.ceil(frame * ratio - 1e-6) for frame in (tag.frames.start, tag.frames.stop))
     if stop > case.frames + math.ceil(ratio):
         raise DataError(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from medvid.cohort import NewData
 
-_IMPLIED = (("unmarked", "unknown"), ("mask_empty", "absent_in_images"))  # by the stored runs of early releases
+_IMPLIED = (("unmarked", "unknown"), ("mask_empty", "absent_in_images"), ("timeline_fps", 0))  # by stored runs
 
 
 def describe_unused(config: object, lacking: str, *settings: str) -> list[str]:

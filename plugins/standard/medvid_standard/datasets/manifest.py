@@ -31,7 +31,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, TypeVar
 
-from medvid.cohort import NewData, Remark, UnlabelledRemark, is_pseudonym
+from medvid.cohort import Guess, NewData, Remark, UnlabelledRemark, is_pseudonym
 from medvid_core.data import Case, CineInfo, Index, Source, Target, image_size, stem
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, together
 from medvid_core.specs import OutputSpec
@@ -44,7 +44,9 @@ from medvid_standard.datasets._manifest.manifest_rows import FILE, KNOWN, Row, i
 from medvid_standard.datasets._manifest.patients import notes_on_patients
 from medvid_standard.datasets._manifest.points import PointColumn, find_points
 from medvid_standard.datasets._manifest.visits import SERIES, Outlook, histories, name_series, next_output
+from medvid_standard.datasets._masks.joined_masks import READER as JOINED
 from medvid_standard.datasets._masks.joined_masks import join_masks
+from medvid_standard.datasets._masks.mask_names import describe_foreign_masks
 from medvid_standard.datasets._masks.mask_places import ONE_PHASE
 from medvid_standard.datasets._masks.masks import MaskPlan, plan
 from medvid_standard.datasets._masks.matching import require_readable, settle, with_masks
@@ -160,7 +162,7 @@ def _annotated(read: Table, rows: Sequence[Row], config: ManifestConfig) -> Inde
             with checked():
                 _add(row, table, config, masks, columns, cases, skipped, points, has_marks)
             rows_of_cases += [row] * (len(cases) - len(rows_of_cases))
-    read.notes.extend((*notes_on_patients(read, cases), *doubts(cases)))
+    read.notes.extend((*notes_on_patients(read, cases), *doubts(cases), *_describe_joined_masks(cases)))
     of_frames: list[OutputSpec] = []
     if has_marks and cases:
         cases, of_frames = add_frame_labels(cases, rows_of_cases, read, config)
@@ -172,6 +174,13 @@ def _annotated(read: Table, rows: Sequence[Row], config: ManifestConfig) -> Inde
     if twice := [name for name in names if names.count(name) > 1]:
         raise DataError(f"{table}: two outputs would be called {twice[0]!r}. Rename that action, tier or column.")
     return make_index(cases, tuple(outputs), skipped, table, LAYOUT)
+
+
+def _describe_joined_masks(cases: Sequence[Case]) -> list[str]:
+    """Return a guess if a pattern such as ``a*.png`` also catches the masks of another picture."""
+    masks = {Path(case.streams["video"].paths[0]): case.streams.get("mask") for case in cases if case.frames == 1}
+    joined = {picture: map(Path, own.paths) for picture, own in masks.items() if own and own.reader == JOINED}
+    return describe_foreign_masks(list(masks), joined) if joined else []
 
 
 def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
@@ -390,7 +399,7 @@ def _case(row: Row, table: Path, name: str, images: Media, info: CineInfo, colum
     clip = replace(info, fps=fps[0], times_s=()) if fps else info
     notes: list[str] = []
     if fps and info.fps and fps[0] < 0.5 and abs(fps[0] * info.fps - 1) < 0.02:
-        notes.append("the column fps seems to hold the seconds between two frames: give frames per second")
+        notes.append(Guess("the column fps seems to hold the seconds between two frames: give frames per second"))
     whole_row = cells | row.extra
     for column in columns:
         target, of_frames = column.read(whole_row, info.frames, table, row.number, clip=clip, notes=notes)

@@ -13,7 +13,6 @@ from medvid_core.data import Signature, clip_suffixes, signature, stem
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError, few
 from medvid_standard.datasets._masks.mask_files import is_one_per_frame
-from medvid_standard.datasets._masks.matching import mask_source as mask_source
 from medvid_standard.datasets.clips import Media as Media
 from medvid_standard.datasets.clips import clips_of as clips_of
 from medvid_standard.datasets.clips import join_folders as join_folders

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from statistics import median, median_low
 
+from medvid.cohort import Guess, NewData
 from medvid_core.errors import DataError, few
 from medvid_standard.quantities import Quantity, quantity, split_unit
 from medvid_standard.tables.columns import TableColumn, rows_named
@@ -34,14 +35,17 @@ def checked(
         DataError: they are in two units.
     """
     if units and len(stated := sorted({units[row] for row in values if row in units})) > 1:
-        column.note(f"the rows are in {few(stated)}, which evaluate converts but training does not")
+        if not NewData.get_current():
+            column.note(Guess(f"the rows are in {few(stated)}, which training does not convert: use one unit"))
         return dict(values)
     kept = dict(values) if known is None or not values else _possible(column, values, known)
     if codes := _codes(kept.values()):
         rows = [row for row, value in kept.items() if value in codes]
-        column.note(f"{_shown(kept, rows)} far from all other values: if that means unknown, empty these cells")
+        text = f"{_shown(kept, rows)} far from all other values: if that means unknown, empty these cells"
+        may_be_measured = all(-10 < code < 0 for code in codes) and codes != {-1}
+        column.note(text if may_be_measured else Guess(text))
     elif known is None and (rows := _fractions(kept)):
-        column.note(f"{_shown(kept, rows)} may be fractions among percentages: use one unit in the whole column")
+        column.note(Guess(f"{_shown(kept, rows)} may be fractions among percentages: use one unit in the whole column"))
     elif known is None and (rows := _strays(kept)):
         column.note(f"{_shown(kept, rows)} far from all other values: check these cells for their unit and sign")
     elif known is None and (rows := _slips(kept)):

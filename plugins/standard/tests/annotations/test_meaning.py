@@ -166,7 +166,6 @@ def test_the_timeline_of_label_studio_counts_from_1_at_its_own_rate(exports, roo
     results = [{"from_name": "phase", "to_name": "image", "value": value} for value in values]
     exports.write(root, exports.studio_tasks({"a.mkv": results}))
     assert read_frame_labels(root) == "xx.y...."
-    assert "dataset.timeline_fps" in open_dataset(root).notes[0]
     assert read_frame_labels(root, timeline_fps=12.5) == "xxxx..yy"
 
 

@@ -452,7 +452,7 @@ def test_masks_of_every_second_frame_that_are_numbered_anew(tmp_path):
     beside(tmp_path, "a", (0, 1, 2))
     beside(tmp_path, "b", (0, 2, 4))
     renumbered, sound = videos.index(tmp_path, videos.VideosConfig(mask_sparse=True)).cases
-    assert "taken for its first frames" in renumbered.notes[0]
+    assert "If they are its first frames" in renumbered.notes[0]
     assert not sound.notes
 
 

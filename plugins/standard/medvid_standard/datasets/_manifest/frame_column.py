@@ -16,11 +16,11 @@ from medvid_standard.datasets._manifest.events.files import names_table
 from medvid_standard.datasets._manifest.events.forms import TimeTable, read_cell, read_time_table
 from medvid_standard.datasets._manifest.events.marks import BACKGROUND, OVERRUN_S, UNKNOWN, Track, place_track
 from medvid_standard.datasets._manifest.events.outputs import FRAME_LABEL, label_frames
+from medvid_standard.datasets._manifest.events.spans import Span, remarks
 from medvid_standard.datasets._manifest.events.unmarked import MarkedVideo
 from medvid_standard.datasets._manifest.frame_labels import doubts
 from medvid_standard.datasets._manifest.labels import LabelConfig
 from medvid_standard.datasets._manifest.manifest_rows import Row
-from medvid_standard.datasets._manifest.spans import Span, remarks
 from medvid_standard.datasets._manifest.video_rows import Video, find_choice_column, read_table
 from medvid_standard.tables import Table
 from medvid_standard.tables.spellings import id_key

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import numpy as np
 
+from medvid.cohort import Guess
 from medvid_core.data import Case, CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.datasets._manifest.events.files import names_table
 from medvid_standard.datasets._manifest.events.forms import read_cell, read_file
 from medvid_standard.datasets._manifest.events.marks import OVERRUN_S, Track, paint_frames, place_track
-from medvid_standard.datasets._manifest.spans import spans_in_cell
+from medvid_standard.datasets._manifest.events.spans import spans_in_cell
 from medvid_standard.tables.spellings import id_key
 
 _WHOLE_CLIP = dict.fromkeys(("0", "false", "no"), 0) | dict.fromkeys(("1", "true", "yes"), 1)
@@ -98,7 +99,7 @@ def of_whole_clip(text: str) -> int | None:
 
 def doubts(cases: Sequence[Case]) -> tuple[str, ...]:
     """Return notes if the frame labels of all clips look like seconds, or as if they counted from 1."""
-    notes = []
+    notes: list[str] = []
     for name, column in (("frame_label", "frame_labels"), ("anomaly", "anomaly")):
         ends = []
         for case in cases:
@@ -107,10 +108,8 @@ def doubts(cases: Sequence[Case]) -> tuple[str, ...]:
                 ends.append((int(frames[0]), int(frames[-1]), case.frames, case.fps or 1.0))
         early = all(fps >= 4 and last <= frames / fps + OVERRUN_S for _, last, frames, fps in ends)
         if early and any(last > 1 and frames >= 3 * fps for _, last, frames, fps in ends):
-            notes.append(
-                f"{column} names only the first few frames of every clip, no more than it has seconds: if seconds are "
-                "meant, write them as 4s-9s or 0:04-0:09"
-            )
+            text = f"{column} names only the first few frames of every clip, no more than it has seconds"
+            notes.append(Guess(f"{text}: if seconds are meant, write them as 4s-9s or 0:04-0:09"))
         elif name != "anomaly" and len(ends) > 2 and all(first == 1 for first, *_ in ends):
             notes.append(f"{column} starts at frame 1 in every clip, but frames count from 0")
     return tuple(notes)

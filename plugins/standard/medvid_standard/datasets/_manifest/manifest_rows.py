@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from medvid.cohort import NewData, Remark
+from medvid.cohort import Guess, NewData, Remark
 from medvid_core.data import stem
 from medvid_core.errors import DataError, did_you_mean, few
 from medvid_standard.datasets._manifest.events.files import MEDIA_COLUMN
@@ -305,7 +305,7 @@ def _note_excluded(table: Table) -> None:
         if column_key(name) in ("exclude", "excluded"):
             column = table.column(name)
             if rows := [row for row, text in column.texts.items() if text.lower() in ("1", "x", "y", "yes", "true")]:
-                column.note(f"marked, but used all the same: {rows_named(rows)}. Remove rows to leave them out")
+                column.note(Guess(f"marked, but used all the same: {rows_named(rows)}. Remove rows to leave them out"))
 
 
 def _share_patients(rows: Sequence[dict[str, str]]) -> None:

@@ -8,14 +8,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from medvid.cohort import Remark
+from medvid.cohort import Guess, Remark
 from medvid_core.data import Case, CineInfo, Point, image_size
 from medvid_core.errors import DataError, did_you_mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets._manifest.deeplabcut_table import find_frames, open_body_parts
 from medvid_standard.datasets._manifest.events.files import COLUMNS, group_rows
+from medvid_standard.datasets._manifest.events.spans import CLIP_COLUMN, FRAME_COLUMN, frames_in, remarks
 from medvid_standard.datasets._manifest.labels import Numbered
-from medvid_standard.datasets._manifest.spans import CLIP_COLUMN, FRAME_COLUMN, frames_in, remarks
 from medvid_standard.datasets._manifest.video_rows import Video, match_videos
 from medvid_standard.datasets.coordinates import is_fraction, is_inside, may_be_percent, why_outside
 from medvid_standard.datasets.folders import natural_key
@@ -114,7 +114,7 @@ class PointColumn:
         if marks := column.of_row(number, case.frames, clip, table).get(self.output.name):
             size = image_size(case.streams["video"])
             if may_be_percent(file.places.values(), file.size or size, alone=self.largest > 100):
-                notes.append("no point has an x or y above 100: they must be pixels, not percent of width and height")
+                notes.append(Guess("no point has an x or y above 100: they must be pixels, not percent of the picture"))
             marks = keep_in_picture(_resized(marks, file.size or size, size, where, notes), size, where, notes)
         return replace(case, points={self.output.name: marks} if marks else {}, notes=(*case.notes, *notes))
 

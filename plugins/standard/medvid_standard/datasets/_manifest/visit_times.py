@@ -6,6 +6,7 @@ import datetime
 import re
 from dataclasses import replace
 
+from medvid.cohort import Guess
 from medvid_core.errors import ConfigError, DataError
 from medvid_standard.datasets.tables import whole
 from medvid_standard.tables import TableColumn
@@ -112,7 +113,7 @@ def _spans(column: TableColumn) -> dict[int, float]:
             "years are known, call the column 'visit_time (years)'; if they are days, 'visit_time (days)'."
         )
     if not unit and {-99, -999, -9999, 9999, 99999} & set(values.values()):
-        column.note("a code such as -99 or 9999 is taken for a number of days: empty the cell if the time is unknown")
+        column.note(Guess("a code such as -99 or 9999 is taken for days: empty the cell if the time is unknown"))
     return {row: value * _SECONDS[unit or "days"] for row, value in values.items()}
 
 

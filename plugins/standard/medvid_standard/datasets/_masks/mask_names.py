@@ -7,10 +7,12 @@ Words that only tell pictures from masks do not count, so ``mask_01`` belongs to
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
+from medvid.cohort import Guess
 from medvid_core.data import stem
+from medvid_core.errors import few
 
 Words = tuple[str, ...]
 
@@ -48,11 +50,44 @@ def find_owners(pictures: Sequence[Path], masks: Sequence[Path]) -> dict[Path, P
     for mask in masks:
         name = stem(mask)
         words = strip_roles(name)
-        candidates = [by_stem.get(name[: gap.start()]) for gap in re.finditer(r"[-_. ]|$", name)][::-1]
+        candidates = [by_stem.get(start) for start in _list_starts(name)]
         candidates += [by_words.get(words[:end]) for end in range(len(words) or 1, 0, -1)]
         if owner := next((path for path in candidates if path not in (None, mask)), None):
             owners[mask] = owner
     return owners
+
+
+def describe_foreign_masks(pictures: Sequence[Path], masks: Mapping[Path, Iterable[Path]]) -> list[str]:
+    """Return a guess if the name of a mask extends that of its picture in the way that other pictures are named.
+
+    Beside a picture ``b_2``, the mask ``a_2`` is that of a picture ``a_2``, and no second mask of ``a``.
+    """
+    patterns = {path: _to_pattern(stem(path)) for path in pictures}
+    whole = set(patterns.values())
+    endings = {patterns[path].removeprefix(patterns[owner]) for path, owner in find_owners(pictures, pictures).items()}
+    foreign = []
+    for picture, own in masks.items():
+        length = len(strip_roles(stem(picture)))
+        for mask in own:
+            longer = {_to_pattern(start) for start in _list_starts(stem(mask)) if len(strip_roles(start)) > length}
+            if longer & whole or {pattern.removeprefix(patterns[picture]) for pattern in longer} & endings:
+                foreign.append(f"{mask.name} to {picture.name}")
+    text = (
+        f"masks that are named after another picture would be given to one with a shorter name: {few(foreign, 3)}. "
+        "Remove them, or give them their own pictures. A further mask of NAME.png can be called NAME_mask_2.png"
+    )
+    return [Guess(text)] if foreign else []
+
+
+def _list_starts(name: str) -> list[str]:
+    """Return a name, and what precedes each of its separators, the longest first."""
+    return [name[: gap.start()] for gap in re.finditer(r"[-_. ]|$", name)][::-1]
+
+
+def _to_pattern(name: str) -> str:
+    """Return a name with ``#`` for each number, and ``@`` for each inner word that means picture or mask."""
+    marked = re.sub(r"[^\W\d_]+", lambda word: "@" if _ROLE_WORD.fullmatch(word[0]) else word[0], name.lower())
+    return re.sub(r"\d+", "#", marked).strip("@-_. ")
 
 
 def find_owners_by_number(pictures: Sequence[Path], masks: Sequence[Path]) -> dict[Path, Path]:

@@ -8,21 +8,22 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from medvid.cohort import Guess
 from medvid_core.data import stem
 from medvid_core.errors import DataError, few
 from medvid_standard.datasets.folders import called_frame
 
-COUNTED_FROM_0 = (
+COUNTED_FROM_0 = Guess(
     "the numbers of the masks may count frames from 0 or from 1, and are taken to count from 0: say which with "
     "dataset.mask_first_frame=0 or 1"
 )
-_GAPS = (
-    "there are as many masks as frames, but the numbers in their names have gaps or do not begin with 0 or 1: they are "
-    "paired in order, which is wrong if a mask is missing and another is left over"
+_GAPS = Guess(
+    "there are as many masks as frames, but the numbers in their names have gaps: they are paired in order, which is "
+    "wrong if a mask is missing and another is left over. Name each mask after the number of its frame"
 )
-_RENUMBERED = (
-    "the masks are numbered without a gap and end in the first half of their clip: they are taken for its first "
-    "frames. If only every Nth frame was drawn, name each mask after the number of its frame in the clip"
+_RENUMBERED = Guess(
+    "the masks are numbered without a gap and end in the first half of their clip. If they are its first frames, set "
+    "dataset.mask_first_frame=0 or 1; if only every Nth frame was drawn, name each mask after the number of its frame"
 )
 _UNNUMBERED = "the names of the masks hold no frame number: they are paired with the frames in the order of their names"
 _NUMBER, _DECIMAL = re.compile(r"[0-9]+"), re.compile(r"[0-9]+\.[0-9]+")
@@ -132,7 +133,7 @@ def by_number(
         )
     paths = {number - start: str(path) for path, number in zip(masks, numbers, strict=True)}
     notes: tuple[str, ...] = (COUNTED_FROM_0,) if known is None else ()
-    if may_be_renumbered(numbers, frames):
+    if first < 0 and may_be_renumbered(numbers, frames):
         notes += (_RENUMBERED,)
     return tuple(paths.get(frame, "") for frame in range(frames)), notes
 
@@ -148,4 +149,5 @@ def _in_order(masks: Sequence[Path], numbers: Sequence[int] | None) -> tuple[tup
         return tuple(map(str, masks)), (_UNNUMBERED,)
     ordered = sorted(zip(numbers, masks, strict=True))
     steps = {later[0] - earlier[0] for earlier, later in itertools.pairwise(ordered)}
-    return tuple(str(path) for _, path in ordered), () if steps == {1} and min(numbers) <= 1 else (_GAPS,)
+    has_gaps = max(steps) >= 2 * min(steps)  # times in ms rise in nearly equal steps
+    return tuple(str(path) for _, path in ordered), (_GAPS,) if has_gaps else ()

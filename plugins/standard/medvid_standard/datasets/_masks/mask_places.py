@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from medvid.cohort import Guess
 from medvid_core.arrays import Array
 from medvid_core.data import Source
 from medvid_core.errors import DataError
@@ -21,9 +22,10 @@ ONE_PHASE = (
     "For NIfTI masks of one phase each, name each file after its frame, as in frame12_gt.nii.gz, give their folder or "
     "a pattern such as frame*_gt.nii.gz, and set dataset.mask_sparse=true."
 )
-_MIRRORED = (
+_MIRRORED = Guess(
     "the clip gives no position in the patient, and the affine of its NIfTI mask is mirrored or turned, as after "
-    "dcm2niix: the mask is used as it is stored, and may be upside down. Look at the masks on the page of data check"
+    "dcm2niix: the mask is used as it is stored, and may be upside down. Save it as the frames are shown, with the "
+    "identity as its affine"
 )
 
 

@@ -42,6 +42,7 @@ class MaskConfig:
             out. ``absent_in_images``: like ``absent``, but only for masks in image files.
         mask_first_frame: the number that a video's first frame has in the names of its mask files; -1: detect whether
             the numbers start at 0 or at 1.
+        accept_guesses: read ambiguous labels by medvid's guess, with a note, instead of refusing them.
     """
 
     classes: tuple[str, ...] = ()
@@ -52,10 +53,11 @@ class MaskConfig:
     mask_sparse: bool = False
     mask_empty: str = ""
     mask_first_frame: int = -1
+    accept_guesses: bool = False
 
     OF_FOLDER = frozenset(
         ("classes", "mask_values", "mask_nonzero", "mask_ignore", "mask_sparse", "mask_empty", "mask_first_frame")
-    )
+    ) | {"accept_guesses"}
 
 
 @dataclass(frozen=True)

@@ -129,6 +129,12 @@ def _choose_values(counts: Array, classes: int, config: MaskConfig, new: NewData
         values = tuple(range(classes))
     elif len(objects) == classes - 1 and (found.isdisjoint(of_run or range(classes)) or new.layout == "vos"):
         values = (0, *objects)  # other values in rising order, which is also how the layout vos has read them
+        is_scaled = np.ptp(np.diff(values)) <= 1 and of_run == tuple(sorted(of_run))
+        if not is_scaled and new.layout != "vos":
+            raise DataError(
+                f"The masks hold the values {list(values)}, which do not say which class each is. Give them in the "
+                "order of the model's classes, background first, with dataset.mask_values=[…]."
+            )
     elif largest < LEAST_WHITE:  # numbers beyond those of the model
         known = of_run if {*of_run} & {*objects} else range(classes)
         values = (*known, *(value for value in objects if value not in known))

@@ -14,6 +14,7 @@ from medvid.cohort import (
     index_data,
     plan_preparation,
     prepare_index,
+    video_fingerprint,
 )
 from medvid.settings import compose
 from medvid.system import create_accelerator, safe_names
@@ -21,7 +22,7 @@ from medvid.training import TrainingRequest
 from medvid_core.config import ResolvedConfig
 from medvid_core.data import Index
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.io import read_rows, write_rows
+from medvid_core.io import read_json, read_rows, write_json, write_rows
 from medvid_core.plan import Plan
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress
@@ -80,6 +81,7 @@ def prepare_dataset(
     composed.config.cache = cache or composed.config.cache
     index = index or _list_videos(composed, loose, progress)
     check_processes_have_same_data(front, index.cases)
+    recordings = {case.case_id: video_fingerprint(case) for case in (*index.cases, *index.unlabelled)}
     if not index.outputs:
         found = preparation.prepare(index.cases, composed.config.cache, front, progress)
         index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped})
@@ -94,7 +96,7 @@ def prepare_dataset(
         progress.say(f"left out {name}: {reason}")
     progress.say(f"kept in  {found.record['cache']}")
     if out is not None and front.is_main_process:
-        _write_measurements(found, index.skipped, Path(out), progress)
+        _write_measurements(found, index.skipped, recordings, Path(out), progress)
     return found
 
 
@@ -114,15 +116,22 @@ def _list_videos(composed: ResolvedConfig, loose: Path | None, progress: Progres
         return replace(index, outputs=())
 
 
-def _write_measurements(found: PreparedCases, skipped: Mapping[str, str], out: Path, progress: Progress) -> None:
-    """Write the table, its page, and a folder for each video. An earlier result of this command is replaced."""
+def _write_measurements(
+    found: PreparedCases, skipped: Mapping[str, str], recordings: Mapping[str, str], out: Path, progress: Progress
+) -> None:
+    """Write the table, its page, and a folder for each video. Only a result for some of these videos is replaced."""
     assessed = {name: case.assessment for name, case in sorted(found.cases.items()) if case.assessment}
     if not any(each.measurements for each in assessed.values()):
         return
     table = out / "measurements.csv"
-    if out.is_file() or (table.exists() and not table.with_suffix(".html").exists()):
-        raise DataError(f"Choose another --out: {out} holds something else. The prepared videos are kept.")
+    earlier = read_json(table.with_suffix(".json")).get("recordings") if out.is_dir() else None
+    if out.is_file() or (table.exists() and not (earlier and set(earlier) <= set(recordings.values()))):
+        raise DataError(
+            f"Choose another --out: {out} holds the measurements of other videos, or something else. The prepared "
+            "videos are kept."
+        )
     out.mkdir(parents=True, exist_ok=True)
+    write_json(table.with_suffix(".json"), {"recordings": [recordings.get(name, "") for name in assessed]})
     by_folder = dict(zip(safe_names(list(assessed)), assessed.values(), strict=True))
     with progress:
         for name in progress.track(list(by_folder), "pages"):

@@ -11,7 +11,7 @@ import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from medvid.cohort import Remark
+from medvid.cohort import Guess, Remark
 from medvid_core.data import CineInfo
 from medvid_core.errors import DataError
 from medvid_standard.datasets._manifest.events.spans import Span, Timecode
@@ -22,6 +22,10 @@ OVERRUN_S = 1.0  # the end of a video is often rounded up to a whole second
 SLACK_FRAMES = 2  # tools count and round differently
 ROUNDING_S = 0.0006  # times are written to the millisecond
 _SLIP = "ranges overlap in one frame or two, where one ends and the next starts: these frames get the next label"
+_OTHER_RATE = Guess(
+    "the times in the table of frame labels disagree with its frame numbers, which are used: were the labels made at "
+    "another frame rate? To use the times, remove the frame numbers"
+)
 
 Kind = Literal["range", "single", "bout", "action", "instant", "flag", "phase", "start", "line"]
 """What a file says about its marks.
@@ -264,7 +268,4 @@ def _compare_rates(spans: Sequence[Span], clip: CineInfo) -> list[str]:
     slack = 0.02 * passed + 1.5 * duration / clip.frames
     if any(abs((end - start) * unit - passed) <= slack + rounding * unit for unit in (1, 1e-3, 1e-6, 1e-9)):
         return []
-    return [
-        "the times in the table of frame labels disagree with its frame numbers, which are used: were the labels made "
-        "at another frame rate? To use the times, remove the frame numbers"
-    ]
+    return [_OTHER_RATE]
