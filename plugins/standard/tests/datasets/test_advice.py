@@ -137,7 +137,8 @@ def test_masks_of_some_frames_of_a_video(tmp_path):
     clip(tmp_path / "a.mkv", [INSIDE * 90] * 4)
     save(tmp_path / "a_mask/2.png", INSIDE * 255)
     assert "set dataset.mask_sparse=true if only some frames are annotated" in refusal(tmp_path)
-    assert opened(tmp_path, "dataset.mask_sparse=true").cases[0].labelled == (2,)
+    advice = settings_in(refusal(tmp_path, "dataset.mask_sparse=true"))[0]
+    assert opened(tmp_path, "dataset.mask_sparse=true", advice).cases[0].labelled == (2,)
 
 
 def test_classes_by_file_name(tmp_path):

@@ -153,7 +153,8 @@ def _find_masks_beside(files: Sequence[Path]) -> set[Path]:
     owners = find_owners(files, files)
     by_suffix: dict[str, list[Path]] = {}
     for path, owner in owners.items():
-        by_suffix.setdefault(find_suffix(owner, path), []).append(path)
+        if not has_mask_word(stem(path)):  # a_left_mask does not show that b_left is a mask
+            by_suffix.setdefault(find_suffix(owner, path), []).append(path)
     pictures = set(owners.values()) - owners.keys()
     found = {path for path in files if owners and has_mask_word(stem(path))} - pictures
     for suffix, paths in by_suffix.items():

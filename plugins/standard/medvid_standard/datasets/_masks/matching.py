@@ -8,12 +8,11 @@ of segments, where frame numbers begin, which masks a model made, and whether em
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from medvid.cohort import Guess, NewData, Remark
+from medvid.cohort import NewData, Remark
 from medvid_core.data import UNLABELLED, Case, Source, format_named, format_spec, image_size, read_masks, stem
 from medvid_core.data.readers import frames as frame_files
 from medvid_core.errors import DataError
@@ -48,9 +47,9 @@ if TYPE_CHECKING:
     from medvid_standard.datasets.clips import Media
 
 SPARSE = ", or set dataset.mask_sparse=true if only some frames are annotated"
-_TURNED = Guess(
+_TURNED = (
     "the frames are turned or mirrored by their EXIF orientation and the masks are not: masks drawn in a program that "
-    "ignores EXIF do not lie on them. Give the masks the orientation tag of their frames then"
+    "ignores EXIF do not lie on them. Look at the masks on the page of data check"
 )
 _NOT_ON_SLICE = Remark("the masks of a stack of slices have nothing on this one: it is unlabelled")
 _OTHER_RATE = Remark(
@@ -270,7 +269,6 @@ def settle(cases: Sequence[Case], plan: MaskPlan | None, config: MaskConfig) -> 
     check_masks([case for case in others if case.streams["mask"].reader != SEGMENTS], checked)
     # where frames that were not drawn have no file, an empty file was drawn
     annotated = [case for case in others if case.mask_count] if new else others
-    turned = _list_turned_alone(others)
     omits = any(case.labelled is not None and _has_file_per_frame(case) for case in annotated)
     for number, case in enumerate(cases):
         if "mask" not in case.streams or is_declared_healthy(case):
@@ -286,7 +284,7 @@ def settle(cases: Sequence[Case], plan: MaskPlan | None, config: MaskConfig) -> 
             cases[number] = replace(case, labelled=drawn, model_labelled=by_model, notes=notes)
         elif new and not (declared or plan.empty) and _may_be_sparse(case, new):
             cases[number] = replace(case, notes=(*case.notes, _EMPTY_SCORED))
-        if case.case_id in turned:
+        if _is_turned_alone(case):
             cases[number] = replace(cases[number], notes=(*cases[number].notes, _TURNED))
     return _with_shared_noted(cases), [plan.output()]
 
@@ -368,23 +366,14 @@ def _drawn(case: Case) -> tuple[int, ...] | None:
     return None if len(drawn) == case.frames else tuple(drawn)
 
 
-def _list_turned_alone(cases: Sequence[Case]) -> set[str]:
-    """Return the cases whose frames EXIF turns, and not their masks, in a way that their sizes do not betray.
-
-    There are none if another case shows that the masks were drawn on upright frames: EXIF exchanges its unequal sides.
-    """
-    found = set()
-    for case in cases:
-        video = case.streams["video"]
-        if video.reader != "frames" or not _are_images(case) or not any(case.streams["mask"].paths):
-            continue
-        mask = next(filter(None, case.streams["mask"].paths))
-        with suppress(DataError):
-            turn = frame_files.orientation(video.paths[(case.labelled or (0,))[0]])
-            if turn <= 1 or frame_files.orientation(mask) != 1:
-                continue
-            if turn < 5 or len(set(image_size(video))) == 1:
-                found.add(case.case_id)
-            elif frame_files.size(mask) == image_size(video):
-                return set()
-    return found
+def _is_turned_alone(case: Case) -> bool:
+    """Whether EXIF turns a frame and not its mask, in a way that their sizes do not betray."""
+    video, masks = case.streams["video"], case.streams["mask"]
+    if video.reader != "frames" or not _are_images(case) or not any(masks.paths):
+        return False
+    try:
+        turn = frame_files.orientation(video.paths[(case.labelled or (0,))[0]])
+        hidden = 1 < turn < 5 or (turn >= 5 and len(set(image_size(video))) == 1)
+        return hidden and frame_files.orientation(next(filter(None, masks.paths))) == 1
+    except DataError:
+        return False
