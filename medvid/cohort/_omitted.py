@@ -17,13 +17,13 @@ from medvid_core.specs import OutputSpec
 def choose_omitted(
     splits: Mapping[str, Sequence[Case]], config: RunConfig, outputs: Sequence[OutputSpec]
 ) -> frozenset[str]:
-    """Return the ids of the labelled cases beyond the limit of their part.
+    """Return the ids of the labelled cases beyond the limit of their part. The test has no limit.
 
     A study is scored whole or not at all.
     """
     omitted: set[str] = set()
     for part, cases in splits.items():
-        if not (room := getattr(config.train, f"max_{part}_cases")):
+        if part == "test" or not (room := getattr(config.train, f"max_{part}_cases")):
             continue
         used = [case for case in cases if config.study.takes(case.view) and any(map(case.has_target, outputs))]
         units: dict[tuple[str, str], list[str]] = {}

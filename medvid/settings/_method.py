@@ -20,6 +20,7 @@ _SECTIONS = ("model", "preprocess", "clip", "augment", "loss", "optimizer", "sch
 _OF_TRAINING = (
     *("epochs", "max_steps", "batch_size", "accumulate", "precision", "ema", "patience", "trainable", "calibrate"),
     *("shrink", "partial_classes", "lesion_threshold", "lesion_level", "max_train_cases", "max_clips_per_case"),
+    "max_windows",
 )
 """The settings of ``train`` that change what a network learns or answers."""
 

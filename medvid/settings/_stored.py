@@ -31,6 +31,7 @@ def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
         current = upgraded("settings", settings, FORMAT, path, ConfigError)
         del current["format"]
         return current
+    settings = {key: value for key, value in settings.items() if key != "train.max_test_cases"}  # all are scored
     if StoredRun(path.parent).is_run:
         settings = settings | {key: value for key, value in _BEFORE_IN_RUNS.items() if key not in settings}
     if not settings.keys() >= TOP_LEVEL.keys():  # written by hand

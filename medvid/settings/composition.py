@@ -149,12 +149,8 @@ def compose(
     original = resolve(dataset_spec.origin)(located(root)) if dataset_spec.origin and root else dataset_spec
     layers = _collect_defaults(model_spec, original, preset, is_recipe_dataset, method)
     keeps_clips = method or (config_file is not None and is_complete(config_file))
-    if (
-        not keeps_clips
-        and (plan is not None or not user.get("preset"))
-        and layers.get("clip.balance_positions") is None
-    ):
-        layers.add({"clip.balance_positions": True}, "default")  # named presets and stored runs keep their clips
+    if not keeps_clips and layers.get("clip.balance_positions") is None:
+        layers.add({"clip.balance_positions": True}, "default")
     tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
     usual_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
     if plan is not None and layers.get("loss.name") is None:  # a loss without a name would lose its class weights

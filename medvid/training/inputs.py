@@ -12,7 +12,7 @@ from medvid.prediction.studies import choose_pooling
 from medvid.training._description import model_info
 from medvid.training._epoch import limit_clips_per_case, training_items
 from medvid_core.config.resolved import ResolvedConfig
-from medvid_core.config.settings import TrainConfig
+from medvid_core.config.settings import ClipConfig, TrainConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
@@ -98,6 +98,13 @@ def plan_reading(
     return plan_clips(reading, config.clip, registry, data.index.cases, config.cache)
 
 
+def limit_windows(clip: ClipConfig, train: TrainConfig) -> ClipConfig:
+    """Return the settings under which training videos are cut. The model does not keep ``train.max_windows``."""
+    if not train.max_windows:
+        return clip
+    return dataclasses.replace(clip, windows=min(train.max_windows, clip.windows or train.max_windows))
+
+
 @collector_paused()
 def epoch_items(
     composed: ResolvedConfig,
@@ -108,7 +115,8 @@ def epoch_items(
 ) -> list[ClipItem]:
     """Return the clips of an epoch, from the views that are used; ``absent`` and ``omitted`` are those of `Data`."""
     config = composed.config
-    items = training_items(info.thin_videos(cases), config.clip, info.outputs, absent, composed.loss.unlabelled)
+    clip = limit_windows(config.clip, config.train)
+    items = training_items(info.thin_videos(cases), clip, info.outputs, absent, composed.loss.unlabelled)
     items = [item for item in items if cases[item.case].case_id not in omitted]
     if config.train.max_clips_per_case:
         items = limit_clips_per_case(items, config.train.max_clips_per_case)

@@ -16,6 +16,7 @@ from medvid.cohort._partial import mark_unknown_classes
 from medvid.cohort._unlabelled import add_unlabelled
 from medvid.cohort.index import check_processes_have_same_data, index_data, open_data
 from medvid.cohort.preparation import prepare_index
+from medvid.evaluation._first_metric import choose_first_metric
 from medvid.evaluation._pointing import pointing_of
 from medvid.hub.runs import warn_if_unfinished
 from medvid.media.fan import check_fans
@@ -36,7 +37,7 @@ from medvid.training._stages import Stages
 from medvid.training._trial import try_own_code
 from medvid.training.advice import on_training
 from medvid.training.header import say_import
-from medvid.training.inputs import epoch_items, plan_model, plan_reading
+from medvid.training.inputs import epoch_items, limit_windows, plan_model, plan_reading
 from medvid.training.optimizer import build_optimizer, freeze
 from medvid.training.pretrained import OWN_WEIGHTS, base_of, initial_network
 from medvid.training.start import Start
@@ -47,7 +48,7 @@ from medvid_core.data.loader import ClipPlan
 from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
 from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
-from medvid_core.evaluation.scoring import Scorer, build_metrics
+from medvid_core.evaluation.scoring import Scorer, build_metrics, metric_names
 from medvid_core.io import checkpoint
 from medvid_core.io.json import restored
 from medvid_core.losses.base import Loss, build_loss, segmentation_output
@@ -225,6 +226,7 @@ def _open(start: Start, accelerator: Accelerator, progress: Progress) -> tuple[D
     data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
     info = _describe_model(start, data)
     omitted = start.past.omitted if start.past and parts else choose_omitted(data.splits, composed.config, info.outputs)
+    omitted -= {case.case_id for case in data.splits["test"]}  # a run of 0.8.0 may have omitted some
     clips, preparation = plan_reading(composed, info, data, start.registry)
     learner = build_learner(start, accelerator, info, clips, data.index.cases)
     if preparation is None:
@@ -295,6 +297,7 @@ def build_learner(
     check_tasks(composed.loss, info.outputs)
     spec = dataclasses.replace(info.clip, streams=clips.spec.streams)
     learnt = dataclasses.replace(clips, spec=spec, feature_precision=config.train.feature_precision)
+    learnt = dataclasses.replace(learnt, config=limit_windows(learnt.config, config.train))
     loss = build_loss(composed.loss, config.loss.config, info.outputs)
     if is_trial and isinstance(loss, FunctionLoss):
         loss = loss.copy()
@@ -302,6 +305,9 @@ def build_learner(
     # the factors of a short run may name layers that the user has left out
     optional = composed.method.short.settings.get("optimizer.lr_scale", ()) if composed.method else ()
     is_selection = config.train.trainable != "all"
+    record = StoredRun(start.directory).training_record if start.past else {}
+    metrics = metric_names(config.metrics, info.outputs, cases)
+    metrics = choose_first_metric(metrics, composed, info.outputs, () if start.past or is_trial else cases, record)
     return Learner(
         network=model,
         info=info,
@@ -315,7 +321,7 @@ def build_learner(
         loss_module=loss_module,
         scorer=Scorer(
             info.outputs,
-            build_metrics(start.registry, config.metrics, info.outputs, cases),
+            build_metrics(start.registry, metrics, info.outputs),
             dataclasses.replace(clips, spec=info.clip),
             config.evaluate,
             accelerator.device,

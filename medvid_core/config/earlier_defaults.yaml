@@ -54,7 +54,7 @@ train:
   feature_precision: 'no'
   max_train_cases: 0
   max_val_cases: 0
-  max_test_cases: 0
+  max_windows: 0
   max_clips_per_case: 0
   method: ''
   short_run: null

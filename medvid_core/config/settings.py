@@ -75,7 +75,7 @@ class ClipConfig:
             ``false`` gives a model that records no form, and does not estimate the quality of its masks.
         balance_positions: if only some frames of a video have labels, whether training shows these at every position
             of a clip. Beyond its ends, the video is then mirrored in time. This applies to ``sampling`` ``random`` and
-            ``all``, with ``blend=mean``. Commands turn it on, unless you name a fixed preset or a run's configuration.
+            ``all``, with ``blend=mean``. Commands turn it on, except for a published method or a run's configuration.
         rate: the frames a second that are analysed, whatever a video's own rate; 0: all frames. ``frames`` and
             ``stride`` count only these. Labels and answers keep the video's own frames. It is not for masks, points
             or instants.
@@ -418,7 +418,7 @@ class TrainConfig:
         feature_precision: of a frozen encoder while it caches the features of training videos: ``no`` or ``bf16``.
         max_train_cases: the most training cases that the run reads, spread over the patients; 0 for all.
         max_val_cases: likewise, the most validation cases. The videos of a study stay together.
-        max_test_cases: likewise, the most test cases. ``evaluate`` scores all of them afterwards.
+        max_windows: the most of a training video's ``clip.windows`` that are read; 0 for all.
         max_clips_per_case: the most of a case's clips that are trained on, evenly spread; 0 for all.
         tf32: whether training on a CUDA GPU uses the less precise TF32 format for float32 products; null: PyTorch's
             default, which is TF32 in convolutions but not in matrix products.
@@ -505,7 +505,7 @@ class TrainConfig:
     feature_precision: str = "no"
     max_train_cases: int = 0
     max_val_cases: int = 0
-    max_test_cases: int = 0
+    max_windows: int = 0
     max_clips_per_case: int = 0
     method: str = ""
     short_run: bool | None = None
@@ -516,7 +516,7 @@ class TrainConfig:
         check_setting(counted or self.batch_size == "auto", "train.batch_size", self.batch_size, "at least 1, or auto")
         for name in ("epochs", "accumulate", "evaluate_every", "temporal_clips"):
             check_setting(getattr(self, name) >= 1, f"train.{name}", getattr(self, name), "at least 1")
-        limits = ("max_steps", "max_train_cases", "max_val_cases", "max_test_cases", "max_clips_per_case")
+        limits = ("max_steps", "max_train_cases", "max_val_cases", "max_windows", "max_clips_per_case")
         for name in (*limits, "temporal_steps", "workers"):
             check_setting((getattr(self, name) or 0) >= 0, f"train.{name}", getattr(self, name), "0 or more")
         require_choice("train.save", self.save, ("all", "trained"))

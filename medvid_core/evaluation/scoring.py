@@ -157,7 +157,8 @@ def metric_names(names: Sequence[str], outputs: Sequence[OutputSpec], cases: Seq
 
 def without_further_metrics(scorer: Scorer, names: Sequence[str]) -> Scorer:
     """Return the scorer without the slow metrics that ``auto`` added for the data: for validation and baselines."""
-    return replace(scorer, metrics=scorer.metrics[: len(metric_names(names, scorer.outputs))])
+    usual = metric_names(names, scorer.outputs)  # the data may have put another one before these
+    return replace(scorer, metrics=scorer.metrics[: len(usual) + (scorer.metrics[0].name not in usual)])
 
 
 def build_metrics(

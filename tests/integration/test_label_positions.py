@@ -202,7 +202,7 @@ def test_a_label_on_every_frame_does_not_hide_that_another_is_rare(masks, classe
     assert {draw_balanced_start(case, clip, random) for _ in range(500)} == set(range(1 - WINDOW, FRAMES))
 
 
-def test_only_named_presets_and_stored_configurations_keep_their_clips(tmp_path):
+def test_only_published_methods_and_stored_configurations_keep_their_clips(tmp_path):
     def compose_config(*words, **more):
         return compose(registry(), "vivim", overrides=words, **more).config
 
@@ -212,7 +212,8 @@ def test_only_named_presets_and_stored_configurations_keep_their_clips(tmp_path)
     )
     assert compose_config().clip.balance_positions
     assert compose_config("preset=auto", plan=Plan()).clip.balance_positions
-    assert not compose_config("preset=small").clip.balance_positions
+    assert compose_config("preset=small").clip.balance_positions
+    assert not compose_config("train.method=paper").clip.balance_positions
     assert not compose_config(config_file=stored).clip.balance_positions
 
 
@@ -231,6 +232,7 @@ def test_the_run_its_report_and_every_use_of_its_model_say_so(tmp_path):
     (tmp_path / "data/manifest.csv").write_text("\n".join(rows))
     settings = "preset=tiny clip.frames=4 dataset.mask_sparse=true optimizer.name=sgd optimizer.lr=0.5 split.val=0"
     settings = [*settings.split(), "train.max_steps=30", "clip.adapt=false", "evaluate.overlays=0"]
+    settings.append("clip.balance_positions=false")
 
     run = api.train(Positional, tmp_path / "data", settings, out=tmp_path / "run")
     assert run.printed.index(POSITION_CAUTION[:60]) < run.printed.index("95 % interval")

@@ -22,7 +22,7 @@ from medvid_core.training.session import Session
 from medvid_standard._fitting import memory
 from medvid_standard.prepare.staged import Staged
 
-LIMITS = ("train.max_train_cases=3", "train.max_val_cases=1", "train.max_test_cases=2", "train.max_clips_per_case=1")
+LIMITS = ("train.max_train_cases=3", "train.max_val_cases=1", "train.max_clips_per_case=1")
 SHORT = ("preset=tiny", "train.max_steps=4", "train.epochs=99", "train.save_every_s=0", "evaluate.overlays=0")
 
 
@@ -79,16 +79,23 @@ def test_own_loops_get_the_training_clips_of_a_run_and_whole_test_videos():
     assert (count("train", *LIMITS), count("test", *LIMITS)) == (3, count("test"))
 
 
+def test_a_stored_limit_of_the_test_is_dropped(tmp_path):
+    stored = tmp_path / "config.yaml"
+    settings = compose(plugins.registry(), "cnn-mamba", None, []).config.to_dict()
+    del settings["train"]["max_windows"]
+    settings["train"]["max_test_cases"] = 16
+    stored.write_text(json.dumps(settings), "utf-8")
+    assert compose(plugins.registry(), config_file=stored).config.train.max_windows == 0
+
+
 @pytest.mark.slow
-def test_runs_that_have_scored_different_parts_of_one_test_set_are_compared_on_what_they_share(medvid, tmp_path):
-    for name, most in (("all", 0), ("some", 3)):
-        words = ("dataset.patients=20", f"train.max_test_cases={most}", f"train.max_train_cases={most}")
-        medvid("--model", "cnn", *SHORT, *words, "--out", tmp_path / name)
-    medvid("compare", tmp_path / "all", tmp_path / "some", "--no-cost", "--resamples", 100, "--out", tmp_path / "both")
-    found = json.loads((tmp_path / "both" / "comparison.json").read_text("utf-8"))
-    assert found["data"]["cases"] == 3
-    assert "The runs were not trained on the same cases." in found["notes"]
-    assert any("only those that every run has scored" in note for note in found["notes"])
+def test_a_model_that_has_learnt_from_one_window_answers_from_all(medvid, tmp_path):
+    words = ("dataset.patients=10", "dataset.frames=16", "clip.frames=4", "clip.stride=1", "clip.sampling=all")
+    words += ("clip.windows=1000", "train.max_windows=1")
+    clips = api.clips("motion-phantom", model="cnn", split="train", settings=["preset=tiny", *words])
+    medvid("--model", "cnn", "--data", "motion-phantom", *SHORT, *words, "--out", tmp_path / "run")
+    assert len(clips) == len(json.loads((tmp_path / "run" / "splits.json").read_text("utf-8"))["train"])
+    assert api.load_model(tmp_path / "run").medvid.windows == 1000
 
 
 @pytest.mark.slow
@@ -109,9 +116,8 @@ def test_a_memory_is_filled_from_the_videos_that_are_read(medvid, tmp_path, monk
     assert min(sizes) >= len(api.load_model(tmp_path / "run").motions.entries) / 6
 
 
-@pytest.mark.parametrize("part", ["val", "test"])
-def test_a_study_is_scored_whole(part):
-    assert list(Counter(patient for patient, _ in list_read(part, 9)).values()) == [2] * 5
+def test_a_study_is_scored_whole():
+    assert list(Counter(patient for patient, _ in list_read("val", 9)).values()) == [2] * 5
 
 
 @given(st.lists(st.integers(1, 40), min_size=1, max_size=6), st.integers(1, 8))
@@ -139,7 +145,7 @@ def test_single_clips_of_many_videos_show_the_whole_heartbeat():
     ],
     ids=["masks", "a probe", "a preprocessor"],
 )
-def test_a_limited_run_says_so_and_resumes_and_evaluate_scores_the_rest(medvid, tmp_path, monkeypatch, words):
+def test_a_limited_run_says_so_and_resumes_and_scores_the_whole_test(medvid, tmp_path, monkeypatch, words):
     prepared, prepare = [], Staged.prepare
     monkeypatch.setattr(
         Staged, "prepare", lambda own, cases, *more: prepared.extend(cases) or prepare(own, cases, *more)
@@ -148,12 +154,11 @@ def test_a_limited_run_says_so_and_resumes_and_evaluate_scores_the_rest(medvid, 
     medvid(*words, "--out", run := tmp_path / "whole")
     record, splits = (json.loads((run / name).read_text("utf-8")) for name in ("run.json", "splits.json"))
     read = {part: set(splits[part]) - set(splits["omitted"]) for part in ("train", "val", "test")}
-    assert [len(ids) for ids in read.values()] == [3, 1, 2]
+    assert [len(ids) for ids in read.values()] == [3, 1, len(splits["test"])]
     assert {row["case_id"] for row in read_rows(run / "cases.csv")} == read["test"]
     assert {case.case_id for case in prepared} == (set().union(*read.values()) if "two-stream" in words else set())
-    assert any(note.startswith(f"only 2 of {len(splits['test'])} test cases are scored") for note in record["notes"])
-    assert "of which the run has read 3 + 1 + 2" in (run / "report.html").read_text("utf-8")
-    assert [row["case_id"] for row in read_rows(api.evaluate(run) / "cases.csv")] == splits["test"]
+    assert record["dataset"]["omitted"]["test"] == 0
+    assert f"of which the run has read 3 + 1 + {len(splits['test'])}" in (run / "report.html").read_text("utf-8")
 
     def save_and_die(session, save=Session.save):
         save(session)

@@ -63,7 +63,8 @@ def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result
         "Some cases of the run could not be read.": bool(record.get("damaged")),
         **_unusual(how, settings.get("clip.overlap", 0), info),
     }
-    asked = record.get("sampled") or (record.get("studies") or {}).get("studies", record["dataset"]["cases"][part])
+    sampled = record.get("sampled") if part == "train" else 0  # of a held-out part, the card counts what is missing
+    asked = sampled or (record.get("studies") or {}).get("studies", record["dataset"]["cases"][part])
     return [_result(run, record, part, asked, caveats)]
 
 

@@ -68,11 +68,13 @@ def predict_validation(session: Session, model: nn.Module, title: str) -> list[S
 
 
 def choose_windows(session: Session, part: str) -> Windows:
-    """Return how a layer reads a part. It learns from the features of training, and is judged in float32."""
+    """Return how a layer reads a part. It learns from the windows and features of training, and is judged on all."""
     windows = session.scorer.windows
     if part != "train":
         return windows
-    return replace(windows, clips=replace(windows.clips, feature_precision=session.clips.feature_precision))
+    config = replace(windows.clip, windows=session.clips.config.windows)
+    clips = replace(windows.clips, config=config, feature_precision=session.clips.feature_precision)
+    return replace(windows, clips=clips)
 
 
 def collect_from_cases(

@@ -12,6 +12,7 @@ from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.plugins import registry
 from medvid_core.specs import Candidate, LossSpec, Settings, resolve
 from medvid_standard.planning import rules
+from medvid_standard.planning._layout import ALL_WINDOWS
 from medvid_standard.planning._options import Option, choose_from_videos, omit_fixed, stops_early
 from medvid_standard.planning._patients import HANDFUL
 from medvid_standard.planning.budget import Schedule
@@ -112,21 +113,17 @@ def _describe_clips(schedule: Schedule, why_size: str) -> Iterator[Choice]:
 
 
 def _describe_windows(schedule: Schedule) -> Choice:
-    """Say on how many windows a video is scored, and how much of the longest one they leave out."""
-    most, longest = schedule.most_windows, max(schedule.data.longest, schedule.data.length)
+    """Cover each video with windows. A lack of time limits only those that training reads."""
+    longest = max(schedule.data.longest, schedule.data.length)
     covering = math.ceil(longest / (schedule.frames * schedule.stride))
-    if most < covering:
-        reason = (
-            f"at most {counted(most, 'window')} of each video, as the time allows: that spans "
-            f"{100 * most * schedule.frames * schedule.stride // longest} % of the longest video ({longest:,} frames), "
-            "and what happens between the windows is never seen. If a finding may be brief, raise train.minutes"
-        )
-    else:
-        reason = f"windows cover each video: the longest ({longest:,} frames) takes {covering}"
-        reason += (
-            ". Their answers are averaged, so a finding in only one window has little weight" if covering > 1 else ""
-        )
-    return Choice("scoring", reason, {"clip.windows": most})
+    settings = {"clip.windows": ALL_WINDOWS}
+    reason = f"windows cover each video: the longest ({longest:,} frames) takes {covering}"
+    if covering > 1:
+        reason += ". Their answers are averaged, so a finding in only one window has little weight"
+    if schedule.most_windows < covering:
+        settings["train.max_windows"] = schedule.most_windows
+        reason += f". Training has time for {counted(schedule.most_windows, 'window')} of each video"
+    return Choice("scoring", reason, settings)
 
 
 def _describe_patches(schedule: Schedule, on_frames: Schedule) -> Choice:

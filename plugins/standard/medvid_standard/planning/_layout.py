@@ -15,8 +15,8 @@ from medvid_standard.prepare.features import BLOCK
 ALL_WINDOWS = 1000
 """So many windows cover any usual video, also one that is longer than those of training."""
 
-MOST_WINDOWS, MOST_PER_CASE = 4, 16
-"""The default of `Layout.most_windows`, and the most clips that an epoch takes from one video."""
+MOST_PER_CASE = 16
+"""The most clips that an epoch takes from one video."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,9 +30,8 @@ class Layout:
         fixed: settings that are not the plan's to choose.
         val: share of the videos that validates.
         size: height and width of the network's frames.
-        most_windows: on how many windows a video is scored at most.
+        most_windows: the most windows of a training video that are read. Other videos are scored on all of theirs.
         patch: height and width of the patches that training sees; empty for whole frames.
-        tests_all: whether every test case must be scored, as in a cross-validation or a comparison.
     """
 
     data: Survey
@@ -41,9 +40,8 @@ class Layout:
     fixed: Settings
     val: float
     size: tuple[int, int]
-    most_windows: int = MOST_WINDOWS
+    most_windows: int = ALL_WINDOWS
     patch: tuple[int, ...] = ()
-    tests_all: bool = False
 
     def _given(self, key: str, otherwise: int) -> int:
         """Return a fixed count, or the plan's own; one that is no count is refused later, with its origin."""
@@ -103,8 +101,8 @@ class Layout:
     def read_shares(self) -> dict[str, float]:
         """For each part, the share of all videos that the run reads of it."""
         videos = self.data.videos
-        limits = {part: self._given(f"train.max_{part}_cases", videos) / videos for part in self._shares}
-        return {part: min(share, limits[part]) for part, share in self._shares.items()}
+        limits = {part: self._given(f"train.max_{part}_cases", videos) / videos for part in ("train", "val")}
+        return {part: min(share, limits.get(part, 1.0)) for part, share in self._shares.items()}
 
     @property
     def test_videos(self) -> int:
@@ -150,31 +148,39 @@ class Layout:
         """Windows that a video of the mean length is scored on."""
         return self._count_windows(self.data.mean_length)
 
-    @cached_property
-    def _mean_windows(self) -> float:
-        return statistics.fmean(map(self._count_windows, self.data.lengths or (self.data.mean_length,)))
+    @property
+    def training_windows(self) -> int:
+        """Windows that are read of a training video of the mean length."""
+        return self._count_windows(self.data.mean_length, "train")
 
-    def _count_windows(self, length: float) -> int:
+    @cached_property
+    def _mean_windows(self) -> dict[str, float]:
+        """For each part, the mean number of windows that are read of a video."""
+        lengths = self.data.lengths or (self.data.mean_length,)
+        return {part: statistics.fmean(self._count_windows(each, part) for each in lengths) for part in self._shares}
+
+    def _count_windows(self, length: float, part: str = "test") -> int:
         if self.data.level != "clip" and self.fixed.get("clip.blend") == "centre":
             return math.ceil(length)
         if self.data.level != "clip" or self.fixed.get("clip.windows") == 0:
             return math.ceil(length / self.frames)
         covering = math.ceil(length / (self.frames * self.stride))
-        return min(covering, self._given("clip.windows", self.most_windows))
+        most = self._given("train.max_windows", self.most_windows) if part == "train" else covering
+        return min(covering, most, self._given("clip.windows", ALL_WINDOWS))
 
     @property
     def per_case(self) -> int:
         """Clips of a video in an epoch."""
         if self.has_fixed_clips:
-            return min(self.windows, math.ceil(self.data.labelled))
+            return min(self.training_windows, math.ceil(self.data.labelled))
         labelled = (self.data.labelled - self.data.still_share) / (1 - self.data.still_share)  # of the videos alone
         pieces = labelled / self.frames * math.prod(self.size) / math.prod(self.patch or self.size)
-        usual = self.windows if self.data.level == "clip" else math.ceil(pieces)
+        usual = self.training_windows if self.data.level == "clip" else math.ceil(pieces)
         return self._given("clip.per_case", min(MOST_PER_CASE, usual))
 
     def count_encoded_clips(self, most: int = 0) -> float:
         """Return the mean number of a training video's clips that are encoded, if at most so many are trained on."""
-        clips = self._count_fixed_clips() if self.frozen else self._mean_windows
+        clips = self._count_fixed_clips() if self.frozen else self._mean_windows["train"]
         if not (most and self.reads_only_its_clips):
             return clips
         return min(clips, most * (math.ceil(BLOCK / self.frames) if self.frames > 1 else 1))  # whole blocks are cached
@@ -190,6 +196,6 @@ class Layout:
         is_sparse = self.data.level != "clip" and round(self.data.labelled) < round(self.data.mean_length)
         repeats = max(1, self.frames / self.training_videos) if is_sparse else 1  # see `clip.balance_positions`
         return repeats * statistics.fmean(
-            min(self._count_windows(length), math.ceil(self.data.labelled))
+            min(self._count_windows(length, "train"), math.ceil(self.data.labelled))
             for length in self.data.lengths or (self.data.mean_length,)
         )

@@ -15,7 +15,7 @@ from medvid_core.specs import Candidate, PoolingSpec, Settings, resolve
 from medvid_core.tasks import task_of
 from medvid_standard.planning import _reading, rules
 from medvid_standard.planning._outline import Outline
-from medvid_standard.planning._rate import WIDEST_MOTION_S, describe_rate, list_rates
+from medvid_standard.planning._rate import WIDEST_MOTION_S, choose_rate, describe_rate
 from medvid_standard.planning._sizes import AMPLE_CEILING, LEAST_CEILING, fitted
 from medvid_standard.planning._unlabelled import choose_unlabelled
 from medvid_standard.planning.budget import Schedule
@@ -88,7 +88,7 @@ def _sees_more_cases(one: Option, other: Option) -> bool:
 
 
 def fit_option(request: PlanRequest, data: Survey, machine: Machine, candidate: Candidate, kept: Settings) -> Option:
-    """Fit a candidate at the highest rate of analysis that the budget pays for, or else at the lowest.
+    """Fit a candidate at the rate of analysis that the data call for, and limit what it reads to the budget.
 
     ``kept`` holds the settings of a published method that the plan must leave alone.
     """
@@ -97,16 +97,14 @@ def fit_option(request: PlanRequest, data: Survey, machine: Machine, candidate: 
         data = replace(data, anomaly_labels="none")
     elif data.anomaly_labels == "frames" and candidate.segments == "normal":  # a memory reads only a video's label
         data = replace(data, anomaly_labels="videos")
-    rates = list_rates(data, candidate, fixed)
-    for thinned in rates:
-        if (option := _fit_teacher(request, thinned, machine, candidate, fixed)).schedule.affordable:
-            break
+    thinned = choose_rate(data, candidate, fixed)
+    fit = partial(_fit_teacher, request, thinned, machine, candidate)
+    option = fit(fixed)
     if not request.given.keys() & LENGTHS:
-        fit = partial(_fit_teacher, request, thinned, machine, candidate)
         option = _limit_reading(option, lambda limits: fit({**fixed, **limits}))
     if not thinned.rate or "clip.rate" in fixed:
         return option
-    return replace(option, own=(describe_rate(thinned, rates[0]), *option.own))
+    return replace(option, own=(describe_rate(thinned), *option.own))
 
 
 def _limit_reading(whole: Option, fit: Callable[[Settings], Option]) -> Option:
@@ -153,7 +151,7 @@ def _fit_candidate(
         clip, val = request.draft.config.clip, validation.settings.get("split.val", data.val)
         size = clip.size if "clip.size" in request.given else fixed.get("clip.size", (1, 1))
         draft = Schedule(data=data, machine=machine, candidate=candidate, fixed=fixed, val=val, size=(size[0], size[1]))
-        draft = replace(draft, patch=clip.patch, tests_all=request.searches or request.folds > 1)
+        draft = replace(draft, patch=clip.patch)
         return Option(*fitted(draft, request.draft.model.clip.multiple), validation)
 
     is_needed = data.val_fixed or _needs_validation(request, data, fixed)

@@ -1,4 +1,4 @@
-"""Choose the rate of analysis, ``clip.rate``, from the length of the labelled segments and from the budget."""
+"""Choose the rate of analysis, ``clip.rate``, from the length of the labelled segments. The budget has no say."""
 
 from __future__ import annotations
 
@@ -13,9 +13,6 @@ from medvid_standard.planning.survey import Survey
 
 _FRAMES_PER_BRIEF, _FRAMES_PER_USUAL = 16, 64
 """So many frames are wanted of a brief segment, and of a usual one."""
-
-_MOST_SAVING = 4
-"""A small budget may lower the rate by this factor."""
 
 _OF_TRAINING = ("model.", "loss.", "optimizer.", "schedule.", "train.epochs", "train.max_steps", "train.patience")
 
@@ -45,34 +42,30 @@ def _suits_memory(data: Survey, fixed: Settings) -> bool:
     return not any(key.startswith(_OF_TRAINING) for key in fixed.keys() - {"model.name", "model.encoder"})
 
 
-def list_rates(data: Survey, candidate: Candidate, fixed: Settings) -> list[Survey]:
-    """Return the data as they would be at each rate in question, from the best rate to the cheapest."""
+def choose_rate(data: Survey, candidate: Candidate, fixed: Settings) -> Survey:
+    """Return the data as they are at the rate of analysis."""
     if given := _find_given_interval(data, fixed):
-        return [_thin_survey(data, given)]
+        return _thin_survey(data, given)
     fps, longest = data.fps or USUAL_FPS, max(data.length, data.long_length)
     may_thin = data.even and not data.prepared and fixed.get("clip.stride", 1) == 1
     is_labelled_whole = data.level == "clip" or data.anomaly_labels == "videos"
-    most = math.inf
     if classify_segments(data, fixed) == "instants":
-        return [data]
+        return data
     if classify_segments(data, fixed) == "long":
-        least = fps * _find_wanted_gap_s(data)
+        interval = fps * _find_wanted_gap_s(data)
     elif candidate.segments == "normal" and may_thin:
-        least = max(1, round(fps / FRAMES_PER_S))
-        most = 1.5 * least
+        interval = round(fps / FRAMES_PER_S)
     elif candidate.segments and data.segments_s:
-        least = fps * min(_find_wanted_gap_s(data), 1 / FRAMES_PER_S)
-        most = 2 * fps * data.segments_s[0] / _FRAMES_PER_BRIEF  # an action's borders are sharper than a phase's
+        interval = fps * min(_find_wanted_gap_s(data), 1 / FRAMES_PER_S)
     elif may_thin and is_labelled_whole and longest > WHOLE_VIDEO_FRAMES * WIDEST_GAP_S * fps:
-        least = math.ceil(longest / WHOLE_VIDEO_FRAMES)
+        interval = math.ceil(longest / WHOLE_VIDEO_FRAMES)
     else:
-        return [data]
-    intervals = {max(1, int(min(most, least * _MOST_SAVING ** (step / 6)))) for step in range(7)}
-    return [_thin_survey(data, interval) for interval in sorted(intervals)]
+        return data
+    return _thin_survey(data, max(1, int(interval)))
 
 
-def describe_rate(chosen: Survey, best: Survey) -> Choice:
-    """Write down the rate of a survey from `list_rates`, whose first one is ``best``."""
+def describe_rate(chosen: Survey) -> Choice:
+    """Write down the rate of a survey from `choose_rate`."""
     rate = chosen.rate
     what = f"{rate:.3g} frames a second" if rate > 1 else f"one frame in {1 / rate:.3g} s"
     is_whole = chosen.level == "clip" or 1 / rate > WIDEST_MOTION_S
@@ -80,8 +73,6 @@ def describe_rate(chosen: Survey, best: Survey) -> Choice:
     if chosen.segments_s:
         brief_s, usual_s = chosen.segments_s
         why = f"segments usually last {usual_s:.3g} s, and nine in ten at least {brief_s:.3g} s"
-    if rate < best.rate:
-        why += ". With more time, it would be more frames"
     if 1 / rate > WIDEST_MOTION_S and chosen.interval > 1:
         why += ". If only motion shows the answer, set clip.rate=10"
     return Choice("rate", f"{what}: {why}", {"clip.rate": rate})

@@ -12,12 +12,12 @@ from medvid_standard.planning.budget import READING_SHARES, Schedule
 FACTORS = tuple(0.9**step for step in range(16))
 """The factors on `READING_SHARES` from which a plan chooses, down to a fifth."""
 
-FEWEST_CASES = {"train": FEW_PATIENTS, "val": HANDFUL, "test": 2 * HANDFUL}
-LAST_RESORT = {"train": FEW_PATIENTS, "val": 2, "test": 4}
+FEWEST_CASES = {"train": FEW_PATIENTS, "val": HANDFUL}
+LAST_RESORT = {"train": FEW_PATIENTS, "val": 2}
 """The cases that are read whatever they cost: usually, and if that would rule out the network."""
 
 _LEAST_SAVING = 1 / 3
-"""A smaller saving is not worth an incomplete validation or test."""
+"""A smaller saving is not worth an incomplete validation."""
 
 _CLIPS_KEY = "train.max_clips_per_case"
 
@@ -25,10 +25,10 @@ _CLIPS_KEY = "train.max_clips_per_case"
 def choose_limits(schedule: Schedule, factor: float, fewest: dict[str, int]) -> dict[str, int]:
     """Return the settings with which a schedule reads each part within its share, times a factor.
 
-    Clips go before cases, since those of a video are alike.
+    Clips go before cases, since those of a video are alike. The part that gives the result is always read whole.
     """
     limits = {}
-    for part in ("train", "val") if schedule.tests_all else READING_SHARES:
+    for part in ("train", "val") if schedule.data.test else ("train",):
         cases = schedule.count_cases(part)
         share = factor * READING_SHARES[part] * schedule.budget_s / max(schedule.estimate_reading_s(part), 1e-9)
         if not cases or share >= (1 if part == "train" else 1 - _LEAST_SAVING):
@@ -48,7 +48,7 @@ def describe_limits(schedule: Schedule, limits: dict[str, int]) -> Choice:
     """Write down the result of `choose_limits`."""
     read = [
         f"{limits[key]:,} of {schedule.count_cases(part):,} {name} cases"
-        for part, name in (("train", "training"), ("val", "validation"), ("test", "test"))
+        for part, name in (("train", "training"), ("val", "validation"))
         if (key := f"train.max_{part}_cases") in limits
     ]
     if _CLIPS_KEY in limits:

@@ -6,11 +6,10 @@ import math
 from dataclasses import replace
 
 from medvid_core.tasks import without_masks
-from medvid_standard.planning._layout import ALL_WINDOWS
 from medvid_standard.planning._patients import FEW_PATIENTS
 from medvid_standard.planning.budget import Schedule
 from medvid_standard.planning.detail import SCALES
-from medvid_standard.planning.rules import fit_whole_videos, frame_shape, is_for_detail
+from medvid_standard.planning.rules import frame_shape, is_for_detail
 from medvid_standard.planning.survey import Survey
 from medvid_standard.vocabulary import names_sides
 
@@ -35,6 +34,9 @@ _LEAST_PATCH_SIDE = 48
 LEAST_POINT_GAP = 2
 """Two landmarks can be told apart if they lie so many pixels of the network's output from each other."""
 
+_WINDOWS_SHARE = 0.25
+"""The share of the budget that the windows of the training videos may take before fewer are read."""
+
 MOST_CLIP_PIXELS = 2**21
 """The pixels of the whole frames of a clip. Scoring holds several such clips, and with more it takes over 4 GB."""
 
@@ -46,21 +48,21 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         draft: all but ``size`` and ``most_windows``.
         multiple: height and width must be multiples of this.
     """
-    data, candidate, draft = draft.data, draft.candidate, replace(draft, most_windows=ALL_WINDOWS)
+    data = draft.data
+    candidate = draft.candidate
     source = f"the videos are {data.size[0]} x {data.size[1]}"
     if is_for_detail(candidate):
         return _fit_patches(draft, multiple)
     sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
     sizes = [draft.size] if "clip.size" in draft.fixed else [frame_shape(data, candidate, s, multiple) for s in sides]
-    if draft.reads_whole_videos:
-        draft = _fit_length(replace(draft, size=sizes[0]))
     options = [_fewer_windows(_focus_on_structures(replace(draft, size=size), multiple)) for size in sizes]
     if len(candidate.sides) == 1:
         return options[0], f"the recipe is made for this size; {source}"
     # where decoding takes most of the time, small frames buy hardly any steps
     enough_steps = min(AMPLE * candidate.least_steps, options[0].useful_steps, 0.6 * options[0].affordable_steps)
     ample = [each for each in options if each.affordable and each.affordable_steps >= enough_steps]
-    ample = [each for each in ample if each.windows == options[0].windows]  # seeing all comes before seeing it large
+    # seeing all comes before seeing it large
+    ample = [each for each in ample if each.training_windows == options[0].training_windows]
     best = ample[-1] if ample else options[0]
     larger = [each for each in options[options.index(best) + 1 :] if each.affordable]
     if best.ceiling < LEAST_CEILING and larger:
@@ -129,22 +131,12 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     return best, f"{source}, and at this size their masks keep a Dice of {best.ceiling:.2f}"
 
 
-def _fit_length(draft: Schedule) -> Schedule:
-    """Read whole videos with as many frames as the budget pays for, but with enough to span them."""
-    best, length = draft, max(draft.data.length, draft.data.long_length)
-    while not best.affordable and "clip.frames" not in draft.fixed and best.frames > 1:
-        frames, stride, _ = fit_whole_videos(draft.data, best.frames // 2)
-        if frames * stride < length:
-            break
-        best = replace(best, candidate=replace(best.candidate, frames=frames))
-    return best
-
-
 def _fewer_windows(schedule: Schedule) -> Schedule:
-    """Score fewer windows of each video while that takes more than half of the budget."""
+    """Read fewer windows of each training video while these take more than their share of the budget."""
+    if schedule.data.level != "clip" or schedule.fixed.keys() & {"clip.windows", "train.max_windows"}:
+        return schedule
     if schedule.candidate.least_windows:
         return schedule if schedule.affordable else replace(schedule, most_windows=schedule.candidate.least_windows)
-    is_free = schedule.data.level == "clip" and "clip.windows" not in schedule.fixed
-    while is_free and schedule.windows > 1 and schedule.windows_s > schedule.budget_s / 2:
-        schedule = replace(schedule, most_windows=schedule.windows * 3 // 4)
+    while schedule.training_windows > 1 and schedule.windows_s > _WINDOWS_SHARE * schedule.budget_s:
+        schedule = replace(schedule, most_windows=schedule.training_windows * 3 // 4)
     return schedule

@@ -263,10 +263,10 @@ class Workload(Layout):
         computing = 3 * self.step_s + 2 * self._costs["forward_s"] + 4 * self._costs["encoding_s"]
         return building + preparing + computing * (1.5 if self.machine.bf16 and self.machine.device == "cpu" else 1)
 
-    def _scoring_s(self, share: float) -> float:
-        """Return the seconds to score a share of the videos once."""
+    def _scoring_s(self, share: float, part: str = "test") -> float:
+        """Return the seconds to score a share of all videos once, as those of a part are scored."""
         window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
-        video_s = self._mean_windows * window_s
+        video_s = self._mean_windows[part] * window_s
         if self.data.level == "pixel":
             video_s += SCORE_S * self.data.labelled * math.prod(self.data.size) / 1e6 * self.machine.slowness
         return share * self.data.videos * video_s / self.machine.processes
@@ -279,7 +279,7 @@ class Workload(Layout):
     def _estimate_encoding_s(self, part: str) -> float:
         if not self.candidate.encoder_cost:
             return 0.0
-        windows = self._mean_windows
+        windows = self._mean_windows[part]
         encoder_s = self._encoder_s
         if part == "train":
             windows = self.count_encoded_clips(self._given("train.max_clips_per_case", 0))

@@ -26,7 +26,7 @@ _MOST_READING = 0.5
 """Preparing, encoding and scoring may take this share of the budget, or whatever training has no use for."""
 
 READING_SHARES = {"train": 0.5, "val": 0.12, "test": 0.28}
-"""If reading has to be limited, the share of the budget that each part gets at first."""
+"""If reading has to be limited, the share of the budget that each part gets at first. A test may take more."""
 
 _TAUGHT = 10
 """With unlabelled videos, training may go on for this many times the candidate's ``least_steps``."""
@@ -80,8 +80,8 @@ class Schedule(Workload):
 
     @property
     def windows_s(self) -> float:
-        """Seconds to encode and score windows."""
-        return self.encoding_s + sum(map(self._estimate_scoring_s, self.read_shares))
+        """Seconds to encode and score the windows of the training videos."""
+        return self._estimate_encoding_s("train") + self._estimate_scoring_s("train")
 
     @cached_property
     def _scorings(self) -> dict[str, float]:
@@ -94,7 +94,7 @@ class Schedule(Workload):
         return {"train": has_probe, "val": self.validations + has_probe, "test": 2.5}
 
     def _estimate_scoring_s(self, part: str) -> float:
-        return self._scoring_s(self._scorings[part] * self.read_shares[part])
+        return self._scoring_s(self._scorings[part] * self.read_shares[part], part)
 
     def estimate_reading_s(self, part: str) -> float:
         """Return the seconds to prepare, encode and score a part: the work that grows with the data."""
@@ -107,12 +107,12 @@ class Schedule(Workload):
     @property
     def reading_s(self) -> float:
         """The seconds of the budget that go into preparing, encoding and scoring all parts."""
-        return sum(map(self.estimate_reading_s, self.read_shares)) - self._overtime_s
+        return sum(map(self.estimate_reading_s, self.read_shares)) - self.overtime_s
 
     @property
-    def _overtime_s(self) -> float:
-        """The seconds by which a test that cannot be shortened exceeds its share. They come on top of the budget."""
-        return max(0.0, self.estimate_reading_s("test") - READING_SHARES["test"] * self.budget_s) * self.tests_all
+    def overtime_s(self) -> float:
+        """The seconds by which the test exceeds its share. They come on top of the budget."""
+        return max(0.0, self.estimate_reading_s("test") - READING_SHARES["test"] * self.budget_s)
 
     @property
     def reads_too_much(self) -> bool:
@@ -228,7 +228,7 @@ class Schedule(Workload):
         """The budget that pays for the steps which the candidate needs."""
         steps_s = self.candidate.least_steps * self.step_s
         training = self.least_minutes or min(self.other_s + steps_s, 3 * steps_s) / 60
-        return max((self.encoding_s - self._overtime_s) / self.candidate.encoder_share / 60, training)
+        return max((self.encoding_s - self.overtime_s) / self.candidate.encoder_share / 60, training)
 
     @property
     def least_minutes(self) -> float:
@@ -267,7 +267,7 @@ class Schedule(Workload):
     @property
     def minutes(self) -> float:
         """Estimated length of the whole run."""
-        return (self.other_s + self._overtime_s + self.steps * self.step_s) / 60
+        return (self.other_s + self.overtime_s + self.steps * self.step_s) / 60
 
     @property
     def expected(self) -> dict[str, float]:

@@ -47,7 +47,7 @@ MASKS = Survey(
 CLASSES = replace(MASKS, outputs=(LABEL,), level="clip", smallest=None, counts=(100, 100, 100), length=300)
 LAPTOP = Machine(device="cpu", processes=1, cores=2, minutes=15)
 SERVER = Machine(device="cuda", processes=4, cores=32, minutes=120)
-READ_ALL = ("train.max_train_cases=0", "train.max_val_cases=0", "train.max_test_cases=0", "train.max_clips_per_case=0")
+READ_ALL = ("train.max_train_cases=0", "train.max_val_cases=0", "train.max_clips_per_case=0")
 
 
 def planned(data, *words, model="vivim", machine=LAPTOP, lacking=(), **more):
@@ -344,13 +344,21 @@ def test_cnn_mamba_reads_long_videos_whole_even_among_short_ones(lacking, usual)
     assert f"less than {config.clip.stride / 30:.2g} s may fall between its frames" in reason(plan, "clips")
 
 
-@pytest.mark.parametrize(("videos", "warned"), [(10, False), (1000, True)])
-def test_windows_cover_the_videos_or_the_plan_says_what_is_never_seen(videos, warned):
+@pytest.mark.parametrize(("videos", "is_short"), [(10, False), (1000, True)])
+def test_a_lack_of_time_limits_the_windows_of_training_alone(videos, is_short):
     data = replace(CLASSES, videos=videos, patients=videos, length=200, mean_length=250, longest=3000)
     plan, config = planned(data, model="probe")
-    percent = 100 * config.clip.windows * config.clip.frames * config.clip.stride // 3000
-    assert (percent < 100, f"{percent} % of the longest video" in reason(plan, "scoring")) == (warned, warned)
-    assert ("never seen" in reason(plan, "scoring")) == warned
+    assert config.clip.windows * config.clip.frames * config.clip.stride >= 3000
+    assert (config.train.max_windows > 0) == ("Training has time for" in reason(plan, "scoring")) == is_short
+
+
+@pytest.mark.parametrize("model", ["cnn-mamba", "probe", "r2plus1d"])
+@pytest.mark.parametrize("length", [200, 1800, 90_000])
+def test_a_model_sees_as_much_of_a_video_after_any_budget(model, length):
+    data = replace(CLASSES, length=length, mean_length=length, longest=length, long_length=length)
+    short, ample = (planned(data, model=model, machine=replace(LAPTOP, minutes=each))[1].clip for each in (1, 600))
+    assert (short.windows, short.rate) == (ample.windows, ample.rate)
+    assert short.stride <= ample.stride
 
 
 def test_the_time_estimate_counts_windows_at_every_phase():
@@ -713,7 +721,7 @@ def test_validating_on_a_share_of_thousands_of_patients_would_break_the_budget()
         planned(data, "clip.size=[96,96]", *words)[0].notes for words in ((), ("split.val=0.15", *READ_ALL))
     )
     assert not capped
-    assert whole[-1].endswith("despite train.minutes=15")
+    assert "despite train.minutes=15" in whole[-1]
 
 
 @pytest.mark.parametrize("model", ["cnn-mamba", "cnn"])
@@ -755,11 +763,10 @@ OPERATIONS = replace(HOURS, outputs=(PHASE,), level="frame", segments_s=(48.0, 2
 ACTIONS = replace(CLASSES, outputs=(PHASE,), level="frame", videos=40, patients=20, segments_s=(0.5, 1.0))
 
 
-def test_the_rate_follows_the_segments_and_falls_with_the_budget():
+def test_the_rate_follows_the_segments_whatever_the_budget():
     few = replace(OPERATIONS, videos=4, patients=4, size=(128, 224))
     ample, short = (planned(few, model="cnn-mamba", machine=replace(LAPTOP, minutes=each))[1] for each in (60, 6))
-    assert ample.clip.rate == pytest.approx(16 / 48)
-    assert 4 / 48 <= short.clip.rate < ample.clip.rate
+    assert short.clip.rate == ample.clip.rate == pytest.approx(16 / 48)
     assert (ample.model.config.decoder, ample.model.config.motion, ample.train.max_steps) == (True, False, 0)
 
 
@@ -767,7 +774,7 @@ def test_the_rate_follows_the_segments_and_falls_with_the_budget():
 def test_forty_hours_get_a_pretrained_network_and_a_warning_of_the_time(model):
     plan, config = planned(OPERATIONS, *READ_ALL, model=model)
     assert plan.weights
-    assert (config.clip.rate, config.clip.stride) == (pytest.approx(4 / 48), 1)
+    assert (config.clip.rate, config.clip.stride) == (pytest.approx(16 / 48), 1)
     assert any("despite train.minutes=15" in note for note in plan.notes)
 
 
@@ -956,16 +963,16 @@ HALF_BEATS = replace(MASKS, length=20, mean_length=20, labelled=20)
         ("two-stream", replace(CLASSES, prepared=True), 120),
     ],
 )
-def test_more_patients_cost_neither_the_network_nor_the_budget(model, data, minutes):
+def test_more_patients_cost_no_network_and_only_the_time_of_their_test(model, data, minutes):
     machine = replace(LAPTOP, minutes=minutes)
     (few, first), *others = (planned(grow(data, n), model=model, machine=machine) for n in (60, 700, 30_000))
     assert few.weights
     for plan, config in others:
         assert plan.weights == few.weights
         assert getattr(config.model.config, "cross_branch", None) == getattr(first.model.config, "cross_branch", None)
-        assert read_minutes(plan) <= minutes
+        assert read_minutes(plan) - read_test_minutes(plan) <= 1.2 * minutes
         assert not 0 < config.train.max_train_cases < 60
-    assert "of 6,000 test cases" in reason(plan, "reading")
+    assert any("Scoring all 6,000 test cases takes" in note for note in plan.notes)
 
 
 @pytest.mark.parametrize("frames", [2, 20, 60])
@@ -974,7 +981,13 @@ def test_longer_videos_lose_clips_before_the_network_loses_its_branch(frames):
     plan, config = planned(data, model="medivista-sam", machine=replace(LAPTOP, cores=1, minutes=20))
     assert (plan.weights, config.model.config.cross_branch) == ("sam-vit-base", True)
     assert config.train.max_clips_per_case == (1 if frames > 2 else 0)
-    assert read_minutes(plan) <= 20
+    assert read_minutes(plan) - read_test_minutes(plan) <= 1.2 * 20
+
+
+def read_test_minutes(plan):
+    """Return the time of a test that the plan announces because it breaks the budget."""
+    announced = re.search(r"test cases takes (\d+) min", " ".join(plan.notes))
+    return int(announced[1]) if announced else 0
 
 
 def test_no_case_is_omitted_to_save_a_few_seconds():
@@ -995,17 +1008,17 @@ def test_a_rare_class_does_not_cost_the_network(videos):
 
 
 @pytest.mark.parametrize("videos", [80, 100, 120, 150, 200])
-def test_the_test_shrinks_to_a_few_cases_only_as_a_last_resort(videos):
+def test_a_long_test_does_not_cost_the_network(videos):
     machine = replace(LAPTOP, cores=1, minutes=20)
-    plan, config = planned(grow(HALF_BEATS, videos), model="medivista-sam", machine=machine)
-    assert (plan.weights, config.train.max_test_cases or 16) == ("sam-vit-base", 16)
+    plan, _ = planned(grow(HALF_BEATS, videos), model="medivista-sam", machine=machine)
+    assert plan.weights == "sam-vit-base"
     assert planned(grow(HALF_BEATS, videos), model="medivista-sam", machine=machine, folds=5)[0].weights == plan.weights
 
 
-@pytest.mark.parametrize("more", [{"folds": 5}, {"searches": True}])
-def test_cross_validations_and_comparisons_test_every_case(more):
-    train = planned(grow(ENDS, 700), model="medivista-sam", **more)[1].train
-    assert (train.max_test_cases, train.max_train_cases > 0) == (0, True)
+def test_validation_cases_that_give_the_result_are_all_read():
+    data = grow(ENDS, 30_000)
+    assert planned(data, "split.val=0.15", model="medivista-sam")[1].train.max_val_cases > 0
+    assert planned(replace(data, test=0.0), "split.val=0.15", model="medivista-sam")[1].train.max_val_cases == 0
 
 
 @pytest.mark.parametrize("words", [("train.epochs=3",), ("train.max_train_cases=0",)])

@@ -60,5 +60,4 @@ def read_evaluated(run: FinishedRun, folder: Path) -> FinishedRun:
         splits={**run.splits, "test": list(rows)},
         info=replace(run.info, outputs=outputs),
         rows=rows,
-        is_cut=False,
     )

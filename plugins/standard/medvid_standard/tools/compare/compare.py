@@ -37,7 +37,6 @@ from medvid_standard.analysis.finished import (
     check_comparable,
     describe_flaws,
     grouped,
-    keep_common_cases,
     read_finished,
     read_scored,
 )
@@ -88,7 +87,7 @@ def compare(
         raise ConfigError("There is nothing to compare. Name finished runs, or models with --models.")
     if out.exists() and not out.is_dir():
         raise DataError(f"Choose another --out: {out} is a file; it must be a folder.")
-    finished = keep_common_cases([read_finished(path) for path in runs])
+    finished = [read_finished(path) for path in runs]
     check_comparable(finished)
     by_path = dict(zip(runs, finished, strict=True))
     groups = {label: [by_path[path] for path in paths] for label, paths in rows.items()} if rows else grouped(finished)
@@ -237,8 +236,6 @@ def _notes(runs: Sequence[FinishedRun], metrics: Metrics) -> list[str]:
         notes.append(f"Left out, because not every run was scored with it: {', '.join(left_out)}.")
     if studies := runs[0].record.get("studies"):
         notes.append(f"A case is a study: {len(runs[0].rows)} of {studies['studies']} were answered and scored.")
-    if any(run.is_cut for run in runs):
-        notes.append("Some runs had no time for all test cases, so only those that every run has scored are compared.")
     if len({frozenset(run.splits.get("train", ())) - run.stored.omitted for run in runs}) > 1:
         notes.append("The runs were not trained on the same cases.")
     versions_of_data = {(run.data.get("fingerprint"), run.data.get("recordings")) for run in runs}
