@@ -92,7 +92,7 @@ INTERNAL_MEMBERS = {
     "StoredRun": "of_model is_run require_run require_finished require_resumable how_to_resume how_to_rescore "
     "training_record evaluation_record synthetic is_synthetic initial_weights identities folds_file frames_holding "
     "model_name unlabelled omitted config_file",
-    "Task": "is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits is_finding estimate_confidence "
+    "Task": "is_instant alarms shrink choose_metrics adapt_to may_mirror axes fits list_findings estimate_confidence "
     "find_lesions follow_lesions logits conclude choose_alarms heads cells about_positive to_recording mark",
     "Videos": "opened study_notes folders prepare",
     "Weights": "address download",

@@ -32,6 +32,7 @@ class MetricCall:
     Attributes:
         higher_is_better: None if the made-up answers do not tell.
         rewards_misses: whether it scores an empty mask like a perfect one.
+        takes_decisions: whether it is given predicted classes, and not probabilities.
         failure: the function's error, if it could score them in no form.
     """
 
@@ -42,10 +43,12 @@ class MetricCall:
         self.higher_is_better: bool | None = None
         self.failure: Exception | None = None
         self.is_mask, self.rewards_misses = task_of(output).belongs_to == "pixel", False
+        self._exchanges_classes = _needs_other_order(function, output)
         forms = _list_mask_forms(function) if self.is_mask else _list_answer_forms(function, output)
         true, perfect, poor = _make_up_masks(output) if self.is_mask else _make_up_answers(output)
         with leave_no_trace():
             self.form = self._choose_form(forms, true, perfect, poor)
+            self.takes_decisions = not self.form(perfect, true)[0].is_floating_point()
             if self.is_mask and self.higher_is_better is not None:
                 with suppress(Exception):
                     background = perfect[:, :1, :1].expand_as(perfect)
@@ -53,6 +56,9 @@ class MetricCall:
 
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
         """Return the metric's value; see `Form`. It is NaN if the function fails for lack of a class."""
+        if self._exchanges_classes:
+            predicted = predicted.flip(-1)
+            true = 1 - true
         try:
             return self._score(self.form, predicted, true)
         except (ValueError, RuntimeError, IndexError, ZeroDivisionError):
@@ -109,6 +115,14 @@ def _call_monai(metric: Any, arguments: list[Tensor]) -> Any:
         value = value[0] if isinstance(value, list) and len(value) == 1 else value
         value = value[0] if getattr(metric, "get_not_nans", False) else value
     return value.double().nanmean() if isinstance(value, Tensor) else value
+
+
+def _needs_other_order(function: Any, output: OutputSpec) -> bool:
+    """Whether scikit-learn, which takes the second of two classes for positive, would take the healthy one."""
+    task = task_of(output)
+    names_classes = getattr(function, "keywords", {}).keys() & {"pos_label", "labels"}
+    is_ill_first = task.exclusive and len(output.classes) == 2 and task.list_findings(output) == output.classes[:1]
+    return is_ill_first and is_from("sklearn", function) and not names_classes
 
 
 def _takes_scores(function: Any) -> bool:

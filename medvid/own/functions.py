@@ -206,10 +206,14 @@ class _AnswerMetric(FunctionMetric, CaseMetric):
 
     def _score(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> float:
         name, task = output.name, task_of(output)
+        answered = [
+            (case, case.get_weighted(name) if self.calls[name].takes_decisions else case.predicted[name])
+            for case in cases
+        ]
         if task.belongs_to == "clip":
-            pairs = [(case.predicted[name][None], case.true[name][None]) for case in cases if name in case.true]
+            pairs = [(answer[None], case.true[name][None]) for case, answer in answered if name in case.true]
         else:
-            pairs = [(case.predicted[name], case.true_frames[name]) for case in cases if name in case.true_frames]
+            pairs = [(answer, case.true_frames[name]) for case, answer in answered if name in case.true_frames]
         if not pairs:
             return math.nan
         predicted, true = (torch.from_numpy(np.concatenate(each)) for each in zip(*pairs, strict=True))

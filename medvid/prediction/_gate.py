@@ -13,7 +13,7 @@ from medvid_core._measurements import Measurements
 from medvid_core.arrays import Floats
 from medvid_core.inference.answers import case_columns
 from medvid_core.inference.windows import INTERVAL, list_members
-from medvid_core.metrics.base import ScoredCase
+from medvid_core.metrics.base import WEIGHTED, ScoredCase
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
@@ -80,7 +80,7 @@ def erase_answers(scored: ScoredCase, outputs: Sequence[OutputSpec], reasons: Ma
 
     def erase(arrays: Mapping[str, Floats]) -> dict[str, Floats]:
         return {
-            name: np.where(is_withheld.get(name.removesuffix(INTERVAL), False), math.nan, values)
+            name: np.where(is_withheld.get(name.removesuffix(INTERVAL).removesuffix(WEIGHTED), False), math.nan, values)
             for name, values in arrays.items()
         }
 

@@ -247,17 +247,19 @@ def make_lesion_timeline(case: Case, output: OutputSpec, lesions: Sequence[Lesio
 
 def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, source_frames: Sequence[int]) -> Timeline:
     probabilities = case.predicted[output.name]
+    weighted = case.get_weighted(output.name)
     clock = FrameClock(case, len(probabilities), source_frames)
     if rule := AlarmRule.find(case.alarms, output.name):
         scores = case.predicted[output.name]
         is_on, _ = rule.apply(scores, clock.assumed_seconds[:-1])
         probabilities = np.stack([~is_on & ~np.isnan(scores), is_on], axis=1)  # a frame without a score is doubtful
         output = replace(output, classes=task_of(output).classes(output))
-    confidence = np.nan_to_num(probabilities.max(1))
+    chosen = (probabilities if rule else weighted).argmax(1)
+    confidence = np.nan_to_num(probabilities[np.arange(len(chosen)), chosen])
     is_doubtful = confidence < LEAST_PROBABILITY
     weights = np.diff(clock.positions).clip(1e-9)
     segments: list[Segment] = []
-    for index, frames in _list_runs(probabilities.argmax(1)):
+    for index, frames in _list_runs(chosen):
         segment = replace(
             clock.make_segment(output.classes[index], frames),
             confidence=None if rule else round(float(np.average(confidence[frames], weights=weights[frames])), 2),

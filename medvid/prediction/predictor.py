@@ -57,7 +57,7 @@ from medvid_core.errors import ConfigError, DataError, report_failed
 from medvid_core.inference._blocks import TrackedBlocks
 from medvid_core.inference._seam import choose_adaptation, thin_video
 from medvid_core.inference.answers import unread_clips, with_truth
-from medvid_core.inference.calibration import Decision, calibrated, uncalibrated
+from medvid_core.inference.calibration import Decision, calibrated, correct_for_class_weights, uncalibrated
 from medvid_core.inference.pooling import merge_into_studies
 from medvid_core.inference.prompted import Pointing, Prompts
 from medvid_core.inference.windows import FrameBlock, Windows, list_members, predict_case, segment_case, stream_step
@@ -368,7 +368,7 @@ class Predictor:
 
     def calibrated(self, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Apply the calibration to predictions that come from the model itself; `answers` has applied it already."""
-        return {**predicted, **calibrated(self.info, predicted)}
+        return correct_for_class_weights(self.info, {**predicted, **calibrated(self.info, predicted)})
 
     def predict(
         self, case: Case, windows: Windows, prompts: Prompts | None = None, *, mask_probabilities: bool = False

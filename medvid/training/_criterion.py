@@ -1,6 +1,6 @@
 """The value that chooses a checkpoint: the first metric, with the failures counted that it would leave out.
 
-Means skip undefined values. A model that misses the hard lesions would therefore have the best hd95.
+Means skip undefined values. With a distance that is undefined for a miss, missing the hard lesions would pay.
 """
 
 from __future__ import annotations
@@ -187,12 +187,9 @@ class _CaseCriterion(CaseMetric):
         return self._metric.summarise(cases)
 
     def criterion(self, summary: Mapping[str, float]) -> float:
-        if hasattr(self._metric, "score_with_failures"):
-            value = float(self._metric.score_with_failures(self._cases))
-        elif math.isnan(value := self._metric.criterion(summary)):
+        if math.isnan(value := self._metric.criterion(summary)):
             return value
-        else:
-            value += self._worst * self._count_lost_columns(summary)
+        value += self._worst * self._count_lost_columns(summary)
         return value + self._worst * mean([float(self._has_failed(case)) for case in self._cases])
 
     def _count_lost_columns(self, summary: Row) -> int:

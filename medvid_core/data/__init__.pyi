@@ -51,6 +51,7 @@ from .readers.info import signature as signature
 from .readers.info import spread as spread
 from .sampling import ChosenClip as ChosenClip
 from .sampling import ClipKey as ClipKey
+from .sampling import draw_rare_start as draw_rare_start
 from .sampling import list_labelled_frames as list_labelled_frames
 from .sampling import spread_starts as spread_starts
 from .transforms import fractions as fractions

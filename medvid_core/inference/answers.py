@@ -11,7 +11,7 @@ from torch import Tensor
 
 from medvid_core.data.cases import Case
 from medvid_core.inference.windows import CONFIDENCE, UNCALIBRATED
-from medvid_core.metrics.base import Floats, ScoredCase
+from medvid_core.metrics.base import WEIGHTED, Floats, ScoredCase
 from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import task_of
 
@@ -91,7 +91,12 @@ def iterate_frame_rows(case: ScoredCase, outputs: Sequence[OutputSpec]) -> Itera
             row["time_s"] = round(time_s, 6)
         for output, task in tasks:
             name = output.name
-            row |= task.frame_columns(output, case.predicted[name][frame], case.true_frames.get(name, unknown)[frame])
+            row |= task.frame_columns(
+                output, case.get_weighted(name)[frame], case.true_frames.get(name, unknown)[frame]
+            )
+            for kind, key in (("p", name), ("weighted", name + WEIGHTED)) if name + WEIGHTED in case.predicted else ():
+                columns = (f"{kind}/{name}/{each}" for each in output.classes)
+                row |= zip(columns, case.predicted[key][frame].tolist(), strict=True)
             if (confidence := case.predicted.get(name + CONFIDENCE)) is not None:
                 columns = (f"confidence/{name}/{each}" for each in output.classes)
                 row |= zip(columns, confidence[frame, :, 0].round(3).tolist(), strict=True)

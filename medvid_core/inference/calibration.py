@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
@@ -10,8 +11,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from medvid_core.metrics.base import WEIGHTED
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
+from medvid_core.specs import PoolingSpec
 from medvid_core.tasks import task_of
 
 
@@ -79,8 +82,19 @@ def calibrated(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Te
     return {fit.output: fit.apply(outputs[fit.output], predicted[fit.output]) for fit in fits}
 
 
+def correct_for_class_weights(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Divide the odds by `ModelInfo.class_weights`. This comes last, so that it changes no decision."""
+    found = dict(predicted)
+    for output, end in itertools.product(info.outputs, ("", PoolingSpec.OF_CLIPS)):
+        if output.name + end in predicted and (weights := info.class_weights.get(output.name)):
+            found[output.name + WEIGHTED + end] = predicted[output.name + end]
+            logits = task_of(output).logits(predicted[output.name + end].double())
+            found[output.name + end] = task_of(output).activate(logits - logits.new_tensor(weights).log())
+    return found
+
+
 def uncalibrated(model: nn.Module) -> nn.Module:
-    """Return the model without its calibration; the weights are shared."""
+    """Return the model without its calibration and its correction for class weights; the parameters are shared."""
     plain = copy.copy(model)
-    plain.medvid = replace(describe(model), calibration=())  # type: ignore[assignment]
+    plain.medvid = replace(describe(model), calibration=(), class_weights={})  # type: ignore[assignment]
     return plain

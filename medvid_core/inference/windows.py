@@ -27,7 +27,7 @@ from medvid_core.data.sampling import window
 from medvid_core.errors import ConfigError, is_out_of_memory
 from medvid_core.inference._blocks import FrameBlock as FrameBlock
 from medvid_core.inference._seam import Preview, choose_adaptation, judge_blocks, restore_block, thin_video
-from medvid_core.inference.calibration import calibrated, uncalibrated
+from medvid_core.inference.calibration import calibrated, correct_for_class_weights, uncalibrated
 from medvid_core.inference.cutting import Chunk
 from medvid_core.inference.cutting import WindowBatch as WindowBatch
 from medvid_core.inference.cutting import Windows as Windows
@@ -231,9 +231,16 @@ def predict_case(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, wi
     """
     if isinstance(model, Answers):
         return model.answer(case)
-    members = list_members(model)
     if case.clips:
-        return _average([_calibrate(each, _predict_study(each, outputs, case, windows)) for each in members])
+        members = list_members(model)
+        found = _average([_calibrate(each, _predict_study(each, outputs, case, windows)) for each in members])
+    else:
+        found = _predict_stretches(model, outputs, case, windows)
+    return correct_for_class_weights(describe(model), found) if hasattr(model, "medvid") else found
+
+
+def _predict_stretches(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: Windows) -> _Values:
+    members = list_members(model)
     parts = []
     for stretch in _adapt_stretches(model, outputs, case, windows):
         video, adapted, thinning = thin_video(model, *stretch)
@@ -257,7 +264,7 @@ def _predict_study(model: nn.Module, outputs: Sequence[OutputSpec], study: Case,
     pool = DEFAULT_POOLING
     if hasattr(model, "medvid"):  # a baseline has no description
         pool = describe(model).pooling["pool"]
-        model = uncalibrated(model) if describe(model).calibration else model
+        model = uncalibrated(model) if describe(model).calibration or describe(model).class_weights else model
     return dict(resolve(get_pooling_spec(pool).predict)(model, outputs, study, windows))
 
 

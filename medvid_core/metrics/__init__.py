@@ -4,6 +4,7 @@ The metrics themselves come from plugins, most from medvid-standard (its folder 
 """
 
 from medvid_core.metrics.base import PLACE, CaseMetric, Metric, ScoredCase, ScoredFrames, confusion, mean, to_classes
+from medvid_core.metrics.base import WEIGHTED as WEIGHTED
 from medvid_core.metrics.pixels import likeliest
 
 __all__ = [

@@ -29,6 +29,9 @@ Row = Mapping[str, float]
 PLACE = ":place"
 """After the name of an anomaly score: where each frame is most abnormal, as x and y [T,2] in the recording's pixels."""
 
+WEIGHTED = ":weighted"
+"""After the name of an output that was trained with class weights: its probabilities before they are corrected."""
+
 
 class ScoredFrames:
     """Some frames of a case, predicted and annotated.
@@ -159,6 +162,10 @@ class ScoredCase:
     weights: Mapping[str, Floats] = field(default_factory=dict)
     uncalibrated: Mapping[str, Floats] = field(default_factory=dict)
     times_s: Floats | None = None
+
+    def get_weighted(self, output: str) -> Floats:
+        """Return the probabilities that decide the class: unlike ``predicted``, they keep the weights of training."""
+        return self.predicted.get(output + WEIGHTED, self.predicted[output])
 
     def label_anomalies(self, output: str) -> Floats:
         """Return 1 for abnormal frames and 0 for normal ones [T]. Unlabelled ones are NaN, except in a normal video."""

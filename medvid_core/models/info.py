@@ -41,6 +41,7 @@ OF_TRAINING = (
     "alarm_curves",
     "lesions",
     "agreement",
+    "class_weights",
     *OF_ANSWERS,
 )
 """Fields of `ModelInfo` about its training. A file has them under ``training``, which older versions ignore."""
@@ -150,6 +151,8 @@ class ModelInfo:
         agreement: by measurement in its masks, the number of other ``patients`` on whom it was checked, its ``bias``,
             and the ``margin`` of that at 95 %: in points of an ejection fraction, and otherwise in percent.
             ``most_patients`` are those of an earlier, larger check.
+        class_weights: by output, the factors by which training has raised the odds of its classes or labels. Reported
+            probabilities are corrected for them, and decisions are not; see `ScoredCase.get_weighted`.
         added_settings: the dotted keys that its file lacked, and that have the defaults of release 0.8.0.
     """
 
@@ -185,6 +188,7 @@ class ModelInfo:
     shrinkage: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     agreement: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
     added_settings: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
+    class_weights: Mapping[str, tuple[float, ...]] = field(default_factory=dict, kw_only=True)
 
     @property
     def spec(self) -> ModelSpec:
@@ -229,11 +233,8 @@ class ModelInfo:
 
     def thresholds(self, output: OutputSpec) -> dict[str, Mapping[str, float]]:
         """Return an output's thresholds by label and rule; of two classes, one such as ``normal`` is no finding."""
-        labels = task_of(output).labels(output)
-        findings = [label for label in labels if task_of(output).is_finding(label)]
-        named = findings if task_of(output).exclusive and len(labels) == 2 and findings else labels
         fits = [fit.thresholds for fit in self.calibration if fit.output == output.name]
-        return {label: cuts[label] for cuts in fits for label in named if label in cuts}
+        return {label: cuts[label] for cuts in fits for label in task_of(output).list_findings(output) if label in cuts}
 
     def clip_config(self, like: ClipConfig | None = None, **changes: Any) -> ClipConfig:
         """Return the settings under which the model's clips are made; all others as in ``like``, or by default."""
@@ -315,6 +316,9 @@ class ModelInfo:
             for output in (each for each in info.outputs if each.name in info.shrinkage):
                 if [0 <= share <= 1 for share in info.shrinkage[output.name]["shares"]] != [True] * len(output.center):
                     raise TypeError("its shrinkage does not suit its outputs")
+            counts = {output.name: len(output.classes) for output in info.outputs}
+            if any([0 < w < np.inf for w in own] != [True] * counts[name] for name, own in info.class_weights.items()):
+                raise TypeError("its class weights do not suit its outputs")
             info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)  # refuses impossible clips
             return info
         except (KeyError, TypeError, AttributeError) as error:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
@@ -21,8 +20,6 @@ if TYPE_CHECKING:
 
     from medvid_core.data.cases import Case, Sample
     from medvid_core.metrics.base import ScoredCase
-
-_ABSENT = re.compile(r"normal|healthy|controls?|negative|absent|none|(no|non|not|without)([ _-].+)?", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -169,9 +166,9 @@ class Task:
         """Return the names of the numbers that are predicted for one clip or frame."""
         return output.classes
 
-    def is_finding(self, label: str) -> bool:
-        """Whether a class stands for a finding, rather than for its absence, as ``normal`` does."""
-        return not _ABSENT.fullmatch(label)
+    def list_findings(self, output: OutputSpec) -> tuple[str, ...]:
+        """Return the labels that stand for a finding. Of two classes, the last of these is the positive one."""
+        return self.labels(output)
 
     def activate(self, raw: Tensor) -> Tensor:
         """Convert a model's raw output [...,K] to probabilities, numbers or scores."""

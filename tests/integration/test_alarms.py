@@ -108,7 +108,7 @@ def test_segments_and_metrics_by_hand():
     (timeline,) = make_timelines(case, [OUTPUT], {})
     assert [each.span for each in timeline.segments if each.label == "abnormal"] == [(0, 2), (3.5, 4.5)]
     assert Timeline.from_dict(asdict(timeline)) == timeline
-    expected = {"events-found": 0.5, "false-alarms": 1200, "false-alarm-time": 4 / 6, "alarm-delay": 0.5}
+    expected = {"events-found": 0.5, "false-alarms": 1200, "false-alarm-time": 4 / 6, "alarm-delay": (0.5 + 0.5) / 2}
     assert {name: measure(name, case) for name in expected} == pytest.approx(expected)
     assert np.isnan(measure("false-alarms", replace(case, alarms={})))
     assert measure("events-found", replace(scored([0, 1]), true={"stall": np.array(1.0)})) == 1

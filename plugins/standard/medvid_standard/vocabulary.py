@@ -26,6 +26,10 @@ _NOT_A_LESION = {"no", "not", "normal", "healthy", "stroma"}
 _ORGANS = {"artery", "bladder", "gallbladder", "glottis", "head", "kidney", "liver", "lung", "nerve", "ovary"}
 _ORGANS |= {"pancreas", "placenta", "prostate", "pupil", "spleen", "thyroid", "tongue", "uterus", "vein"}
 
+_NEGATION = re.compile(r"(no|non|not|without)\b|un(?=affected|injured|impaired|remarkable)")
+_HEALTHY = re.compile(r"\b(normal|healthy|controls?|ctrl|hc|typical|well|intact|gesund|background)\b")
+_ABSENT = {"negative", "neg", "absent", "none", "false"}
+
 Kind = Literal["structure", "view", "finding", "number"]
 
 
@@ -164,6 +168,22 @@ def names_ejection_fraction(name: str) -> bool:
     """Whether a number is an ejection fraction, as ``LVEF``, ``next_ef`` and ``ef_biplane`` are."""
     pattern = r"(?i:(?<![a-z])([lr]v)?ef(?![a-z])|ejection.?fraction)|(?<![A-Z])([LR]V)?EF(?![A-Z])"
     return bool(re.search(pattern, name)) and not re.search("delta|change|diff", name.lower())
+
+
+def rate_health(name: str) -> int:
+    """Return how clearly a class is named as the absence of a finding, from 0 for ``polyp`` to 3 for ``normal``."""
+    words = " ".join(re.findall("[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)).lower()
+    if _HEALTHY.fullmatch(words) or words in _ABSENT:
+        return 3
+    if bool(_NEGATION.match(words)) != bool(_HEALTHY.search(words)):  # "not normal" is a finding
+        return 2
+    return int("benign" in words.split())
+
+
+def find_normal(classes: Iterable[str]) -> int:
+    """Return the index of the healthiest class; the first, if the names do not tell. Of two, the other is positive."""
+    ratings = list(map(rate_health, classes))
+    return ratings.index(max(ratings))
 
 
 def find_background(classes: Iterable[str]) -> int:

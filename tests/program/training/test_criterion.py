@@ -71,7 +71,7 @@ def test_an_answer_that_is_no_number_never_pays(name, task):
     metric, higher = build_metric(SPECS[name], (output,)), SPECS[name].higher_is_better
     cases = chance(replace(output, task="regression") if task == "reconstruction" else output, 0)
     complete = judge(metric, cases, higher)
-    assert abs(complete) == abs(metric.summarise(cases)[name]) or name == "detection-delay"
+    assert abs(complete) == abs(metric.summarise(cases)[name])
     cases[1] = replace(cases[1], predicted={"answer": cases[1].predicted["answer"] * math.nan})
     assert not judge(metric, cases, higher) <= complete
 
@@ -109,7 +109,7 @@ def test_a_late_alarm_is_better_than_none():
     scores = hard.predicted["a"]
     late, none = (replace(hard, predicted={"a": each}) for each in (scores * np.roll(scores, 4), scores * 0))
     assert judge(metric, [normal, easy, late]) == 2
-    assert judge(metric, [normal, easy, none]) == len(scores) / 2
+    assert judge(metric, [normal, easy, none]) == (len(scores) - scores.argmax()) / 2 > 2
 
 
 def test_giving_up_on_a_number_or_a_case_does_not_pay():

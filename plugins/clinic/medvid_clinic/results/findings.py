@@ -75,7 +75,7 @@ def findings_of(predicted: Predicted, cines: Sequence[Cine], names: list[str]) -
             found.answers[output.name] = [float(value) if np.isfinite(value) else None for value in values]
             if not task.numeric:
                 made = [each for each in predicted.decisions if each.output == output.name]
-                found.decided[output.name] = _decided(output, values, made)
+                found.decided[output.name] = _decided(output, predicted.scored.get_weighted(output.name), made)
                 found.comments += [f"{output.name}, {each}." for each in made]
     if masks := masks_of(predicted.outputs):
         classes = foreground(masks.classes)

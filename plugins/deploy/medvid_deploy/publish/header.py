@@ -38,6 +38,7 @@ UNCHANGED = (
     "alarm_curves",
     "lesions",
     "shrinkage",
+    "class_weights",
     "agreement",
 )
 """Fields of `ModelInfo` that leave as they are, besides its `clip_settings`."""

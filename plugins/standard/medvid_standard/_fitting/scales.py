@@ -105,15 +105,18 @@ class Scales:
     losses: Floats
 
 
-def fit_scales(scores: Floats, truth: Truth, intercept: bool = False) -> Scales:
-    """Return the factors of scores [N,K,M], and an ``intercept`` if asked for, that minimise `Truth.errors`."""
+def fit_scales(scores: Floats, truth: Truth, intercept: bool = False, offset: Floats | float = 0.0) -> Scales:
+    """Return the factors of scores [N,K,M], and an ``intercept`` if asked for, that minimise `Truth.errors`.
+
+    The ``offset`` [K] is added to the scaled scores, and is not fitted.
+    """
     cases, values, models = scores.shape
 
     def objective(x: Floats) -> tuple[float, Floats]:
-        losses, gradient = truth.errors(scores @ x[:models] + x[models:])
+        losses, gradient = truth.errors(scores @ x[:models] + x[models:] + offset)
         return float(losses.mean()), np.concatenate([np.einsum("nk,nkm->m", gradient, scores), gradient.sum(0)]) / cases
 
     bounds = [(LEAST, MOST)] * models + [(-MOST, MOST) if intercept else (0.0, 0.0)] * values
     start = np.concatenate([np.full(models, 1 / models), np.zeros(values)])
     x = optimize.minimize(objective, start, jac=True, method="L-BFGS-B", bounds=bounds, tol=1e-12).x
-    return Scales(x[:models], x[models:], truth.errors(scores @ x[:models] + x[models:])[0])
+    return Scales(x[:models], x[models:], truth.errors(scores @ x[:models] + x[models:] + offset)[0])

@@ -13,7 +13,7 @@ from medvid_core.metrics import CaseMetric
 from medvid_core.specs import OutputSpec
 from medvid_standard.analysis.contrast import Metrics, RunsCase, Value, gaps_of, values_of
 from medvid_standard.datasets.folders import natural_key
-from medvid_standard.metrics.findings import FEWEST_PATIENTS, Finding, findings, to_act_on
+from medvid_standard.metrics.findings import FEWEST_PATIENTS, Finding, findings
 from medvid_standard.metrics.thresholds import at_best_thresholds
 from medvid_standard.stats.intervals import RESAMPLES, Interval
 from medvid_standard.tasks.clips import has_findings
@@ -135,7 +135,7 @@ def _part(value: str, rows: Sequence[CaseRow], values: Mapping[str, Value], metr
     positive = {
         f"{output.name}/{one.name}": int(one.y.sum()) if one.enough or value == ALL else None
         for output in filter(has_findings, outputs)
-        for one in to_act_on(output, [row.scored for row in rows if row.scored])
+        for one in findings(output, [row.scored for row in rows if row.scored])
     }
     return Part(value, rows, values, unseen_classes(rows, outputs) if values else (), positive=positive)
 

@@ -20,7 +20,7 @@ from medvid_core.models import Calibration, describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics.calibration import adaptive_ece, bins_of, brier, ece, ece_by_chance, intercept, slope
-from medvid_standard.metrics.findings import Finding, findings, to_act_on
+from medvid_standard.metrics.findings import Finding, findings
 from medvid_standard.metrics.gather import together
 from medvid_standard.pooling.bags import are_shares
 from medvid_standard.stats import decisions
@@ -42,7 +42,7 @@ def assess(scored: Scored) -> list[Plain]:
     """Return an entry for every finding of every output that has probabilities for whole cases."""
     cases = [row.scored for row in scored.rows if row["scored_frames"] and row.scored]
     outputs = filter(has_findings, scored.scorer.outputs)
-    each = [(output, finding) for output in outputs for finding in to_act_on(output, cases)]
+    each = [(output, finding) for output in outputs for finding in findings(output, cases)]
     if not each:
         return []
     with scored.progress:

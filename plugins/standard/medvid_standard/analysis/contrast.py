@@ -223,7 +223,7 @@ def count_patients(metric: Metric | CaseMetric, patients: Iterable[Sequence[Any]
 def _list_classes(metric: CaseMetric, cases: Sequence[ScoredCase]) -> Iterator[str]:
     """Yield the column of each class that some cases have, or are given for precision. Their mean is no share."""
     for output in metric.outputs:
-        predicted, true = together(cases, output)
+        predicted, true = together(cases, output, weighted=True)
         classes = decide(output, predicted) if isinstance(metric, Precision) else true
         if output.task != "multilabel":
             yield from {metric.column(output, output.classes[int(number)]) for number in classes}
@@ -363,7 +363,9 @@ def common_metrics(runs: Sequence[FinishedRun]) -> list[Metric | CaseMetric]:
     """
     named = runs[0].settings["metrics"]
     names = (named,) if isinstance(named, str) else tuple(named)
-    built = build_metrics(registry(), _metrics_of(runs[0]) if "auto" in names else names, runs[0].info.outputs)
+    recorded = _metrics_of(runs[0])
+    follow_from_data = "auto" in names or any(name.endswith("-present") for name in recorded[:1])
+    built = build_metrics(registry(), recorded if follow_from_data else names, runs[0].info.outputs)
     metrics = [metric for metric in built if all(metric.name in _metrics_of(run) for run in runs)]
     if not metrics:
         each = "; ".join(f"{run.directory}: {', '.join(_metrics_of(run))}" for run in runs)

@@ -18,11 +18,11 @@ from medvid.cohort import other_key
 from medvid.settings import default_settings, read_config_file
 from medvid_core.errors import CheckpointError, DataError, counted
 from medvid_core.io import checkpoint
-from medvid_core.metrics import ScoredCase
+from medvid_core.metrics import WEIGHTED, ScoredCase
 from medvid_core.models import ModelInfo
 from medvid_core.runs import Flaw, StoredRun, read_flaws
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Cells, number, read_last, task_of, without_masks
+from medvid_core.tasks import Cells, number, numbers, read_last, task_of, without_masks
 
 TRACKERS = "train.trackers"
 """A setting that does not change what is learnt: runs that differ only in it are repetitions of each other."""
@@ -42,7 +42,6 @@ class FinishedRun:
         splits: part → case ids.
         info: the model.
         rows: the text of ``cases.csv`` for the scored cases, by case id.
-        is_cut: whether `keep_common_cases` has chosen these rows.
     """
 
     directory: Path
@@ -51,7 +50,6 @@ class FinishedRun:
     splits: Mapping[str, Sequence[str]]
     info: ModelInfo
     rows: Mapping[str, Cells]
-    is_cut: bool = False
 
     @property
     def stored(self) -> StoredRun:
@@ -78,8 +76,6 @@ class FinishedRun:
     @property
     def tested(self) -> list[str]:
         """The ids of the cases on which the result is based."""
-        if self.is_cut:
-            return list(self.rows)
         if self.record.get("studies"):  # the splits name their videos
             return [row["case_id"] for row in self.stored.table()]
         return list(self.splits.get(str(self.record.get("split")), ()))
@@ -187,9 +183,10 @@ def _frame(line: Cells) -> int:
 
 def _join(parts: Sequence[tuple[npt.NDArray[np.int64], ScoredCase]], names: Sequence[str]) -> ScoredCase:
     """Join the parts of a case, each with the numbers of its frames; ``names`` are the outputs that frames have."""
-    numbers, cases = zip(*parts, strict=True)
-    order, first = np.concatenate(numbers).argsort(kind="stable"), parts[0][1]
-    predicted = {name: np.concatenate([case.predicted[name] for case in cases])[order] for name in names}
+    frames, cases = zip(*parts, strict=True)
+    order, first = np.concatenate(frames).argsort(kind="stable"), parts[0][1]
+    keys = [key for key in first.predicted if key.removesuffix(WEIGHTED) in names]
+    predicted = {name: np.concatenate([case.predicted[name] for case in cases])[order] for name in keys}
     true = {name: np.concatenate([case.true_frames[name] for case in cases])[order] for name in first.true_frames}
     times_s = None if first.times_s is None else np.concatenate([case.times_s for case in cases])[order]
     is_even = times_s is None or np.allclose(times_s * first.fps, np.arange(len(order)), rtol=0, atol=1e-3)
@@ -206,6 +203,10 @@ def _case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec]) ->
     for output in outputs:
         name = output.name
         predicted[name], known, known_frames = task_of(output).read(output, row, frames)
+        lines = [row] if known_frames is None else frames
+        if lines and lines[0].get(f"weighted/{name}/{output.classes[0]}"):
+            weighted = [numbers(line, f"weighted/{name}", output.classes) for line in lines]
+            predicted[name + WEIGHTED] = np.reshape(weighted, predicted[name].shape)
         if not np.isnan(known).all():
             true[name] = known
         if known_frames is not None and known_frames.size:
@@ -221,20 +222,6 @@ def _case(row: Cells, frames: Sequence[Cells], outputs: Sequence[OutputSpec]) ->
         spacing=(number(row.get("mm/row", "")), number(row.get("mm/column", ""))),
         last={output.name: values for output in outputs if (values := read_last(output, row)) is not None},
     )
-
-
-def keep_common_cases(runs: list[FinishedRun]) -> list[FinishedRun]:
-    """Cut runs that have scored different parts of one test set to the cases that all have, without their baselines."""
-    is_same_test = len({frozenset(run.splits.get("test", ())) for run in runs}) == 1
-    common = [name for name in runs[0].rows if all(name in run.rows for run in runs)]
-    if not (is_same_test and common and any(run.data.get("omitted", {}).get("test") for run in runs)):
-        return runs
-    return [
-        dataclasses.replace(
-            run, record={**run.record, "baselines": {}}, rows={name: run.rows[name] for name in common}, is_cut=True
-        )
-        for run in runs
-    ]
 
 
 def check_comparable(runs: Sequence[FinishedRun]) -> None:

@@ -29,15 +29,15 @@ def _count_alarms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | None =
     is_on, _ = rule.apply(case.predicted[output.name], borders_s[:-1])
     _, onsets, _ = segments(is_on.astype(np.int64), left_out=0)
     _, starts, ends = segments((frame_truth(case, output) > 0).astype(np.int64), left_out=0)
+    is_found = [is_on[start:end].any() for start, end in zip(starts, ends, strict=True)]
     delays_s = [
-        borders_s[start + is_on[start:end].argmax()] - borders_s[start]
-        for start, end in zip(starts, ends, strict=True)
-        if is_on[start:end].any()
+        borders_s[start + is_on[start:end].argmax() if found else end] - borders_s[start]
+        for start, end, found in zip(starts, ends, is_found, strict=True)
     ]
     is_one_event = not len(starts) and video_truth(case, output) > 0
     normal_s = np.diff(borders_s) * is_normal
     fractions: dict[str, tuple[float, float]] = {
-        "events-found": (float(is_on.any()), 1) if is_one_event else (len(delays_s), len(starts)),
+        "events-found": (float(is_on.any()), 1) if is_one_event else (sum(is_found), len(starts)),
         "false-alarms": (is_normal[onsets].sum(), normal_s.sum() / 3600),
         "false-alarm-time": (normal_s[is_on].sum(), normal_s.sum()),
         "alarm-delay": (sum(delays_s), len(delays_s)),
@@ -88,6 +88,6 @@ class FalseAlarmTime(_AlarmRatio):
 
 
 class AlarmDelay(_AlarmRatio):
-    """Seconds from the start of an event to its alarm."""
+    """Seconds from the start of an event to its alarm. A missed event counts with its whole length."""
 
     ratio = "alarm-delay"

@@ -258,11 +258,11 @@ class Sensitivity(_OfAlarms):
 
 
 class DetectionDelay(_OfAlarms):
-    """Frames from the onset of an anomaly to the first alarm at or after it, mean over the videos with an alarm.
+    """Frames from the onset of an anomaly to the first alarm at or after it, or else to the end of the video.
 
     The onset is a video's first frame annotated as abnormal. An alarm is a score above those of 95 % of normal frames
     (`alarm_threshold`). Parts: ``seconds``, for videos with a known frame rate, and ``missed``, the share of videos
-    with an onset but no alarm after it, which the mean leaves out. Earlier alarms do not count.
+    with an onset but no alarm after it. Earlier alarms do not count.
     """
 
     def of_output(self, cases: Sequence[ScoredCase], output: OutputSpec) -> dict[str, float]:
@@ -276,22 +276,15 @@ class DetectionDelay(_OfAlarms):
             delays = np.full(len(limits), math.nan)
             for place in np.flatnonzero(known).tolist():
                 delays[place] = _delay(cases[place], output, limits[place])
+        is_missed = np.isnan(delays)
+        lengths = stacked(cases, ("length", output.name), lambda case: len(case.predicted[output.name]))
+        delays = np.where(is_missed, lengths - onsets, delays)
         seconds = delays / stacked(cases, "fps", lambda case: case.fps)
         uneven = stacked(cases, "uneven", lambda case: case.times_s is not None) > 0
-        for place in np.flatnonzero(uneven & known & ~np.isnan(delays)).tolist():
+        for place in np.flatnonzero(uneven & known).tolist():
             times, onset = np.asarray(cases[place].times_s), int(onsets[place])
-            seconds[place] = times[onset + int(delays[place])] - times[onset]
-        frames = delays[known]
-        missed = np.isnan(frames).astype(np.float64)
-        return {"": mean(frames), "seconds": mean(seconds[known]), "missed": mean(missed)}
-
-    def score_with_failures(self, cases: Sequence[ScoredCase]) -> float:
-        """Return the mean delay that chooses a checkpoint: a missed onset counts as the length of the longest video."""
-        delays = []
-        for output in self.outputs:
-            found, longest = self.of_output(cases, output), max(len(case.predicted[output.name]) for case in cases)
-            delays.append((1 - found["missed"]) * np.nan_to_num(found[""]) + found["missed"] * longest)
-        return mean(delays)
+            seconds[place] = times[min(onset + int(delays[place]), len(times) - 1)] - times[onset]
+        return {"": mean(delays[known]), "seconds": mean(seconds[known]), "missed": mean(is_missed[known] * 1.0)}
 
 
 def _alarms(cases: Sequence[ScoredCase], output: OutputSpec, kind: str) -> Floats:

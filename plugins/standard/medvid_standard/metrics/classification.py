@@ -1,7 +1,8 @@
 """Metrics of classes, labels and grades of whole cases.
 
 Conventions. The predicted class is the most probable one; a label is predicted where p > 0.5; the predicted grade is
-the number of thresholds with p > 0.5. Every case counts the same. Binary classification: class 1 is the positive one.
+the number of thresholds with p > 0.5. Both go by `ScoredCase.get_weighted`. Every case counts the same.
+Of two classes, the ill one is positive.
 With more classes, each is compared with all others, and the value is the unweighted mean over classes (macro); for
 multilabel outputs it is the mean over labels. A metric that needs cases with and without a class (AUROC) is NaN if
 either is missing, and NaN is left out of means. A metric with values per case is their mean.
@@ -27,6 +28,7 @@ from medvid_standard.metrics.gather import together
 from medvid_standard.metrics.segmentation import Precision as PixelPrecision
 from medvid_standard.metrics.segmentation import Recall as PixelRecall
 from medvid_standard.stats.curves import auroc, average_precision
+from medvid_standard.vocabulary import find_normal
 
 Question = tuple[str, Floats, Bools]
 """A yes-or-no question: its name ("" for the only one), the probabilities [N] and the ground truth [N]."""
@@ -109,12 +111,14 @@ def class_results(
 def ranked_results(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[ClassResult]:
     """Return the results of every class, or every label, including the AUROC of its probability."""
     predicted, true = together(cases, output)
+    weighted, _ = together(cases, output, weighted=True)
     if output.task == "multilabel":
         asked = list(_labels(output, predicted, true))
-        results = [class_results(confusion(y, p > 0.5, 2), ("", name))[1] for name, p, y in asked]
+        deciding = _labels(output, weighted, true)
+        results = [class_results(confusion(y, p > 0.5, 2), ("", name))[1] for name, p, y in deciding]
     else:
         asked = [(name, predicted[:, k], true == k) for k, name in enumerate(output.classes)]
-        results = class_results(confusion(true, decide(output, predicted), len(output.classes)), output.classes)
+        results = class_results(confusion(true, decide(output, weighted), len(output.classes)), output.classes)
     return [replace(result, auroc=auroc(p, y)) for result, (_, p, y) in zip(results, asked, strict=True)]
 
 
@@ -130,11 +134,12 @@ def _labels(output: OutputSpec, predicted: Floats, true: Floats) -> Iterator[Que
 
 
 def questions(output: OutputSpec, predicted: Floats, true: Floats) -> list[Question]:
-    """Return every class against all others (only the second if there are two), or every label."""
+    """Return every class against all others (only the positive one if there are two), or every label."""
     if output.task == "multilabel":
         found = list(_labels(output, predicted, true))
     elif len(output.classes) == 2:
-        found = [("", predicted[:, 1], true == 1)]
+        positive = 1 - find_normal(output.classes)
+        found = [("", predicted[:, positive], true == positive)]
     else:
         found = [(name, predicted[:, k], true == k) for k, name in enumerate(output.classes)]
     return [("", *found[0][1:])] if len(found) == 1 else found
@@ -149,7 +154,7 @@ class Accuracy(CaseMetric):
         for output in self.outputs:
             if output.name in case.true:
                 true = case.true[output.name]
-                right = np.where(np.isnan(true), math.nan, decide(output, case.predicted[output.name]) == true)
+                right = np.where(np.isnan(true), math.nan, decide(output, case.get_weighted(output.name)) == true)
                 found[self.column(output)] = mean(right.reshape(-1))
         return found
 
@@ -157,7 +162,7 @@ class Accuracy(CaseMetric):
         """Return the mean over cases."""
         found = {}
         for output in self.outputs:
-            predicted, true = together(cases, output)
+            predicted, true = together(cases, output, weighted=True)
             right = np.where(np.isnan(true), math.nan, decide(output, predicted) == true)
             each = [mean(row) for row in right] if output.task == "multilabel" else right
             found[self.column(output)] = mean(each)
@@ -179,7 +184,7 @@ class _FromConfusion(CaseMetric):
         """Return the mean over classes, and each class."""
         found: dict[str, float] = {}
         for output in self.outputs:
-            predicted, true = together(cases, output)
+            predicted, true = together(cases, output, weighted=True)
             if output.task == "multilabel":
                 values = [self.of_label(confusion(y, p > 0.5, 2)) for _, p, y in _labels(output, predicted, true)]
             else:

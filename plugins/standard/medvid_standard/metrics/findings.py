@@ -14,6 +14,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics.gather import stacked, together
 from medvid_standard.pooling.bags import are_shares
+from medvid_standard.vocabulary import find_normal
 
 FEWEST_PATIENTS, FEWEST_OF_A_CLASS = 10, 5
 TOO_FEW = f"fewer than {FEWEST_PATIENTS} patients, or fewer than {FEWEST_OF_A_CLASS} with or without the finding"
@@ -53,7 +54,7 @@ def events(output: OutputSpec, true: Floats) -> Floats:
 
 
 def findings(output: OutputSpec, cases: Sequence[ScoredCase], both: bool = False) -> list[Finding]:
-    """Return the findings of an output; of two classes only the second, the positive one, unless ``both``."""
+    """Return the findings of an output; of two classes only the positive one, unless ``both``."""
     predicted, true = together(cases, output)
     annotated = stacked(cases, ("annotated", output.name), lambda case: output.name in case.true).astype(bool)
     patients = stacked(cases, "patient", lambda case: case.group_id)[annotated]
@@ -61,11 +62,6 @@ def findings(output: OutputSpec, cases: Sequence[ScoredCase], both: bool = False
     for column, (name, y) in enumerate(zip(task_of(output).labels(output), events(output, true).T, strict=True)):
         known = ~np.isnan(y)
         found.append(Finding(name, column, predicted[known, column], y[known] > 0.5, patients[known]))
-    return found[1:] if are_shares(output) and len(found) == 2 and not both else found
-
-
-def to_act_on(output: OutputSpec, cases: Sequence[ScoredCase]) -> list[Finding]:
-    """Return the `findings`, but the first of two classes if the second has a name such as ``normal``."""
-    if are_shares(output) and [task_of(output).is_finding(name) for name in output.classes] == [True, False]:
-        return findings(output, cases, both=True)[:1]
-    return findings(output, cases)
+    if are_shares(output) and len(found) == 2 and not both:
+        del found[find_normal(output.classes)]
+    return found

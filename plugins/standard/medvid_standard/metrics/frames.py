@@ -38,7 +38,7 @@ def known_frames(case: ScoredCase, output: OutputSpec) -> tuple[Integers, Intege
         return nothing, nothing
     true = case.true_frames[output.name]
     known = ~np.isnan(true)
-    return true[known].astype(np.int64), case.predicted[output.name][known].argmax(-1)
+    return true[known].astype(np.int64), case.get_weighted(output.name)[known].argmax(-1)
 
 
 def matched_segments(true: Integers, predicted: Integers, overlap: float, left_out: int = -1) -> Integers:

@@ -9,7 +9,7 @@ from typing import Any, TypeVar, overload
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.arrays import Floats
+from medvid_core.arrays import Floats, Integers
 from medvid_core.metrics import ScoredCase, ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -65,16 +65,20 @@ class Drawn(Sequence[ScoredCase]):
         return self.pool[int(self.places[number])]
 
 
-def together(cases: Sequence[ScoredCase], output: OutputSpec) -> tuple[Floats, Floats]:
-    """Return prediction [N,...] and ground truth [N,...] for the N cases in which this output is known."""
+def together(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool = False) -> tuple[Floats, Floats]:
+    """Return prediction [N,...] and ground truth [N,...] for the N cases in which this output is known.
+
+    To decide classes, ask for the ``weighted`` prediction; see `ScoredCase.get_weighted`.
+    """
     if isinstance(cases, Drawn):
-        predicted, true, rows = cases.of_pool(("together", output.name), partial(_numbered, output=output))
+        compute = partial(_numbered, output=output, weighted=weighted)
+        predicted, true, rows = cases.of_pool(("together", output.name, weighted), compute)
         drawn = rows[cases.places]
         drawn = drawn[drawn >= 0]
         return predicted[drawn], true[drawn]
     name = output.name
     known = [case for case in cases if name in case.true]
-    predicted = np.array([case.predicted[name] for case in known], dtype=np.float64)
+    predicted = np.array([case.get_weighted(name) if weighted else case.predicted[name] for case in known], np.float64)
     true = np.array([case.true[name] for case in known], dtype=np.float64)
     if known:
         return predicted, true
@@ -82,10 +86,10 @@ def together(cases: Sequence[ScoredCase], output: OutputSpec) -> tuple[Floats, F
     return predicted.reshape(0, width), true.reshape((0, width) if task_of(output).several else (0,))
 
 
-def _numbered(cases: Sequence[ScoredCase], output: OutputSpec) -> tuple[Floats, Floats, npt.NDArray[np.int64]]:
+def _numbered(cases: Sequence[ScoredCase], output: OutputSpec, weighted: bool) -> tuple[Floats, Floats, Integers]:
     """Return the result of `together`, and the row of each case in it; -1 for cases without this output."""
     known = np.array([output.name in case.true for case in cases], dtype=bool)
-    return *together(cases, output), np.where(known, known.cumsum() - 1, -1)
+    return *together(cases, output, weighted), np.where(known, known.cumsum() - 1, -1)
 
 
 def stacked(cases: Sequence[ScoredCase], key: Hashable, of: Callable[[ScoredCase], npt.ArrayLike]) -> npt.NDArray[Any]:

@@ -4,11 +4,13 @@ Outlines are defined as in MONAI: the pixels of a mask that are removed by erosi
 edge of the picture. The distance of an outline pixel is that to the nearest pixel of the other outline, from centre to
 centre.
 
-Conventions. Class 0 is the background and is not scored; predictions at unlabelled pixels (255) count as none. If
-prediction or annotation is empty, or both, there is no distance: the value is NaN and counted in the part
-``undefined``. A value is in mm if the spacing of the case is known, else in pixels of the scored size, and the part
-``mm`` or ``pixels`` repeats it under the name of its unit. The two are never averaged: if both occur, the metric and
-its classes cover only the cases in mm.
+Conventions. Class 0 is the background and is not scored; predictions at unlabelled pixels (255) count as none. If only
+one of prediction and annotation is empty, the distance is the picture's diagonal, as in BraTS. If both are, the value
+is NaN and counted in the part ``undefined``.
+
+A value is in mm if the spacing of the case is known, else in pixels of the scored size, and the part
+``mm`` or ``pixels`` repeats it under its unit. The two are never averaged: if both occur, the metric and its classes
+cover only the cases in mm.
 """
 
 from __future__ import annotations
@@ -58,13 +60,17 @@ def _to_nearest(points: Floats, others: Floats) -> Floats:
 
 
 def _of_frames(frames: ScoredFrames) -> list[list[Distances | None]]:
-    """Return the distances of every frame and foreground class; None if one of the masks is empty."""
+    """Return the distances of every frame and foreground class; None if both masks are empty."""
     spacing, valid = frames.spacing or (1.0, 1.0), frames.valid.numpy()
+    diagonal = np.hypot(*np.multiply(valid.shape[1:], spacing))[None]
     found: list[list[Distances | None]] = [[] for _ in valid]
     for number in frames.foreground:
         predicted, annotated = (frames.predicted_array == number) & valid, frames.mask_array == number
         for row, one, other in zip(found, predicted, annotated, strict=True):
-            row.append(surface_distances(one, other, spacing) if one.any() and other.any() else None)
+            if one.any() and other.any():
+                row.append(surface_distances(one, other, spacing))
+            else:
+                row.append((diagonal, diagonal) if one.any() or other.any() else None)
     return found
 
 
@@ -121,7 +127,7 @@ class PooledHausdorff95(SurfaceDistance):
 
 
 class AverageSurfaceDistance(SurfaceDistance):
-    """Mean distance from the predicted outline to the annotated one; structures missed completely do not count."""
+    """Mean distance from the predicted outline to the annotated one."""
 
     def distance(self, to_annotated: Floats, to_predicted: Floats) -> float:
         """Return the mean of one direction."""

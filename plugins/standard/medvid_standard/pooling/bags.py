@@ -15,6 +15,7 @@ from medvid_core.inference import Windows, predict_case
 from medvid_core.models import describe
 from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import task_of
+from medvid_standard.vocabulary import find_normal
 
 
 @dataclass(frozen=True)
@@ -132,11 +133,11 @@ def median(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows
 
 
 def top(model: nn.Module, outputs: Sequence[OutputSpec], study: Case, windows: Windows) -> dict[str, Tensor]:
-    """The mean of the ``study.top`` highest values; for classes, of the videos least like the first, normal class."""
+    """The mean of the ``study.top`` highest values; for classes, of the videos least like the normal class."""
     bag, highest = read_bag(model, outputs, study, windows), slice(describe(model).pooling["top"])
 
     def weigh(output: OutputSpec) -> Tensor:
         answers = bag.answers[output.name]
-        return by_rank(-answers[:, :1] if are_shares(output) else answers, highest)
+        return by_rank(-answers[:, [find_normal(output.classes)]] if are_shares(output) else answers, highest)
 
     return pooled(bag, outputs, weigh)

@@ -71,7 +71,7 @@ def marked(
         task_of(output).mark(output, case, frame, picture, scale)
     picture = picture.resize(size[::-1], Image.Resampling.BILINEAR)
     for row, output in enumerate(filter(has_segments, outputs)):
-        index = int(case.predicted[output.name][frame].argmax())
+        index = int(case.get_weighted(output.name)[frame].argmax())
         pen, place = ImageDraw.Draw(picture), (5, 3 + 18 * row)
         pen.text(place, output.classes[index], "white", font(14), stroke_width=2, stroke_fill="black")
     return picture

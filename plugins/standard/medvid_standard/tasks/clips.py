@@ -15,7 +15,7 @@ from medvid_core.tasks import Cells, Task, ends, index, numbers, task_of
 from medvid_standard.measuring.reasons import IMPLAUSIBLE
 from medvid_standard.render.text import UNDEFINED, joined
 from medvid_standard.render.text import number as as_text
-from medvid_standard.vocabulary import names_ejection_fraction
+from medvid_standard.vocabulary import find_normal, names_ejection_fraction, rate_health
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -44,6 +44,13 @@ class Classification(Task):
             return ()
         return (output.classes[int(np.asarray(case.targets[output.name]))],)
 
+    def list_findings(self, output: OutputSpec) -> tuple[str, ...]:
+        """Of two classes, leave out the healthy one, if their names tell which that is."""
+        labels = self.labels(output)
+        if len(labels) != 2 or rate_health(labels[0]) == rate_health(labels[1]):
+            return labels
+        return (labels[1 - find_normal(labels)],)
+
     def activate(self, raw: Tensor) -> Tensor:
         """Return probabilities that add up to 1."""
         return raw.softmax(-1)
@@ -64,10 +71,12 @@ class Classification(Task):
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/<output>``, ``predicted/<output>`` by name, and ``p/<output>/<class>``."""
         name, predicted, true = output.name, case.predicted[output.name], case.true.get(output.name)
+        chosen = int(self.decide(case.get_weighted(name)))
         return {
             f"true/{name}": "" if true is None else output.classes[int(true)],
-            f"predicted/{name}": "" if np.isnan(predicted).all() else output.classes[int(self.decide(predicted))],
+            f"predicted/{name}": "" if np.isnan(predicted).all() else output.classes[chosen],
             **{f"p/{name}/{label}": float(p) for label, p in zip(self.labels(output), predicted, strict=True)},
+            **_list_weighted(output, case),
         }
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
@@ -103,7 +112,7 @@ class Classification(Task):
         if len(classes) != 2:
             return f"{name}: positive is each class in turn, against all others."
         return (
-            f"{name}: positive is {classes[1]} (class 1, the other is {classes[0]}) where a metric has one, as AUROC; "
+            f"{name}: positive is {self.list_findings(output)[-1]} where a metric has one, as AUROC; "
             "F1 and balanced accuracy over all classes are means over both."
         )
 
@@ -201,7 +210,7 @@ class Multilabel(Task):
         for number, label in enumerate(output.classes):
             found[f"true/{name}/{label}"] = math.nan if true is None else float(true[number])
             found[f"p/{name}/{label}"] = float(case.predicted[name][number])
-        return found
+        return found | _list_weighted(output, case)
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
         """Read probability and ground truth of each label."""
@@ -222,8 +231,9 @@ class Multilabel(Task):
         return [f"true{of}", f"predicted{of}"]
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
-        """Return the true labels, and those with a probability above 0.5."""
-        return [_present(row, f"{kind}/{output.name}", output.classes) for kind in ("true", "p")]
+        """Return the true labels, and the predicted ones."""
+        deciding = "weighted" if f"weighted/{output.name}/{output.classes[0]}" in row else "p"
+        return [_present(row, f"{kind}/{output.name}", output.classes) for kind in ("true", deciding)]
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         """Return ROC curves."""
@@ -333,6 +343,14 @@ class Regression(Task):
 def short(value: float) -> str:
     """Return a number as shown next to a video."""
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.3g}"
+
+
+def _list_weighted(output: OutputSpec, case: ScoredCase) -> dict[str, float]:
+    """Return ``weighted/<output>/<class>``, if other probabilities than the reported ones decide."""
+    from medvid_core.metrics import WEIGHTED
+
+    weighted = case.predicted.get(output.name + WEIGHTED, ())
+    return {f"weighted/{output.name}/{name}": float(p) for name, p in zip(output.classes, weighted, strict=False)}
 
 
 def _present(row: Mapping[str, Any], start: str, labels: Sequence[str]) -> str:

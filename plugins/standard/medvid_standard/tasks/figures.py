@@ -35,7 +35,7 @@ def confusion_of(output: OutputSpec, cases: Sequence[ScoredCase]) -> Integers:
     if task_of(output).belongs_to == "frame":
         pairs = [known_frames(case, output) for case in cases]
         return sum((confusion(*pair, size) for pair in pairs), np.zeros((size, size), np.int64))
-    predicted, true = together(cases, output)
+    predicted, true = together(cases, output, weighted=True)
     return confusion(true, decide(output, predicted), size)
 
 
@@ -87,8 +87,8 @@ def _curves(output: OutputSpec, predicted: Floats, true: Floats) -> list[Curve]:
         names = [f"above {grade}" for grade in output.classes[:-1]]
         return [Curve(name, predicted[:, k], true > k, colours[k]) for k, name in enumerate(names)]
     asked = questions(output, predicted, true)
-    if len(asked) == 1:  # the second of two classes, or the only label
-        return [Curve(output.classes[-1], asked[0][1], asked[0][2], colours[len(output.classes) - 1])]
+    if len(asked) == 1:  # the positive one of two classes, or the only label
+        asked = [(task_of(output).list_findings(output)[-1], *asked[0][1:])]
     return [Curve(name, p, y, colours[output.classes.index(name)]) for name, p, y in asked]
 
 
@@ -99,7 +99,7 @@ def _about_curves(output: OutputSpec, curves: Sequence[Curve]) -> str:
     if output.task == "multilabel":
         return "Positive in each ROC curve: the cases with the label."
     if len(curves) == 1:
-        return f"Positive in the ROC curve: {output.classes[-1]}."
+        return f"Positive in the ROC curve: {curves[0].name}."
     return "Positive in each ROC curve: the class named, against all others."
 
 

@@ -78,12 +78,12 @@ class FrameClassification(Classification):
         known = ~np.isnan(true)
         if not known.any():
             return []
-        right = self.decide(case.predicted[output.name][known]) == true[known]
+        right = self.decide(case.get_weighted(output.name)[known]) == true[known]
         return [f"{output.name}: {right.mean():.0%} of {known.sum()} frames right"]
 
     def track(self, output: OutputSpec, case: ScoredCase) -> Track | None:
         """Return bands of classes."""
-        predicted = self.decide(case.predicted[output.name]).astype(np.float64)
+        predicted = self.decide(case.get_weighted(output.name)).astype(np.float64)
         truth = case.true_frames.get(output.name, np.full(len(predicted), math.nan))
         return Track(output.name, None, predicted, truth, output.classes)
 

@@ -128,8 +128,8 @@ def test_detection_by_hand():
     found = score("detection-delay", normal, late, missed, at_once)
     # the 0 of `late` is normal too: of 21, 20 lie at or below 18
     assert found == {
-        "detection-delay": pytest.approx((2 + 0) / 2),
-        "detection-delay/seconds": pytest.approx(2 / 10),
+        "detection-delay": pytest.approx((2 + 2 + 0) / 3),  # a miss lasts to the end of its video
+        "detection-delay/seconds": pytest.approx((2 + 2) / 2 / 10),
         "detection-delay/missed": pytest.approx(1 / 3),
     }
     assert score("sensitivity-at-95-specificity", normal, late, missed, at_once) == {
@@ -156,7 +156,7 @@ def test_thresholds_that_validation_chose_stay():
         "sensitivity-at-95-specificity/video-specificity": 0.0,
     }
     assert score("detection-delay", *made) == {
-        "detection-delay": 1.0,
+        "detection-delay": (1 + 2) / 2,
         "detection-delay/seconds": 0.5,
         "detection-delay/missed": 1 / 2,
     }

@@ -126,23 +126,24 @@ def test_each_is_what_its_name_says():
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_where_one_or_both_are_empty_there_is_no_distance(name):
-    """NaN, and counted; means are over what is defined."""
+def test_a_miss_or_a_false_mark_counts_as_the_diagonal(name):
     full, empty = square(4, 4), np.zeros((20, 24), bool)
-    frames = scored([full, full, empty, empty], [full, empty, full, empty])
-    found = columns(name, frames)
-    assert found[name][0] == 0
-    assert all(math.isnan(value) for value in found[name][1:])
-    assert found[f"{name}/undefined"] == [0, 1, 1, 1]
-    metric = create_metric(name, [BINARY])
-    row = metric.per_case({key: np.array(value) for key, value in found.items()})
-    assert (row[name], row[f"{name}/undefined"]) == (0, 0.75)
-    classes = full.astype(int)
-    both = classes.copy()
+    diagonal = math.hypot(20 * 2.0, 24 * 0.5)
+    found = columns(name, scored([full, full, empty, empty], [full, empty, full, empty], (2.0, 0.5)))
+    assert found[name] == pytest.approx([0, diagonal, diagonal, math.nan], nan_ok=True)
+    assert found[f"{name}/undefined"] == [0, 0, 0, 1]
+    row = create_metric(name, [BINARY]).per_case({key: np.array(value) for key, value in found.items()})
+    assert row[name] == pytest.approx(2 * diagonal / 3)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_missed_class_counts_beside_one_that_is_found(name):
+    ventricle = square(4, 4).astype(int)
+    both = ventricle.copy()
     both[15:18, 15:18] = 2
-    found = columns(name, scored([both], [classes]), MULTI)
-    assert (found[name], found[f"{name}/lv"], found[f"{name}/undefined"]) == ([0], [0], [0.5])
-    assert math.isnan(found[f"{name}/myocardium"][0])
+    found = columns(name, scored([ventricle], [both]), MULTI)
+    assert found[f"{name}/lv"] == [0]
+    assert found[name] == pytest.approx([math.hypot(20, 24) / 2])
 
 
 def test_predictions_at_unlabelled_pixels_do_not_count():

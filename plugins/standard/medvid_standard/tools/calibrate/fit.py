@@ -111,7 +111,7 @@ def calibrate(
     if from_main(front, out.exists):
         raise DataError(f"{out} exists already. Remove it, or choose another --name.")
     if aims.threshold is None and aims.false_alarms is None:
-        info = _calibrate_classes(predictor.uncalibrated(), data, settings, aims)
+        info = _calibrate_classes(predictor, data, settings, aims)
         lines = _in_lines(info)
     elif data or settings or aims.prevalence or aims.sensitivity != SENSITIVITY:
         raise ConfigError("--threshold and --false-alarms need only the model. Leave out the data and other settings.")
@@ -142,7 +142,7 @@ def _calibrate_classes(predictor: Predictor, data: str | None, settings: Sequenc
         raise ConfigError(f"{predictor.stored.home} predicts no classes, grades or labels of whole cases: {remedy}.")
     aims = replace(aims, prevalence={_respell_class(name, outputs): share for name, share in aims.prevalence.items()})
     aims.check(outputs)
-    return with_calibration(predictor.info, *score_validation(predictor.stored, data, settings), aims)
+    return with_calibration(predictor.info, *score_validation(predictor.uncalibrated().stored, data, settings), aims)
 
 
 def _move_alarms(info: ModelInfo, aims: Aims) -> tuple[ModelInfo, list[str]]:
@@ -188,7 +188,7 @@ def with_calibration(info: ModelInfo, cases: Sequence[ScoredCase], source: str, 
     for output in filter(has_findings, info.outputs):
         known = [case for case in cases if output.name in case.true]
         if any(finding.enough for finding in findings(output, known)):
-            fits.append(_fit(info, output, known, source, aims, _exact(output, known)))
+            fits.append(_fit(info, output, known, source, aims, _exact(output, known, _find_offset(info, output))))
     if not fits:
         raise DataError(
             f"Too few validation cases to calibrate ({len(cases)}): {TOO_FEW}. Train again with a larger split.val."
@@ -201,7 +201,8 @@ def after_training(session: Session, cases: Sequence[ScoredCase]) -> list[Calibr
     info, fits = describe(session.network), []
     for output in filter(has_findings, info.outputs):
         if known := [case for case in cases if output.name in case.true]:
-            fit = _fit(info, output, known, session.config.dataset.name, Aims(), _cautious(output, known))
+            pairs = _cautious(output, known, _find_offset(info, output))
+            fit = _fit(info, output, known, session.config.dataset.name, Aims(), pairs)
             how = "Platt scaling" if task_of(output).several else method(fit, output, 0)
             session.note(f"{output.name} is calibrated on {fit.cases}: {how}", "detail")
             fits.append(fit)
@@ -212,22 +213,28 @@ def after_training(session: Session, cases: Sequence[ScoredCase]) -> list[Calibr
     return fits
 
 
-def _exact(output: OutputSpec, cases: Sequence[ScoredCase]) -> Pairs:
+def _find_offset(info: ModelInfo, output: OutputSpec) -> Floats:
+    """Return what the correction for class weights adds to the logits [K], after any calibration."""
+    return -np.log(info.class_weights.get(output.name, np.ones(len(task_of(output).labels(output)))))
+
+
+def _exact(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Pairs:
     """Return what minimises the log loss."""
     predicted, true = together(cases, output)
     if task_of(output).several:
-        return [logistic(_logits(output, f.p), f.y) if f.enough else (0, math.nan) for f in findings(output, cases)]
-    return [(0, 1 / temperature(output, predicted, true))] * predicted.shape[1]
+        pairs = [logistic(_logits(output, f.p), f.y) if f.enough else (0, math.nan) for f in findings(output, cases)]
+        return [(intercept - shift, slope) for (intercept, slope), shift in zip(pairs, offset.tolist(), strict=True)]
+    return [(0, 1 / temperature(output, predicted, true, offset))] * predicted.shape[1]
 
 
-def _cautious(output: OutputSpec, cases: Sequence[ScoredCase]) -> Pairs:
+def _cautious(output: OutputSpec, cases: Sequence[ScoredCase], offset: Floats) -> Pairs:
     """Return what minimises `Truth.errors`, which allows for the number of patients."""
     predicted, true = together(cases, output)
     logits = _logits(output, predicted)[..., None]
     truth = Truth.of(output, true, np.array([case.group_id for case in cases]))
     if not task_of(output).several:
-        return [(0, float(fit_scales(logits, truth).factors[0]))] * logits.shape[1]
-    each = (fit_scales(logits[:, [k]], truth.column(k), intercept=True) for k in range(logits.shape[1]))
+        return [(0, float(fit_scales(logits, truth, offset=offset).factors[0]))] * logits.shape[1]
+    each = (fit_scales(logits[:, [k]], truth.column(k), intercept=True, offset=offset[k]) for k in range(len(offset)))
     seen = [found.y.any() and not found.y.all() for found in findings(output, cases)]
     return [
         (float(one.intercept[0]), float(one.factors[0])) if both else (0, math.nan)
@@ -253,7 +260,8 @@ def _fit(
     )
 
     def applied(fit: Calibration) -> Floats:
-        return fit.apply(output, torch.tensor(predicted)).numpy()
+        corrected = replace(fit, intercept=tuple(np.add(fit.intercept, _find_offset(info, output))))
+        return corrected.apply(output, torch.tensor(predicted)).numpy()
 
     fit = _shift(replace(fit, prior=tuple(applied(fit).mean(0).tolist())), output, aims.shares(output))
     after = [replace(case, predicted={output.name: p}) for case, p in zip(cases, applied(fit), strict=True)]
@@ -265,15 +273,16 @@ def _logits(output: OutputSpec, p: Floats) -> Floats:
     return task_of(output).logits(torch.tensor(p)).numpy()
 
 
-def temperature(output: OutputSpec, predicted: Floats, true: Floats) -> float:
-    """Return the T that minimises the log loss of logits / T, for probabilities [N,K] and classes or grades [N].
+def temperature(output: OutputSpec, predicted: Floats, true: Floats, offset: Floats | float = 0.0) -> float:
+    """Return the T that minimises the log loss of logits / T + offset, for probabilities [N,K] and the truth [N].
 
     NaN if there is no such T: every case is right (T → 0), or the model is no better than chance (T → ∞).
     """
     logits, y = _logits(output, predicted), events(output, true)
 
     def gradient(inverse: float) -> float:
-        p = special.softmax(inverse * logits, 1) if are_shares(output) else special.expit(inverse * logits)
+        scaled = inverse * logits + offset
+        p = special.softmax(scaled, 1) if are_shares(output) else special.expit(scaled)
         return float(((p - y) * logits).mean())
 
     if not (gradient(1 / HOTTEST) < 0 and gradient(1 / COLDEST) > 1e-12):

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from medvid_core.metrics import CaseMetric, Metric, ScoredCase
+from medvid_core.metrics import WEIGHTED, CaseMetric, Metric, ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.stats.intervals import by_group
@@ -49,10 +49,14 @@ def _agree(cases: Sequence[ScoredCase], name: str) -> bool:
 def _patient(group: str, cases: Sequence[ScoredCase], names: Sequence[str]) -> ScoredCase:
     """Return the mean of a patient's cases; the ground truth comes from the cases that have one."""
     true = {name: [case.true[name] for case in cases if name in case.true] for name in names}
+    predicted = {name: np.mean([case.predicted[name] for case in cases], axis=0) for name in names}
+    for name in names:
+        if any(name + WEIGHTED in case.predicted for case in cases):
+            predicted[name + WEIGHTED] = np.mean([case.get_weighted(name) for case in cases], axis=0)
     return ScoredCase(
         case_id=group,
         group_id=group,
-        predicted={name: np.mean([case.predicted[name] for case in cases], axis=0) for name in names},
+        predicted=predicted,
         true={name: np.mean(values, axis=0) for name, values in true.items() if values},
     )
 

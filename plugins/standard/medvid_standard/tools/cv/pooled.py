@@ -376,7 +376,7 @@ def _classes(
 def _of_cases(output: OutputSpec, cases: Sequence[ScoredCase], unit: str) -> Classes:
     counts = None
     if task_of(output).exclusive:
-        predicted, true = together(cases, output)
+        predicted, true = together(cases, output, weighted=True)
         counts = confusion(true, decide(output, predicted), len(output.classes))
     if (
         counts is not None and task_of(output).labels(output) != output.classes

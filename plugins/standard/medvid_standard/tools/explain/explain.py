@@ -22,6 +22,7 @@ from medvid_core.data import Adaptation, Case, collate, resize_affine, to_device
 from medvid_core.errors import ConfigError, did_you_mean, quoted
 from medvid_core.inference import Blend, Windows, thin_video
 from medvid_core.io import write_json
+from medvid_core.metrics import WEIGHTED
 from medvid_core.runtime import Progress
 from medvid_standard.tools.explain.attribution import (
     CLOSED,
@@ -144,8 +145,9 @@ def explain(
     def write(case: Case, folder: Path) -> None:
         adaptation = _choose_adaptation(predictor, case, videos.windows)
         windows = replace(videos.windows, batch_size=1).with_adaptation(adaptation)
-        predicted = predictor.answers(case, windows, [chosen])[chosen.name]
-        asked.question = question or predicted_question(chosen, predicted)
+        answers = predictor.answers(case, windows, [chosen])
+        predicted = answers[chosen.name]
+        asked.question = question or predicted_question(chosen, answers.get(chosen.name + WEIGHTED, predicted))
         analysed, windows, _ = thin_video(predictor.model, case, windows)
         found = explain_case(asked, how, analysed, windows, predicted, question is None, progress)
         progress.say(f"{case.case_id}: {answer_line(found)}{_size_words(found)}")

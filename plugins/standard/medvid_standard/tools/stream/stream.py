@@ -27,6 +27,7 @@ from medvid_core.data import Case
 from medvid_core.errors import ConfigError, DataError, counted
 from medvid_core.inference import CONFIDENCE, Decision
 from medvid_core.io import write_json
+from medvid_core.metrics import WEIGHTED
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, masks_of, task_of
 from medvid_standard._adapting.levels import scale_video
@@ -151,6 +152,10 @@ def values(outputs: Iterable[OutputSpec], found: Mapping[str, Tensor]) -> dict[s
             columns |= {
                 f"{output.name}/{label}": n for label, n in zip(task_of(output).labels(output), numbers, strict=True)
             }
+        if (weighted := found.get(output.name + WEIGHTED)) is not None:
+            columns |= zip(
+                (f"weighted/{output.name}/{name}" for name in output.classes), weighted.tolist(), strict=True
+            )
         if output.name + ALARM in found:
             columns[f"alarm/{output.name}"] = int(found[output.name + ALARM])
         if (confidence := found.get(output.name + CONFIDENCE)) is not None:
