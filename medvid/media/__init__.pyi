@@ -4,3 +4,8 @@ from ._remux import copy_for_browser as copy_for_browser
 from .containers import decoder_limits as decoder_limits
 from .containers import live_stream as live_stream
 from .containers import stream_of as stream_of
+from .text import Text as Text
+from .text import black_out as black_out
+from .text import find_text as find_text
+from .text import hide_text as hide_text
+from .text import read_shown as read_shown

@@ -158,7 +158,7 @@ def _places(video: Source) -> list[Path]:
     first = Path(next((path for path in video.paths if path), ""))
     if not first.name:
         return []
-    if video.reader != "frames":
+    if getattr(video.options, "original", video).reader != "frames":  # see `medvid.media.text.hide_text`
         return [first.with_name(f"{stem(first)}_fan")]
     folder = first.parent
     return [folder / "fan", folder.with_name(f"{folder.name}_fan")] if folder.name else [folder / "fan"]

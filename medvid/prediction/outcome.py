@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from PIL import Image
 
+from medvid.media.text import read_shown
 from medvid.prediction._agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction._doubts import tabulate_quality
 from medvid.prediction._forecasts import Forecast, read_forecasts
@@ -26,7 +27,6 @@ from medvid_core._measurements import Event, Measurements, Value
 from medvid_core.data._adaptation import Adaptation
 from medvid_core.data.cases import Array, Case
 from medvid_core.data.geometry import to_source
-from medvid_core.data.readers import read_images
 from medvid_core.inference._blocks import Quality, TrackedBlocks
 from medvid_core.inference.answers import case_columns, frame_columns
 from medvid_core.inference.calibration import Decision
@@ -424,7 +424,7 @@ def draw_stills(case: Case, masks: Array, classes: int) -> dict[int, bytes]:
     size = (max(1, round(_SIDE * width / max(height, width))), max(1, round(_SIDE * height / max(height, width))))
     stills = {}
     for frame in frames:
-        image = np.array(Image.fromarray(read_images(case.streams["video"], [frame])[0]).resize(size))
+        image = np.array(Image.fromarray(read_shown(case, [frame])[0]).resize(size))
         mask = np.array(Image.fromarray(masks[frame]).resize(size, Image.Resampling.NEAREST))
         image[mask > 0] = 0.55 * image[mask > 0] + 0.45 * palette(classes)[mask[mask > 0]]
         Image.fromarray(image).save(buffer := io.BytesIO(), "JPEG", quality=85)

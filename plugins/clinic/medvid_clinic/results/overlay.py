@@ -12,10 +12,11 @@ from pydicom.dataset import Dataset
 from pydicom.encaps import encapsulate
 from pydicom.tag import Tag
 
+from medvid.media import read_shown
 from medvid.prediction import foreground, palette, read_mask
 from medvid_clinic.results.cines import Cine, is_dicom
 from medvid_clinic.results.objects import Maker, begin, derived, item, source_image
-from medvid_core.data import Case, image_size, read_images
+from medvid_core.data import Case, image_size
 from medvid_core.inference import Predicted
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.render import (
@@ -95,7 +96,7 @@ def _pictures(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.I
     captions = captions_for(words, tracks(scored, others) if scored else [], square)
     legend = _legend(masks.classes if masks else (), captions.width)
     for numbers in read_together(range(video.frames), video.streams["video"]):
-        for number, image in zip(numbers, read_images(video.streams["video"], numbers), strict=True):
+        for number, image in zip(numbers, read_shown(video, numbers), strict=True):
             picture = resize_image(np.asarray(marked(image, number, scored, others, size)) if scored else image, square)
             if masks:
                 picture = with_prediction(picture, read_mask(predicted.masks[number]), len(masks.classes))

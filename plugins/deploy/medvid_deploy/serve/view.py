@@ -7,8 +7,9 @@ from typing import Any
 
 import numpy as np
 
+from medvid.media import read_shown
 from medvid.prediction import Timeline, foreground, palette, read_mask, to_hex
-from medvid_core.data import Case, image_size, read_images
+from medvid_core.data import Case, image_size
 from medvid_core.errors import counted
 from medvid_core.inference import Predicted
 from medvid_core.specs import OutputSpec
@@ -145,7 +146,7 @@ def _video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float]:
         times_s = tuple(times_s[number] if times_s else number / (case.fps or shown_fps(None)) for number in shown)
     with VideoWriter(predicted.folder / "page.webm", case.fps, times_s=times_s) as writer:
         for numbers in read_together(shown, case.streams["video"]):
-            for number, image in zip(numbers, read_images(case.streams["video"], numbers), strict=True):
+            for number, image in zip(numbers, read_shown(case, numbers), strict=True):
                 if predicted.scored:
                     picture = np.asarray(marked(image, number, predicted.scored, others, size))
                 else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from PIL import Image
 
+from medvid.media import hide_text
 from medvid_core.errors import quoted
 from medvid_core.evaluation import Scored
 from medvid_core.io import checkpoint, whole
@@ -25,7 +26,7 @@ def write_results(scored: Scored) -> None:
     checkpoint.write(weights, model.encoder.network.state_dict(), header)
     damaged = {row["case_id"] for row in scored.rows if "problem" in row}
     cases = [case for case in scored.cases if case.case_id not in damaged][:SHOWN]
-    videos = [clips.read(case, *clips.window(case))["video"] for case in cases]
+    videos = [clips.read(hide_text(case), *clips.window(case))["video"] for case in cases]
     with torch.no_grad():
         frames = torch.cat([model.pictures(video.to(scored.scorer.device)) for video in videos], 1)
     first, *rest = (Image.fromarray(frame) for frame in frames.numpy())

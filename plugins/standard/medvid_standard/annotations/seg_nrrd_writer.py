@@ -10,9 +10,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from urllib.parse import quote
 
+from medvid.media import read_shown
 from medvid.prediction import foreground, palette
 from medvid_core.arrays import Array
-from medvid_core.data import Case, image_size, portions, read_images
+from medvid_core.data import Case, image_size, portions
 from medvid_core.inference import Predicted, Request
 from medvid_standard.annotations.seg_nrrd import VIDEO_TAG, file_stem
 from medvid_standard.annotations.writing import mask_classes, masks_in
@@ -80,7 +81,7 @@ def write_video(path: Path, case: Case) -> None:
 
     def frames() -> Iterator[Array]:
         for some in portions(source, range(case.frames), 16):
-            yield from read_images(source, some)
+            yield from read_shown(case, some)
 
     is_grey = all((frame[..., :2] == frame[..., 1:]).all() for frame in frames())
     shape = (case.frames, *image_size(source), *(() if is_grey else (3,)))

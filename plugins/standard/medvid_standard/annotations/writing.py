@@ -10,8 +10,9 @@ from pathlib import Path
 import numpy as np
 from PIL import Image
 
+from medvid.media import read_shown
 from medvid_core.arrays import Array
-from medvid_core.data import Case, portions, read_images
+from medvid_core.data import Case, portions
 from medvid_core.errors import ConfigError
 from medvid_core.inference import Predicted, Request
 from medvid_core.tasks import masks_of
@@ -57,6 +58,6 @@ def write_frames(path: Path, case: Case) -> None:
         return
     with zipfile.ZipFile(path, "w") as archive:
         for frames in portions(source, range(case.frames), 16):
-            for frame, pixels in zip(frames, read_images(source, frames), strict=True):
+            for frame, pixels in zip(frames, read_shown(case, frames), strict=True):
                 Image.fromarray(pixels).save(png := io.BytesIO(), "PNG", compress_level=1)
                 archive.writestr(zipfile.ZipInfo(image_name(case, frame)), png.getvalue())

@@ -16,10 +16,10 @@ from scipy import ndimage
 from scipy.spatial import ConvexHull
 
 from medvid.media.fan import parts_of, solid_part
+from medvid.media.morphology import dilation, erosion, gradient, maximum
 from medvid_core.arrays import Array, Bools
 from medvid_core.data import Box
 from medvid_core.errors import DataError
-from medvid_standard.formats.morphology import dilation, erosion, gradient, maximum
 
 UNSAFE = "names in it cannot be blacked out. To use it, check it yourself and save it as PNG."
 
@@ -53,13 +53,11 @@ class Marks:
         packed: the pixels to black out, compressed.
         share: of the picture that they cover, from 0 to 1.
         text_outside: whether some of what is hidden looks like a line of letters.
-        text_left: whether such a line stays visible: over the sector, or dim and within the regions of a still.
     """
 
     packed: bytes
     share: float
     text_outside: bool
-    text_left: bool
 
     def black_out(self, images: Array) -> Array:
         """Black out the marks in frames of the clip, uint8 [T,H,W,3], in place; return the frames."""
@@ -95,12 +93,10 @@ def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box]
         if not regions and not strips and (hidden.any() or lines.any()):
             raise DataError(f"Nothing moves in the picture, and its header does not say where the sector is: {UNSAFE}")
         hidden = _blocks(marks, sector | _inside(regions, size)) | _blocks(lines, sector)
-        lines |= _lines(~sector & (darkest > _BRIGHT))  # too dim to be sure of: only pointed out
     return Marks(
         packed=zlib.compress(np.packbits(hidden).tobytes()),
         share=float(hidden.mean()),
         text_outside=bool(((lines | _lines(hidden & (darkest > _BRIGHT))) & hidden).any()),
-        text_left=bool((lines & ~hidden).any()),
     )
 
 

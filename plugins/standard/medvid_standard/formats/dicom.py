@@ -295,6 +295,16 @@ def identifiers_in(path: str, name: str) -> list[str]:
         return header.repeated_in(dataset, name)
 
 
+def read_identifiers(path: str) -> list[str]:
+    """Return the names, numbers and dates by which a file identifies its patient, see `medvid.cohort.concealing`.
+
+    Raises:
+        DataError: if the file is missing or not a DICOM file.
+    """
+    with _opened(path, header.IDENTIFIERS) as (dataset, _):
+        return [header.text(dataset, keyword) for keyword in header.IDENTIFIERS]
+
+
 def read_as_recorded(path: str, frames: Sequence[int], window_of: str = "") -> Array:
     """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]; the others are not decoded.
 

@@ -63,7 +63,7 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
 
 
 def text_notes(found: Mapping[str, Marks]) -> list[str]:
-    """Return how much is blacked out, and where text is left, given the marks of ultrasound cases by id."""
+    """Return how much is blacked out, given the marks of ultrasound cases by id."""
     lines = []
     if shares := [100 * marks.share for marks in found.values() if marks.share]:
         with_text = sum(marks.text_outside for marks in found.values())
@@ -72,8 +72,6 @@ def text_notes(found: Mapping[str, Marks]) -> list[str]:
             f"looked at. They cover {statistics.mean(shares):.1f} % of a picture on average, and at most "
             f"{max(shares):.1f} %" + (f". They include text in {counted(with_text, 'clip')}" if with_text else "")
         )
-    if left := [name for name, marks in found.items() if marks.text_left]:
-        lines.append(f"what looks like text stays visible: look at {few(left)} before you share pictures")
     return lines
 
 

@@ -10,10 +10,11 @@ from collections.abc import Sequence
 import numpy as np
 from PIL import Image, ImageDraw
 
+from medvid.media import read_shown
 from medvid.media.video import list_keyframes
 from medvid.prediction import FrameClock, Segment, Timeline
 from medvid_core.arrays import Floats
-from medvid_core.data import Case, image_size, read_images
+from medvid_core.data import Case, image_size
 from medvid_core.metrics import ScoredCase
 from medvid_standard.render._timeline import choose_cards
 from medvid_standard.render.draw import fitted_size, resize_image
@@ -69,7 +70,7 @@ def draw_segment_pictures(case: Case, timeline: Timeline) -> tuple[bytes, float]
             frame = bisect.bisect_left(case.source_frames or range(case.frames), segment.peak[0])
         if lesion := timeline.lesions.get(segment.label):
             frame = bisect.bisect_left(case.source_frames or range(case.frames), lesion.best_frame)
-        picture = Image.fromarray(resize_image(read_images(source, [frame])[0], size))
+        picture = Image.fromarray(resize_image(read_shown(case, [frame])[0], size))
         if segment.peak:
             centre = np.multiply(segment.peak[1:], picture.size) / image_size(source)[::-1]
             radius = min(size) / 6

@@ -13,9 +13,10 @@ import numpy as np
 from matplotlib.figure import Figure
 from PIL import Image
 
+from medvid.media import read_shown
 from medvid.prediction import FrameClock, Segment, Timeline, palette, to_hex
 from medvid_core import Value
-from medvid_core.data import Assessment, Case, image_size, read_images
+from medvid_core.data import Assessment, Case, image_size
 from medvid_core.io import read_json, write_json, write_rows
 from medvid_standard.render.draw import fitted_size, resize_image
 from medvid_standard.render.plots import INK, write_figure
@@ -154,7 +155,7 @@ def _write_video(
     drawn = [place for place, own in enumerate(lines) if own and own[0][0] == next(iter(colours))]
     with VideoWriter(folder / _VIDEO, fps, times_s=times_s) as writer:
         for places in read_together(range(len(frames)), source):
-            for place, image in zip(places, read_images(source, [frames[each] for each in places]), strict=True):
+            for place, image in zip(places, read_shown(case, [frames[each] for each in places]), strict=True):
                 picture = resize_image(image, size).copy()
                 for name, points in lines[place]:
                     path = (np.multiply(points, scale) - 0.5).round().astype(np.int32)

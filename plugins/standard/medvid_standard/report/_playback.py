@@ -7,7 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from medvid.media import copy_for_browser
+from medvid.media import copy_for_browser, hide_text
 from medvid.media.video import frame_times
 from medvid.prediction import Timeline
 from medvid_core.data import Case
@@ -31,8 +31,8 @@ def describe_video(
 
 
 def copy_recording(path: Path, case: Case, scored: ScoredCase) -> dict[str, Any]:
-    """Copy a plain video file, in which medvid blacks nothing out, and describe it; empty if that is not possible."""
-    source = case.streams["video"]
+    """Copy a plain video file that shows no text, and describe it; empty if that is not possible."""
+    source = hide_text(case).streams["video"]
     times = frame_times(source.paths[0]) if source.reader == "video" else ()
     if len(times) != case.frames or not copy_for_browser(source.paths[0], path):
         return {}

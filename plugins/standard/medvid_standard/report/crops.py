@@ -8,9 +8,10 @@ from typing import Any
 
 from PIL import Image, ImageDraw
 
+from medvid.media import read_shown
 from medvid.media.fan import STREAM, fan_mask
 from medvid_core.config import ClipConfig
-from medvid_core.data import Box, Case, find_crop, image_size, read_images
+from medvid_core.data import Box, Case, find_crop, image_size
 from medvid_core.errors import DataError
 from medvid_core.io import write_rows
 from medvid_core.runtime import Progress
@@ -47,7 +48,7 @@ def write_crops(folder: Path, cases: Sequence[Case], how: str, progress: Progres
         try:
             box = find_crop(case, ClipConfig(fan_crop=how))
             size = image_size(case.streams["video"])
-            frames = read_images(case.streams["video"], [case.frames // 2]) if len(shown) < SHOWN else ()
+            frames = read_shown(case, [case.frames // 2]) if len(shown) < SHOWN else ()
         except DataError as error:  # a corrupt file loses its case, not the run
             rows.append({"case_id": case.case_id, "problem": str(error)})
             continue

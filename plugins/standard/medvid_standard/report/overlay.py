@@ -11,6 +11,7 @@ import numpy as np
 from av.error import FFmpegError
 from PIL import Image
 
+from medvid.media import read_shown
 from medvid.prediction import (
     Timeline,
     describe_withheld,
@@ -23,7 +24,7 @@ from medvid.prediction import (
 )
 from medvid.system import safe_names
 from medvid_core.arrays import Array
-from medvid_core.data import Case, image_size, read_case_masks, read_images
+from medvid_core.data import Case, image_size, read_case_masks
 from medvid_core.errors import MedvidError
 from medvid_core.evaluation import Scored
 from medvid_core.inference import FrameBlock, Predicted
@@ -111,7 +112,7 @@ def _frames_of_part(block: FrameBlock, places: range, case: Case, wanted: range)
         return
     numbers = [block.frames[i] for i in keep]
     predicted = block.classes(keep)
-    images = read_images(case.streams["video"], numbers)
+    images = read_shown(case, numbers)
     truth, labelled = read_case_masks(case, numbers, block.source_size)
     for i, number in enumerate(numbers):
         yield ShownFrame(number, images[i], predicted[i], truth[i] if labelled[i] else None)
@@ -250,7 +251,7 @@ def write_predicted(predicted: Predicted) -> None:
         case = leading(case, scored)
     is_long = needs_no_drawing and case.frames > _LONG_VIDEO
     if is_long and scored and timelines and (video := copy_recording(folder / RECORDING, case, scored)):
-        image = read_images(case.streams["video"], [case.frames // 2])[0]
+        image = read_shown(case, [case.frames // 2])[0]
         size = fitted_size(image.shape[0], image.shape[1], 1, LONGEST, case.shown_aspect)
         _write_poster(Image.fromarray(resize_image(image, size)), folder)
         write_playback(folder / TIMELINE, case, timelines, video)
@@ -278,7 +279,7 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
     counts = predicted.prediction.pixels if predicted.prediction else None
     with OverlayWriter(path, classes, case.fps, longest=LARGEST, times_s=case.times_s, aspect=aspect) as writer:
         for numbers in read_together(range(case.frames), case.streams["video"]):
-            images = read_images(case.streams["video"], numbers)
+            images = read_shown(case, numbers)
             truth, labelled = read_case_masks(case, numbers, images.shape[1:3])
             for place, number in enumerate(numbers):
                 is_empty = counts is not None and not counts[number, 1:].any()

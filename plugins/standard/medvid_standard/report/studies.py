@@ -11,8 +11,9 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from medvid.media import read_shown
 from medvid_core.arrays import Floats
-from medvid_core.data import Case, read_images
+from medvid_core.data import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation import Scored
 from medvid_core.inference import case_columns
@@ -139,7 +140,7 @@ def _shown(study: Case, answer: ScoredCase, outputs: Sequence[OutputSpec]) -> di
     for number in sorted(_readable(answer), key=lambda number: -weights[number])[:SHOWN]:
         clip = study.clips[number]
         try:
-            image = Image.fromarray(read_images(clip.streams["video"], [clip.frames // 2])[0])
+            image = Image.fromarray(read_shown(clip, [clip.frames // 2])[0])
         except DataError:  # damaged since it was predicted
             continue
         image = image.resize(fitted_size(image.height, image.width, 1, 192, clip.shown_aspect)[::-1])

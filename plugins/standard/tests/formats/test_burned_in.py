@@ -9,6 +9,7 @@ from PIL import Image, ImageDraw
 from pydicom import uid
 
 import medvid_core
+from medvid.media import read_shown
 from medvid.prediction.clips import plan_clips
 from medvid.testing.parity import load_module
 from medvid_core.data.loader import load_sample
@@ -94,16 +95,16 @@ def test_still_tissue_stays_if_the_header_lists_only_the_colour_box(tmp_path, fr
     assert np.array_equal(read(case)[:, 40:], (video * SECTOR)[:, 40:])
 
 
-def test_dim_text_that_stays_in_a_still_is_pointed_out(tmp_path):
+def test_dim_text_in_a_still_is_hidden_in_pictures(tmp_path):
     video = np.where(letters(), 100, cine(1))
     case = case_of(tmp_path / "a", video, SequenceOfUltrasoundRegions=[files.region((0, 0, 319, 239))])
-    assert "stays visible" in "".join(notes([case], True))
+    assert np.array_equal(read_shown(case, [0])[..., 0], video * SECTOR)
 
 
-def test_text_over_the_sector_stays_with_a_warning(tmp_path):
+def test_text_over_the_sector_is_hidden_in_pictures_but_not_from_the_network(tmp_path):
     case = case_of(tmp_path / "a", video := cine(place=(130, 150)))
+    assert not read_shown(case, range(4))[:, letters((130, 150))].any()
     assert np.array_equal(read(case), video)
-    assert "stays visible: look at a" in notes([case], True)[0]
 
 
 @pytest.mark.parametrize("modality", ["XA", "MR", "ES"])

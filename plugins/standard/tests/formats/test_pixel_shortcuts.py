@@ -5,7 +5,8 @@ import pytest
 from pydicom.pixels import convert_color_space
 from scipy import ndimage
 
-from medvid_standard.formats import morphology, ybr
+from medvid.media import morphology
+from medvid_standard.formats import ybr
 
 
 @pytest.mark.parametrize("luminances", [(0, 33, 128, 255), pytest.param(range(256), marks=pytest.mark.slow)])

@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageDraw
 
+from medvid.media import black_out, find_text, hide_text, read_shown
 from medvid.prediction import palette
-from medvid_core.data import UNLABELLED, Case, ClipKey, Sample, read_images
+from medvid_core.data import UNLABELLED, Case, ClipKey, Sample
 from medvid_core.errors import DataError
 from medvid_core.evaluation import CaseRow
 from medvid_core.inference import FrameBlock
@@ -51,6 +52,10 @@ class TrainingPictures:
         dataset.clips, dataset.skip_encoder = replace(plan, config=replace(plan.config, black_out=True)), 0
         for item in _spread(len(dataset.items), _CLIPS):
             with suppress(DataError):  # training reports a clip that cannot be read
+                number = dataset.items[item].case
+                is_composed = plan.framing is not None and ":" in dataset.cases[number].streams["video"].reader
+                if not is_composed:  # the model's own framing takes such a video apart
+                    dataset.cases[number] = hide_text(dataset.cases[number])
                 sample = dataset.load(ClipKey(0, item, item))
                 title = " · ".join([sample["case_id"], *self._name_labels(sample["targets"])])
                 case, masks = dataset.cases[dataset.items[item].case], self.session.scorer.masks
@@ -61,6 +66,8 @@ class TrainingPictures:
         spec, masks = self.session.clips.spec, self.session.scorer.masks
         shades = sample["video"][frame].permute(1, 2, 0).numpy() * spec.std + spec.mean
         image = np.rint(shades.clip(0, 1) * np.full(3, 255)).astype(np.uint8)
+        if self.session.clips.framing is not None:
+            image = black_out(image, find_text([image]))
         image = resize_image(image, fitted_size(image.shape[0], image.shape[1], _SIDE, _SIDE))
         index = int(sample["frame_index"][frame])
         words = [phases.get(index, f"frame {index}")]
@@ -86,10 +93,9 @@ class TrainingPictures:
         """Return the clips as HTML; empty before they are drawn."""
         lead = (
             "Training clips with their labels. Augmentation may zoom, turn and shade them on purpose. Stop the run if "
-            "a label does not fit its picture, or if all clips miss what matters."
+            "a label does not fit its picture, or if all clips miss what matters. "
+            "Burned-in text is hidden here, even if the network sees it."
         )
-        if not self.session.config.clip.black_out:
-            lead += " Burned-in text of ultrasound DICOM is blacked out here, but not for the network."
         return _rows_section("What the network gets", lead, legend(run, predicted=False), self.clips)
 
 
@@ -148,7 +154,7 @@ class ValidationPictures:
             assert row.scored is not None
             case = leading(case, row.scored)
             frame = _choose_frame(case)
-            image = read_images(case.streams["video"], [frame])[0]
+            image = read_shown(case, [frame])[0]
             size = fitted_size(image.shape[0], image.shape[1], _SIDE, _SIDE, case.shown_aspect)
             image = np.asarray(marked(image, frame, row.scored, scorer.others, size))
         return _encode(image), " · ".join([f"step {step}", *words])

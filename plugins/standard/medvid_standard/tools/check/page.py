@@ -12,8 +12,9 @@ import numpy as np
 from PIL import Image
 
 from medvid.cohort import read_in_parallel
+from medvid.media import read_shown
 from medvid.prediction import palette
-from medvid_core.data import UNLABELLED, Case, read_case_masks, read_images
+from medvid_core.data import UNLABELLED, Case, read_case_masks
 from medvid_core.errors import DataError, counted
 from medvid_core.io import write_rows, write_text
 from medvid_core.specs import OutputSpec
@@ -203,7 +204,7 @@ def _as_row(seen: Seen) -> dict[str, Any]:
         "fps": "" if case.fps is None else case.fps,
         "annotated_frames": seen.content.annotated,
         "classes": "; ".join(sorted(seen.content.classes)),
-        **({"blacked_out": round(seen.marks.share, 4), "text_left": int(seen.marks.text_left)} if seen.marks else {}),
+        **({"blacked_out": round(seen.marks.share, 4)} if seen.marks else {}),
         "problem": seen.problem,
         "black_frames": len(seen.black_frames),
     }
@@ -233,7 +234,7 @@ def _thumbnail(seen: Seen, outputs: Sequence[OutputSpec]) -> str:
     case, masks = seen.case, masks_of(outputs)
     frames = case.annotated or range(case.frames)
     frame = frames[len(frames) // 2] if seen.shown is None else seen.shown
-    image = read_images(case.streams["video"], [frame])[0]
+    image = read_shown(case, [frame])[0]
     height, width = image.shape[:2]
     size = fitted_size(height, width, 1, _WIDTH, case.shown_aspect)
     image = resize_image(image, size)

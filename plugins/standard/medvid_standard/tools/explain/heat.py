@@ -15,7 +15,8 @@ from PIL import Image
 from torch import Tensor
 from torchvision.transforms.v2 import functional as changes
 
-from medvid_core.data import Adaptation, Case, read_images, to_source
+from medvid.media import read_shown
+from medvid_core.data import Adaptation, Case, to_source
 from medvid_core.inference import FrameBlock, restore_block
 from medvid_core.tasks import Track
 from medvid_standard.render.captionbox import Captions
@@ -145,7 +146,7 @@ def write_heat(stem: Path, case: Case, heat: Heat, words: Sequence[str], curve: 
     picks, stills = stills_of(heat.frames), []
     with VideoWriter(stem.with_name(f"{stem.name}.webm"), case.fps, times_s=case.times_s) as writer:
         for numbers in read_together(range(case.frames), case.streams["video"]):
-            images = read_images(case.streams["video"], numbers)
+            images = read_shown(case, numbers)
             for number, image, drawn in zip(numbers, images, heat.at(numbers, size), strict=True):
                 picture = draw_heat(resize_image(image, size), drawn)
                 writer.append(np.asarray(stacked(above.at(number), Image.fromarray(picture))))

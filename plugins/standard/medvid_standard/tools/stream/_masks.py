@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
+from medvid.media import Text, black_out, find_text
 from medvid.prediction import save_mask
 from medvid_core.arrays import Array
 from medvid_core.specs import OutputSpec
@@ -18,17 +21,26 @@ MASKS, OVERLAY = "masks", "overlay.webm"
 _LONGEST_SIDE = 640
 """A larger overlay would take longer to encode than a network takes to segment the frame."""
 
+_SEARCHED = 50
+"""One in so many frames is searched for text."""
+
 
 @contextmanager
 def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFrame, Array], None]]:
     """Yield a function that writes a frame's mask at once. The overlay is complete when the block ends."""
     (folder / MASKS).mkdir(parents=True)
     first: list[tuple[LiveFrame, Array]] = []  # it waits for the second frame, which tells the frame rate
+    searched: deque[Array] = deque(maxlen=2)
+    lines: list[Text] = []
 
     def record(frame: LiveFrame, mask: Array) -> None:
         unfinished = folder / MASKS / ".next.png"  # a program that watches the folder never reads half a file
         save_mask(mask, unfinished, len(output.classes), output.classes)
         unfinished.replace(folder / MASKS / f"{frame.number:06}.png")
+        if not first or overlay.frames % _SEARCHED == _SEARCHED - 1:
+            searched.appendleft(frame.image.copy())
+            lines[:] = find_text(searched)
+        frame = replace(frame, image=black_out(frame.image, lines))
         if not first:
             first.append((frame, mask))
             return

@@ -1,0 +1,179 @@
+"""Hide burned-in text in the pictures that medvid writes, whatever the format of the video. No OCR is used.
+
+A word is a low, wide group of thin and sharp strokes, some of them upright, with little else above and below it. Echoes
+are blurred and wider than deep, and reflections on mucosa do not stand in lines. Networks do not read through this
+module, so it changes no answer.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import numpy as np
+from PIL import Image
+from scipy import ndimage
+
+from medvid.media.morphology import dilation, erosion
+from medvid_core.arrays import Array, Bools
+from medvid_core.data.box import Box
+from medvid_core.data.cases import Case, Source
+from medvid_core.data.readers import read_images
+from medvid_core.errors import DataError
+
+_SAMPLES = 5
+"""Frames of a video that are searched together; every other one is also searched by itself."""
+
+_STROKE, _LOWEST, _HIGHEST = 7, 5, 24
+"""In pixels: strokes and the gaps between letters are narrower than the first; words are between the others in height.
+Larger letters are found in the halved picture."""
+
+_SMALLEST = 96
+"""Pixels of the shorter side below which a picture is not halved: whole objects would pass for letters."""
+
+_CONTRAST, _SHARP = 50, 25
+"""In grey values: least contrast of a letter; least mean step along the rows of a word, unless its ground is plain."""
+
+_PLAIN, _CLUTTERED = 0.03, 0.2
+"""Contrast above and below a word, as a share of its own: of a plain ground, and the most that is accepted."""
+
+_ALIKE = 0.4
+"""A frame shows a passing text if it holds this share of its pattern, as a clock does whose digits change."""
+
+
+@dataclass(frozen=True, eq=False)
+class Text:
+    """A line of text in a video.
+
+    Attributes:
+        box: where it is.
+        look: its pixels less their mean, by which frames that show it are told; None if it stays throughout.
+    """
+
+    box: Box
+    look: Array | None = None
+
+    def is_in(self, image: Array) -> bool:
+        """Whether a frame [H,W,3] shows it."""
+        patch = self.box.cut(image.transpose(2, 0, 1))
+        if self.look is None or self.look.shape != patch.shape:
+            return True
+        return bool(np.vdot(self.look, patch) >= _ALIKE * np.vdot(self.look, self.look))
+
+
+class _Hidden(NamedTuple):
+    original: Source
+    lines: tuple[Text, ...]
+
+
+def read_shown(case: Case, frames: Sequence[int]) -> Array:
+    """Read frames of a case's video for a picture: as `read_images` does, but with its text blacked out."""
+    return read_images(hide_text(case).streams["video"], frames)
+
+
+def hide_text(case: Case) -> Case:
+    """Return a case whose video is read with its text blacked out; the same case if it shows none."""
+    source = case.streams["video"]
+    version = os.path.getmtime(source.paths[0]) if source.paths and os.path.exists(source.paths[0]) else 0
+    if not (lines := _find_in_video(source, case.frames, version)):
+        return case
+    hidden = replace(source, reader=f"{__name__}:read_hidden", options=_Hidden(source, lines))
+    return replace(case, streams={**case.streams, "video": hidden})
+
+
+def read_hidden(source: Source, frames: Sequence[int]) -> Array:
+    """Read the frames of a video that `hide_text` has returned."""
+    original, lines = source.options
+    return np.array([black_out(image, lines) for image in read_images(original, frames)], np.uint8)
+
+
+def black_out(image: Array, lines: Sequence[Text]) -> Array:
+    """Return a copy of a frame [H,W,3] without those of some lines that it shows."""
+    shown = image.copy()
+    for line in lines:
+        if line.is_in(image):
+            line.box.cut(shown.transpose(2, 0, 1))[:] = 0
+    return shown
+
+
+@functools.lru_cache(maxsize=256)
+def _find_in_video(source: Source, frames: int, version: float) -> tuple[Text, ...]:
+    samples = []
+    for frame in sorted({round(place) for place in np.linspace(0, frames - 1, _SAMPLES)}):
+        with suppress(DataError):  # a damaged frame need not be among those that are shown
+            samples.append(read_images(source, [frame])[0])
+    return find_text(samples or list(read_images(source, [0])))
+
+
+def find_text(images: Sequence[Array]) -> tuple[Text, ...]:
+    """Find the text in some frames [H,W,3] of a video: what all show, however busy its ground, and what one shows."""
+    alike = [image for image in images if image.shape == images[0].shape]
+    lasting = _find_lines(functools.reduce(np.minimum, alike), functools.reduce(np.maximum, alike), _CLUTTERED)
+    lines = [Text(line.box) if all(map(line.is_in, alike)) else line for line in lasting]
+    for image in images[::2] if len(images) > 1 else ():
+        rest = black_out(image, lines)
+        lines += _find_lines(rest, rest, _CLUTTERED / 2)  # each search may err, so these are stricter
+    return tuple(lines)
+
+
+def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterator[Text]:
+    """Yield the lines of coloured, white and dark letters, given the extremes of each pixel over time [H,W,3]."""
+    coloured = functools.reduce(np.maximum, darkest.transpose(2, 0, 1))
+    white = functools.reduce(np.minimum, darkest.transpose(2, 0, 1))
+    dark = 255 - functools.reduce(np.minimum, brightest.transpose(2, 0, 1))
+    for picture in (coloured, dark) if np.array_equal(coloured, white) else (coloured, white, dark):
+        channels = (brightest if picture is dark else darkest).transpose(2, 0, 1)
+        for halvings in range(max(1, (min(picture.shape) // _SMALLEST).bit_length())):
+            reduced = np.asarray(Image.fromarray(picture).reduce(2**halvings))
+            for small in _find_bright_lines(reduced, most_clutter):
+                box = Box(*(side * 2**halvings for side in small))
+                patch = box.cut(channels).astype(np.float32)
+                yield Text(box, patch - patch.mean((1, 2), keepdims=True))
+
+
+def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
+    """Yield a box around each word of a grey picture, with the strokes that go on in its line, such as initials."""
+    ink = picture - dilation(erosion(picture, _STROKE), _STROKE)
+    peak = dilation(ink, 2 * _STROKE + 1)
+    strokes = (ink > peak // 2) & (peak > _CONTRAST)
+    for rows, columns in ndimage.find_objects(ndimage.label(_join(strokes, _STROKE), np.ones((3, 3)))[0]):
+        height = rows.stop - rows.start
+        if not _LOWEST <= height <= _HIGHEST or columns.stop - columns.start < 1.5 * height:
+            continue
+        if _is_word(picture, ink, strokes, rows, columns, most_clutter):
+            contrast = np.median(ink[rows, columns][strokes[rows, columns]])
+            is_inked = (ink[rows] > contrast / 2).sum(0, keepdims=True) >= height / 3
+            is_inked[:, columns] = True
+            runs = ndimage.label(_join(is_inked, 2 * height + 1)[0])[0]
+            line = np.flatnonzero(runs == runs[columns.start])
+            margin = height // 3 + 1
+            top = max(0, rows.start - margin)
+            left = max(0, int(line[0]) - 2 * margin)
+            yield Box(top, left, rows.stop + margin - top, int(line[-1]) + 1 + 2 * margin - left)
+
+
+def _join(found: Bools, gap: int) -> Bools:
+    """Close the gaps in each row that are narrower than an odd number of pixels."""
+    joined: Bools = erosion(dilation(found, (1, gap)), (1, gap))
+    return joined
+
+
+def _is_word(picture: Array, ink: Array, strokes: Bools, rows: slice, columns: slice, most_clutter: float) -> bool:
+    """Whether a group of strokes looks like letters. ``ink`` is how far each pixel stands out from its ground."""
+    own = strokes[rows, columns]
+    crossings = np.median((own[:, 1:] > own[:, :-1]).sum(1) + own[:, 0])
+    upright_share = (own.mean(0) >= 0.5).mean()
+    if crossings < max(3, 0.7 * own.shape[1] / own.shape[0]) or upright_share < 0.05:  # as in an ECG
+        return False
+    above = ink[max(0, rows.start - 3) : rows.start, columns]
+    below = ink[rows.stop : rows.stop + 3, columns]
+    beside = np.concatenate([above, below])
+    clutter = beside.sum() / max(1, beside.size) / np.percentile(ink[rows, columns][own], 75)
+    if clutter < _PLAIN:
+        return True
+    is_sharp = np.abs(np.diff(picture[rows, columns].astype(int))).mean() > _SHARP
+    return bool(is_sharp and crossings >= 4 and clutter < most_clutter and above.size and below.size)
