@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from medvid.cohort import Remark
+from medvid.cohort import Guess, Remark
 from medvid_core.errors import DataError, did_you_mean, few
 from medvid_standard import limits
 from medvid_standard.tables import text as texts
@@ -142,7 +142,7 @@ def open_table(
     for name in decimals:
         if name in table.found and (rows := spilled(path, header, body, places[table.found[name]])):
             table.column(name).note(
-                f"in {rows_named(rows)} a decimal comma seems to split the number between two cells: write a point"
+                Guess(f"in {rows_named(rows)} a decimal comma seems to split the number into two cells: write a point")
             )
     _empty_errors(table)
     return table
@@ -214,10 +214,8 @@ def _text_lines(path: Path, text: str, wanted: Mapping[str, Sequence[str]], note
         text = re.sub(r"(?<!;);+(?=\r?$)", "", text, flags=re.MULTILINE)  # a spreadsheet's padding for empty columns
     lines = texts.all_lines(path, text, separator)
     if '"' in text and (joined := [number for number, cells in lines if _swallows_rows(cells, separator)]):
-        notes.append(
-            f"{path.name}: quotation marks join several lines into one cell in {rows_named(joined)}: remove them if "
-            "these are rows of their own"
-        )
+        cause = f"{path.name}: quotation marks join several lines into one cell in {rows_named(joined)}"
+        notes.append(Guess(f"{cause}: remove them if these are rows of their own"))
     return lines
 
 
@@ -258,7 +256,7 @@ def _best_sheet(path: Path, data: bytes, wanted: Mapping[str, Sequence[str]], no
     if sheet.hidden:
         notes.append(Remark(f"{path.name}: hidden or filtered rows are read too: {rows_named(sheet.hidden)}"))
     if sheet.struck:
-        notes.append(f"{path.name}: cells that are struck out are read too: {rows_named(sheet.struck)}")
+        notes.append(Guess(f"{path.name}: cells that are struck out are read too: {rows_named(sheet.struck)}"))
     return sheet.lines
 
 
