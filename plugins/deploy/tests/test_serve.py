@@ -400,7 +400,7 @@ def test_a_killed_server_leaves_no_file(tmp_path):
     assert any(time.sleep(0.02) or not os.listdir(tmp_path) for _ in range(5000))
 
 
-def status(uploads: Path, path: str, body: object = None, password: str = "", loopback: bool = True, **headers) -> int:
+def status(uploads: Path, path: str, body=None, password="", loopback=True, token="", **headers) -> int:
     """Send a request through the guard, to an application that answers 200 if it receives the body."""
     content, sent = b"" if body is None else json.dumps(body).encode(), []
     parts = [{"body": content[:5], "more_body": True}, {"body": content[5:]}]
@@ -418,7 +418,7 @@ def status(uploads: Path, path: str, body: object = None, password: str = "", lo
     headers = {"host": "localhost:7860", "content_length": str(len(content)), **headers}
     pairs = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
     scope = {"type": "http", "method": "GET" if body is None else "POST", "path": path, "headers": pairs}
-    asyncio.run(Guard(app, uploads, Limits(megabytes=1), loopback, password)(scope, receive, send))
+    asyncio.run(Guard(app, uploads, Limits(megabytes=1), loopback, password, token=token)(scope, receive, send))
     return sent[0]["status"]
 
 
@@ -441,6 +441,15 @@ def test_the_guard(tmp_path):
         basic = f"Basic {base64.b64encode(given.encode()).decode()}"
         assert status(tmp_path, "/config", password="sésame", authorization=basic) == code
     assert status(tmp_path, "/", password="sésame") == 401
+
+
+def test_every_route_needs_the_token(tmp_path):
+    for path, body in (("/", None), ("/config", None), ("/gradio_api/upload", "")):
+        assert status(tmp_path, f"/secret{path}", body, token="secret") == 200
+        for start in ("", "/", "/secre", "/secrets", "/sécret", "/x/secret"):
+            assert status(tmp_path, start + path, body, token="secret") == 403
+    assert status(tmp_path, "/secret/gradio_api/file=clip.mp4", token="secret") == 404
+    assert status(tmp_path, "/secret/gradio_api/queue/join", {"data": [{"path": __file__}]}, token="secret") == 403
 
 
 def test_only_a_broken_off_upload_is_no_error(tmp_path):
@@ -470,7 +479,10 @@ def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatc
     monkeypatch.delenv(command.PASSWORD, raising=False)
     host, password, said = started()
     assert (host, password, "warning" in said) == ("127.0.0.1", "", False)
-    assert re.match("warning  Anyone .* Add --password", started("--host", "0.0.0.0")[2])
+    tokens = [re.search(r"page +http://127.0.0.1:\d+/(\S{32})/ ", text)[1] for text in (said, started()[2])]
+    assert tokens[0] != tokens[1]
+    assert f"/{tokens[0]}/api/v1/openapi.json" in said
+    assert re.match(r"warning .* nothing is encrypted.*\npage .*:\d+/\S{32}/ ", started("--host", "0.0.0.0")[2])
     _, password, said = started("--host", "0.0.0.0", "--password")
     assert len(password) >= 16
     assert re.match(f"warning .* nothing is encrypted.*\npassword {password};", said)
@@ -478,6 +490,7 @@ def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatc
     _, password, said = started()
     assert password == "sesame"
     assert password not in said
+    assert re.search(r":\d+/api/v1/openapi.json", said)  # programs get an address that stays the same
 
 
 def test_a_taken_port_gets_advice_that_works():

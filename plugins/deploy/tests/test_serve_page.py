@@ -79,19 +79,20 @@ class Server:
             stderr=subprocess.STDOUT,
             text=True,
         )
-        while not (found := re.search(r"page +http://.*:(\d+)/", self.said)):
+        while not (found := re.search(r"page +http://.*:(\d+)(\S*)/ ", self.said)):
             line = self.process.stdout.readline()
             assert line, self.said
             self.said += line
         self.port = int(found[1])
-        self.url = f"http://127.0.0.1:{self.port}/"
+        self.root = found[2]
+        self.url = f"http://127.0.0.1:{self.port}{self.root}/"
 
     def files(self) -> list[str]:
         return sorted(name for _, _, names in os.walk(self.home) for name in names)
 
     def ask(self, path: str, body: bytes | None = None, **headers) -> tuple[int, bytes]:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE_S)
-        connection.request("GET" if body is None else "POST", path, body, headers)
+        connection.request("GET" if body is None else "POST", self.root + path, body, headers)
         with connection.getresponse() as response:
             return response.status, response.read()
 
@@ -101,7 +102,7 @@ class Server:
         self.said += self.process.communicate(timeout=PATIENCE_S)[0]
         assert self.process.returncode == 0, self.said
         assert "Traceback" not in self.said
-        assert "DOE" not in self.said
+        assert not re.search(r"\b[DR]OE\b", self.said)
         assert "REACHES OUT" not in self.said
         assert self.files() == []
         assert not list(self.home.glob("medvid-serve-*"))
@@ -121,7 +122,8 @@ def visit(browser, server: Server, **options):
     """Return the page, and the list of all that it asks for in vain or elsewhere."""
     page, odd = browser.new_page(viewport={"width": 1280, "height": 1100}, **options), []
     page.set_default_timeout(1000 * PATIENCE_S)
-    page.on("request", lambda asked: asked.url.startswith((server.url, "data:", "blob:")) or odd.append(asked.url))
+    own = (f"http://127.0.0.1:{server.port}/", "data:", "blob:")
+    page.on("request", lambda asked: asked.url.startswith(own) or odd.append(asked.url))
     page.on("console", lambda message: "Content Security Policy" in message.text and odd.append(message.text))
     page.on("pageerror", lambda error: odd.append(error))
     page.goto(server.url)
@@ -182,7 +184,7 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
         page, odd = visit(browser, server)
         expect(page.get_by_role("note")).to_contain_text("Not a medical device")
         expect(page.locator("header")).to_contain_text(f"Intended use: Teaching {ODD}")
-        drop(page, "DOE JOHN", made.as_dicom(tmp_path, PixelSpacing=[2, 2]))
+        drop(page, "ROE JANE", made.as_dicom(tmp_path, PixelSpacing=[2, 2]))
         wide, narrow = look(page, 0), look(page, 2)
         assert dice(tinted(wide), made.ellipse(16)) > 0.92 > dice(tinted(wide), made.ellipse(12))
         assert dice(tinted(narrow), made.ellipse(12)) > 0.92
@@ -197,7 +199,9 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
         assert dice(plain[..., 0] > 150, made.ellipse(12)) > 0.95
         expect(page.locator("#pointing")).to_be_hidden()
         assert server.files() == ["key", "lock"]
-        assert "DOE" not in page.content() + json.dumps(page.context.storage_state())
+        expect(page.locator(".clip-name")).to_have_text("ROE JANE")
+        assert "DOE" not in page.content()  # the name in the header
+        assert not re.search("DOE|ROE", json.dumps(page.context.storage_state()))
 
         for name, content, sentence in [
             ("DOE.mp4", made.as_video()[:99], "damaged"),
@@ -206,6 +210,7 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
         ]:
             drop(page, name, content)
             expect(page.locator(".problem")).to_contain_text(sentence)
+            expect(page.locator(".clip-name")).to_have_text(name)
             expect(page.locator("video")).to_have_count(0)
         assert server.files() == ["key", "lock"]
         assert odd == []
@@ -221,7 +226,41 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
         event = {"data": [{"path": str(tmp_path / "private.mp4"), "meta": {"_type": "gradio.FileData"}}], "fn_index": 0}
         assert server.ask("/gradio_api/queue/join", json.dumps(event).encode())[0] == 403
         assert server.ask("/", Host="rebound.example")[0] == 403
+        server.root = ""  # another user of the machine knows only the port
+        assert {server.ask(path)[0] for path in ("/", "/config", "/api/v1/model", "/guess/api/v1/model")} == {403}
         server.stop(signal.SIGINT)
+
+
+def test_a_second_clip_replaces_the_first_and_a_lost_server_is_said(browser, pulled, tmp_path):
+    from playwright.sync_api import expect
+
+    long = made.as_video(frames=np.tile(made.cine(), (250, 1, 1)))
+    record = """() => new MutationObserver(() => {
+        const viewer = document.querySelector(".viewer");
+        if (viewer) window.seen.push(`${document.querySelector(".clip-name").textContent} ${viewer.dataset.frames}`);
+    }).observe(document.querySelector("#shown"), {childList: true, subtree: true, attributes: true})"""
+
+    def start_long_clip() -> None:
+        drop(page, "first.mkv", long)
+        expect(page.locator(".clip-name")).to_have_text("first.mkv")
+        expect(page.locator(".waiting")).to_be_visible()
+
+    with serving(tmp_path, pulled) as server:
+        page, odd = visit(browser, server)
+        start_long_clip()
+        page.evaluate("window.seen = []")
+        page.evaluate(record)
+        drop(page, f"{ODD}.mkv", made.as_video())
+        look(page, 1)
+        expect(page.locator("#lost")).to_be_hidden()
+        assert set(page.evaluate("window.seen")) == {f"{ODD}.mkv 4"}
+        assert odd == []
+
+        start_long_clip()
+        server.process.kill()
+        expect(page.get_by_text("The connection to the server is lost")).to_be_visible()
+        expect(page.locator(".waiting")).to_be_hidden()
+        expect(page.locator("#drop")).to_be_hidden()
 
 
 def test_point_at_it_behind_a_password(browser, tmp_path):
@@ -326,22 +365,24 @@ def test_the_examples_of_the_manual_call_the_model(tmp_path):
 
     with serving(tmp_path, model, "--max-megabytes", 1) as server:
         address, idle = server.url.rstrip("/"), server.files()
-        announced = re.match(r"api +http://[^/]+(\S+)", server.process.stdout.readline())[1]
-        assert json.loads(server.ask(announced)[1])["openapi"] == "3.1.0"
-        for line in blocks["bash"].replace("http://127.0.0.1:7860", address).splitlines():
+        announced = re.match(r"api +(\S+)", server.process.stdout.readline())[1]
+        assert json.loads(server.ask(announced.removeprefix(address))[1])["servers"] == [{"url": server.root}]
+        for line in blocks["bash"].replace("ADDRESS/", server.url).splitlines():
             subprocess.run([*shlex.split(line), "--noproxy", "*"], cwd=tmp_path, check=True, capture_output=True)
         assert (masks(json.loads((tmp_path / "answer.json").read_bytes())) == plain).all()
         with zipfile.ZipFile(tmp_path / "answer.zip") as archive:
             assert (np.stack([Image.open(archive.open(f"masks/{n:05d}.png")) for n in range(4)]) == plain).all()
-        assert (masks(names["predict"](clip, server=address)) == plain).all()
-        assert (masks(names["predict"](clip, prompts, address)) == prompted).all()
+        assert (masks(names["predict"](clip, server.url)) == plain).all()
+        assert (masks(names["predict"](clip, server.url, prompts)) == prompted).all()
         with pytest.raises(RuntimeError, match="more than 1 MB"):  # although it is refused while it is being sent
-            names["predict"](large, server=address)
+            names["predict"](large, server.url)
         status, answer = server.ask("/api/v1/predict", made.as_dicom(tmp_path, PatientName="DOE^JO", PatientID="DOE1"))
         assert (status, b"DOE" in answer.partition(b'"masks"')[0]) == (200, False)
         for length in (clip.stat().st_size, 10**5):  # callers who leave after the upload, and during it
             with closing(http.client.HTTPConnection("127.0.0.1", server.port)) as connection:
-                connection.request("POST", "/api/v1/predict", clip.read_bytes(), {"Content-Length": str(length)})
+                connection.request(
+                    "POST", f"{server.root}/api/v1/predict", clip.read_bytes(), {"Content-Length": str(length)}
+                )
         assert server.ask("/api/v1/model")[0] == 200
         assert any(time.sleep(0.05) or server.files() == idle for _ in range(20 * PATIENCE_S))
         server.stop(signal.SIGINT)

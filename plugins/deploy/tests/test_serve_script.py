@@ -16,7 +16,7 @@ def test_the_frame_that_is_sought_is_the_frame_that_is_named(times, at_300_ms):
     script = f"""
         const node = {{dataset: {{times: "{times}", fps: "25", frames: "5"}}, pause() {{}}}};
         const element = {{querySelector: () => node, addEventListener() {{}}}}, requestAnimationFrame = () => {{}};
-        const document = element;
+        const document = element, setInterval = () => {{}};
         {files("medvid_deploy.serve").joinpath("page.js").read_text("utf-8")}
         const named = [0, 1, 2, 3, 4].map((number) => (show(number), frame()));
         node.currentTime = 0.3;

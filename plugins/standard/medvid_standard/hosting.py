@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import logging
+import secrets
 import signal
 import socket
 from collections.abc import Mapping
@@ -12,7 +13,7 @@ from urllib.parse import urlsplit
 
 from medvid_core.errors import ConfigError, printable
 
-__all__ = ["listen", "on_stop", "protective_headers", "run_server", "stranger"]
+__all__ = ["create_token", "listen", "on_stop", "protective_headers", "run_server", "stranger", "strip_token"]
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -28,6 +29,20 @@ def listen(host: str, port: int) -> socket.socket:
         raise ConfigError(
             f"The page cannot listen at {host}, port {port}: {error}. Give --port 0 for a free port{advice}."
         ) from error
+
+
+def create_token() -> str:
+    """Return a secret for the start of a page's path, which keeps out the other users of the machine.
+
+    It is no cookie, since browsers send those to every port of a host, and so to other users' servers.
+    """
+    return secrets.token_urlsafe(24)
+
+
+def strip_token(path: str, token: str) -> str | None:
+    """Return the path of a request without its leading ``/TOKEN``; None if it begins otherwise."""
+    given, _, rest = path[1:].partition("/")
+    return f"/{rest}" if secrets.compare_digest(given.encode(errors="replace"), token.encode()) else None
 
 
 def stranger(headers: Mapping[str, str], loopback: bool = True) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from importlib.resources import files
@@ -20,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.following import sentence
-from medvid_standard.hosting import protective_headers, stranger
+from medvid_standard.hosting import protective_headers, stranger, strip_token
 
 MOST_BYTES = 2**25
 """Length of a request; the runs of a ragged mask on a large frame take a few megabytes."""
@@ -38,10 +37,7 @@ class _NewClass(msgspec.Struct):
 
 
 def application(editor: Editor, token: str) -> ASGIApp:
-    """Return the page as an ASGI application, which answers under ``/TOKEN/`` only.
-
-    The token is no cookie, since browsers send those to every port of a host, and so to other users' servers.
-    """
+    """Return the page as an ASGI application, which answers under ``/TOKEN/`` only."""
     frame = "/api/videos/{video:int}/frames/{frame:int}"
     routes = [
         *(
@@ -115,7 +111,7 @@ class _Guard:
     def _refusal(self, path: str, headers: Headers) -> Response | None:
         if reason := stranger(headers):
             return PlainTextResponse(reason, 403)
-        if not secrets.compare_digest(path[1:].partition("/")[0].encode(errors="replace"), self.token.encode()):
+        if strip_token(path, self.token) is None:
             return PlainTextResponse(
                 "Open the whole address that medvid-run annotate printed when it last started.", 403
             )

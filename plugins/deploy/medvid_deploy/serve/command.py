@@ -1,7 +1,7 @@
 """Show a page on which to try a model: drop a clip, and see overlay, curves and measurements.
 
-Programs send clips to /api/v1/predict. Only this machine is served, unless --host says otherwise. No clip and no
-result is kept. Stop with Ctrl-C.
+The address holds a secret token, unless there is a password. Programs send clips to api/v1/predict under it. Only this
+machine is served, unless --host says otherwise. No clip and no result is kept. Stop with Ctrl-C.
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ from medvid.cli import add_options
 from medvid_core.errors import ConfigError
 from medvid_core.packages import install_command
 from medvid_deploy.serve.limits import FRAMES_AT_RATE, Limits
-from medvid_standard.hosting import listen as listen  # released under this name
+from medvid_standard.hosting import create_token, listen
 
 PASSWORD = "MEDVID_SERVE_PASSWORD"
+_EXPOSED = (
+    "Other machines can reach this page, and nothing is encrypted. For patients' clips, use an SSH tunnel instead"
+)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -41,8 +44,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--password",
         action="store_true",
-        help=f"generate a password that visitors must enter; if {PASSWORD} is set, they must enter its value "
-        "instead, even without this option",
+        help=f"generate a password that visitors must enter, in place of the token in the address; if {PASSWORD} is "
+        "set, they must enter its value instead, even without this option",
     )
     add(
         "--max-megabytes",
@@ -87,32 +90,28 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid_deploy.serve.server import serve
 
     password = os.environ.get(PASSWORD) or (secrets.token_urlsafe(12) if arguments.password else "")
+    token = "" if password else create_token()
     with listen(arguments.host, arguments.port) as listener:
         host, port = listener.getsockname()[:2]
         address = ipaddress.ip_address(host)
         shown = socket.gethostname() if address.is_unspecified else f"[{host}]" if address.version == 6 else host
-        lines = [] if address.is_loopback else [warning(bool(password))]
+        lines = [] if address.is_loopback else [f"warning  {_EXPOSED}"]
         if password:
             lines.append(f"password {f'as in {PASSWORD}' if os.environ.get(PASSWORD) else password}; any user name")
-        lines.append(f"page     http://{shown}:{port}/ (Ctrl-C stops it)")
-        lines.append(f"api      http://{shown}:{port}{OPENAPI}")
+        root = f"http://{shown}:{port}/{token}".removesuffix("/")
+        lines.append(f"page     {root}/ ({'keep it to yourself; ' if token else ''}Ctrl-C stops it)")
+        lines.append(f"api      {root}{OPENAPI}")
         serve(
             arguments.run_or_file,
             listener,
             limits,
             password,
             "\n".join(lines),
+            token=token,
             adapt=adapt,
             frames_at_rate=at_rate,
             precision=getattr(arguments, "precision", "float32"),
         )
-
-
-def warning(password: bool) -> str:
-    """Return what someone should know who opens the page to a network."""
-    who = "Other machines can reach" if password else "Anyone on the network can use"
-    advice = "" if password else "Add --password. "
-    return f"warning  {who} this page, and nothing is encrypted. {advice}For patients' clips, use an SSH tunnel instead"
 
 
 def install_line() -> str:

@@ -18,7 +18,7 @@ from medvid_deploy.serve.api.exchange import Exchange
 from medvid_deploy.serve.api.openapi import PREFIX
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.uploads import Message, Receive, Send, remove_empty_folders, with_own_name
-from medvid_standard.hosting import protective_headers, stranger
+from medvid_standard.hosting import protective_headers, stranger, strip_token
 
 App = Callable[[Message, Receive, Send], Awaitable[None]]
 
@@ -30,6 +30,7 @@ _READ = re.compile(
 _SMALL = 2**16
 """Bytes of an event, and of what a browser wraps around an upload."""
 _SOURCES = "data: blob: 'unsafe-inline' 'unsafe-eval'"
+_NO_TOKEN = "Use the whole address that medvid-run serve printed when it last started."
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,7 @@ class Guard:
         loopback: whether only this machine is served.
         password: what visitors must know (HTTP Basic); empty for none.
         api: answers programs, under `PREFIX`.
+        token: what every path must begin with, as in ``/TOKEN/config``; empty for none.
     """
 
     app: App
@@ -51,17 +53,20 @@ class Guard:
     loopback: bool
     password: str
     api: Callable[[Exchange], Awaitable[None]] | None = None
+    token: str = ""
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Refuse a request, or pass it on."""
         if scope["type"] == "lifespan":
             return await self.app(scope, receive, send)
-        exchange = Exchange(scope, receive, send)
-        refusal = self._stranger(exchange.headers)
-        if self.api and scope["path"].startswith(PREFIX):
+        own_path = strip_token(scope["path"], self.token) if self.token else scope["path"]
+        path = own_path or scope["path"]
+        exchange = Exchange({**scope, "path": path}, receive, send)
+        refusal = self._stranger(exchange.headers) if own_path else (403, _NO_TOKEN)
+        if self.api and PREFIX in path:
             return await (exchange.refuse(*refusal) if refusal else self.api(exchange))
-        refusal = refusal or self._unknown(scope["method"], scope["path"], exchange.headers)
-        if not refusal and scope["path"] == _EVENT:
+        refusal = refusal or self._unknown(scope["method"], path, exchange.headers)
+        if not refusal and path == _EVENT:
             body, receive = await _read(receive)
             refusal = self._foreign(body)
         if refusal:
@@ -69,14 +74,14 @@ class Guard:
             kind = (b"content-type", b"text/plain; charset=utf-8")
             await send({"type": "http.response.start", "status": refusal[0], "headers": [kind, *asks]})
             return await send({"type": "http.response.body", "body": refusal[1].encode()})
-        if scope["path"] == _UPLOAD:
+        if path == _UPLOAD:
             receive = with_own_name(receive)
 
         async def with_headers(message: Message) -> None:
-            if scope["path"] == _ANSWERS:
+            if path == _ANSWERS:
                 remove_empty_folders(self.uploads)
             if message["type"] == "http.response.start":
-                added = protective_headers(_SOURCES, private=scope["path"].startswith("/gradio_api"))
+                added = protective_headers(_SOURCES, private=path.startswith("/gradio_api"))
                 message["headers"] = [*message["headers"], *added]
             await send(message)
 

@@ -88,6 +88,14 @@ element.addEventListener("pointerup", (event) => {
   pressed = null;
 });
 
+// Gradio would wait for ever for a server that has gone. One that is started again has forgotten this page.
+const heartbeat = setInterval(async () => {
+  const answer = await fetch("api/v1/model", { signal: AbortSignal.timeout(60000) }).catch(() => null);
+  if (answer?.ok) return;
+  clearInterval(heartbeat);
+  document.querySelector(".gradio-container").classList.add("lost");
+}, 2000);
+
 // Gradio would answer a file that is too large with the bare word "Error".
 for (const kind of ["change", "drop"]) {
   const check = (event) => {
@@ -96,7 +104,7 @@ for (const kind of ["change", "drop"]) {
     event.preventDefault();
     event.stopPropagation();
     if (kind === "change") event.target.value = "";
-    trigger("clear");
+    trigger("clear", { name: file.name });
   };
   document.addEventListener(kind, check, true);
 }

@@ -1,9 +1,10 @@
 """The page, in Gradio, which is imported only when it is built."""
 
 # no postponed annotations: Gradio evaluates those of the handlers
+import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from importlib.resources import files
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,26 @@ VISITORS = 16
 NOTICE = "Not a medical device. For research only: do not use it to diagnose or treat anyone."
 SYNTHETIC = "It was trained on synthetic clips: expect it to fail on real ones."
 _HOW = "Choose one. Then click on it in the video, or drag a box around it."
+_LOST = "The connection to the server is lost. Reload this page, or open the address that medvid-run serve prints now."
+
+
+@dataclass
+class Visit:
+    """What an open page shows. It is replaced whenever a clip is dropped.
+
+    Attributes:
+        name: of the dropped file. It may be a patient's, so it goes only back to this page.
+        unwanted: set once another clip is dropped. No answer for this one is shown after that.
+        clip: with its prompts, if the visitor can point at it.
+    """
+
+    name: str
+    unwanted: threading.Event
+    clip: Clip | None = None
+
+    def add_name(self, html: str) -> str:
+        """Return a result, or what stands in its place, under the name of the file."""
+        return tag("h2", esc(self.name), class_="clip-name") + html
 
 
 def asset(name: str) -> str:
@@ -38,8 +59,9 @@ def build(trial: Trial, top: str) -> Any:
 
     limits = trial.limits
     with gr.Blocks(title=f"{_name(trial.info)} · medvid", analytics_enabled=False, fill_width=True) as page:
-        clip = gr.State()
+        visits = gr.State([])  # handlers that run at the same time share this list, which holds the latest visit
         gr.HTML(top, apply_default_css=False, js_on_load=None)
+        gr.HTML(tag("p", _LOST, class_="gone", role="alert"), apply_default_css=False, js_on_load=None, elem_id="lost")
         drop = gr.File(show_label=False, height=72, elem_id="drop")
         with gr.Row(visible=False, elem_id="pointing") as tools:
             names = list(foreground(trial.prompted.classes).values()) if trial.prompted else [""]
@@ -59,28 +81,42 @@ def build(trial: Trial, top: str) -> Any:
         )
         gr.HTML(tag("p", f"{takes} The clip is deleted from disk once the model has run.", class_="quiet"))
 
-        def dropped(upload: Mapping[str, Any] | None) -> Iterator[tuple[Any, ...]]:
+        def dropped(latest: list[Visit], upload: Mapping[str, Any] | None) -> Iterator[tuple[Any, ...]]:
+            earlier = latest[0].unwanted if latest else threading.Event()
+            visit = _begin_visit(latest, (upload or {}).get("orig_name"))
             try:
-                new = _take(upload, trial)
+                clip = _take(upload, trial)
             except MedvidError as error:
-                yield None, None, view.problem(str(error)), gr.Row(visible=False)
+                yield None, latest, visit.add_name(view.problem(str(error))), gr.Row(visible=False)
                 return
-            yield None, None, tag("p", "The model is looking at the clip …", class_="waiting"), gr.Row(visible=False)
-            html, usable = _answer(trial, new)
-            usable = usable and trial.prompted is not None
-            yield gr.skip(), new if usable else None, html, gr.Row(visible=usable)
+            waiting = tag("p", "The model is looking at the clip …", class_="waiting")
+            yield None, latest, visit.add_name(waiting), gr.Row(visible=False)
+            with trial.giving_up(earlier):
+                html, is_result = _answer(trial, clip, visit.unwanted)
+            visit.clip = clip if is_result and trial.prompted else None
+            if visit.unwanted.is_set():
+                yield (gr.skip(),) * 4  # without it, Gradio would repeat what was yielded last
+            else:
+                yield gr.skip(), latest, visit.add_name(html), gr.Row(visible=visit.clip is not None)
 
-        def pointed(old: Clip | None, name: str, where: str, event: gr.EventData) -> tuple[Clip | None, str]:
-            return _prompted(trial, old, lambda prompts: with_prompt(prompts, event._data, name, where == INSIDE))
+        def refused(latest: list[Visit], event: gr.EventData) -> tuple[str, Any]:
+            visit = _begin_visit(latest, event._data["name"])
+            return visit.add_name(view.problem(limits.too_large)), gr.Row(visible=False)
+
+        def prompted(latest: list[Visit], change: Callable[[Prompts], Prompts]) -> Any:
+            return _prompted(trial, latest[0] if latest else None, change) or gr.skip()
+
+        def pointed(latest: list[Visit], name: str, where: str, event: gr.EventData) -> Any:
+            return prompted(latest, lambda prompts: with_prompt(prompts, event._data, name, where == INSIDE))
 
         # uploads are taken off the disk at once; the model itself answers one clip at a time
         at_once = {"concurrency_limit": VISITORS, "trigger_mode": "multiple", "show_progress": "hidden"}
-        drop.upload(dropped, drop, [drop, clip, shown, tools], preprocess=False, **at_once)
-        shown.clear(lambda: (None, view.problem(limits.too_large), gr.Row(visible=False)), None, [clip, shown, tools])
-        again = {"outputs": [clip, shown], "concurrency_id": "pointing", "show_progress": "minimal"}
-        shown.select(pointed, [clip, structure, side], **again)
-        undo.click(lambda old: _prompted(trial, old, lambda prompts: prompts[:-1]), clip, **again)
-        clear.click(lambda old: _prompted(trial, old, lambda prompts: ()), clip, **again)
+        drop.upload(dropped, [visits, drop], [drop, visits, shown, tools], preprocess=False, **at_once)
+        shown.clear(refused, visits, [shown, tools])
+        again = {"outputs": shown, "concurrency_id": "pointing", "show_progress": "minimal"}
+        shown.select(pointed, [visits, structure, side], **again)
+        undo.click(lambda latest: prompted(latest, lambda prompts: prompts[:-1]), visits, **again)
+        clear.click(lambda latest: prompted(latest, lambda prompts: ()), visits, **again)
     page.state_session_capacity = VISITORS
     return page.queue(max_size=VISITORS)
 
@@ -135,21 +171,30 @@ def _take(upload: Mapping[str, Any] | None, trial: Trial) -> Clip:
     return take(Path(upload["path"]), trial.limits)
 
 
-def _prompted(trial: Trial, old: Clip | None, change: Callable[[Prompts], Prompts]) -> tuple[Clip | None, str]:
-    """Answer again with other prompts."""
-    if old is None:
-        return None, view.problem("The page has forgotten the clip. Drop it again.")
+def _begin_visit(latest: list[Visit], name: object) -> Visit:
+    """Replace the visit in a page's list by a new one, and return that."""
+    for earlier in latest:
+        earlier.unwanted.set()
+    latest[:] = [visit := Visit(str(name or "clip"), threading.Event())]
+    return visit
+
+
+def _prompted(trial: Trial, visit: Visit | None, change: Callable[[Prompts], Prompts]) -> str:
+    """Answer again with other prompts. The answer is empty if another clip has been dropped meanwhile."""
+    if visit is None or visit.clip is None:
+        return view.problem("The page has forgotten the clip. Drop it again.")
     try:
-        new = replace(old, prompts=change(old.prompts))
+        visit.clip = replace(visit.clip, prompts=change(visit.clip.prompts))
     except DataError as error:
-        return old, view.problem(str(error))
-    return new, _answer(trial, new)[0]
+        return visit.add_name(view.problem(str(error)))
+    html, _ = _answer(trial, visit.clip, visit.unwanted)
+    return "" if visit.unwanted.is_set() else visit.add_name(html)
 
 
-def _answer(trial: Trial, clip: Clip) -> tuple[str, bool]:
+def _answer(trial: Trial, clip: Clip, unwanted: threading.Event) -> tuple[str, bool]:
     """Return the result or a sentence, and whether it is a result."""
     try:
-        return trial.answer(clip), True
+        return trial.answer(clip, unwanted), True
     except MedvidError as error:
         return view.problem(str(error)), False
     except Exception as error:  # the visitor gets a sentence, and the terminal the traceback

@@ -31,6 +31,7 @@ def serve(
     password: str,
     announcement: str,
     *,
+    token: str,
     adapt: bool | None = None,
     frames_at_rate: int | None = None,
     precision: str = "float32",
@@ -43,6 +44,7 @@ def serve(
         limits: the largest clip.
         password: what visitors must know; empty for none.
         announcement: printed once the page is built.
+        token: what the path of every request must begin with; empty for none.
         adapt: ``clip.adapt``, for all clips.
         frames_at_rate: replaces the limit of frames if the model has a rate.
         precision: see `Predictor.load`.
@@ -67,8 +69,8 @@ def serve(
         (folder / "key").write_text(secrets.token_hex(32), "ascii")
         trial = Trial(predictor.model, folder, limits, adapt=adapt)
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
-        api = Api(trial, intended_use, synthetic, bool(password))
-        app = Guard(_application(trial, top), folder / UPLOADS, limits, loopback, password, api)
+        api = Api(trial, intended_use, synthetic, bool(password), token)
+        app = Guard(_application(trial, top, token), folder / UPLOADS, limits, loopback, password, api, token)
         try:
             run_server(app, listener, announcement)
         finally:
@@ -83,7 +85,7 @@ def purpose(home: Path) -> tuple[str, bool]:
     return "", StoredRun(home).synthetic
 
 
-def _application(trial: Trial, top: str) -> Any:
+def _application(trial: Trial, top: str, token: str) -> Any:
     """Return Gradio as an ASGI application. Its own ``launch``, which can open tunnels, is never called."""
     import gradio as gr
     from fastapi import FastAPI
@@ -92,7 +94,7 @@ def _application(trial: Trial, top: str) -> Any:
     return gr.mount_gradio_app(
         FastAPI(openapi_url=None),
         page.build(trial, top),
-        "/",
+        f"/{token}",
         theme=gr.themes.Base(primary_hue="sky", neutral_hue="slate", **fonts),
         css=page.asset("page.css"),
         max_file_size=trial.limits.bytes,

@@ -58,13 +58,13 @@ class Trial:
         self._changed, self._stopped = threading.Condition(), False
         self._line: list[threading.Event] = []  # whether each clip is given up; the first has its turn
 
-    def answer(self, clip: Clip) -> str:
-        """Return the result as HTML, with its video inside.
+    def answer(self, clip: Clip, unwanted: threading.Event | None = None) -> str:
+        """Return the result as HTML, with its video inside. ``unwanted`` is for `giving_up`.
 
         Raises:
             DataError: the clip cannot be used; the text names no folder.
         """
-        with self.turn(threading.Event()) as folder:
+        with self.turn(unwanted or threading.Event()) as folder:
             file = folder / clip.name
             file.write_bytes(clip.content)
             case = checked(file, self.limits)

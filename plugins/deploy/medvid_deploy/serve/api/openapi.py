@@ -14,7 +14,10 @@ METHODS = {MODEL: "GET", PREDICT: "POST", OPENAPI: "GET"}
 MASKS = ("rle", "png", "none")
 JSON, ZIP, FORM = "application/json", "application/zip", "multipart/form-data"
 
-_OF_ALL = {401: "The password is missing or wrong.", 403: "The request comes from another site, or names another host."}
+_OF_ALL = {
+    401: "The password is missing or wrong.",
+    403: "The address lacks the token, or the request comes from another site, or names another host.",
+}
 _OF_PREDICT = {
     400: "A parameter, the form or the JSON of the prompts is malformed, or there is no clip.",
     408: "The upload has stalled.",
@@ -27,8 +30,8 @@ _OF_PREDICT = {
 }
 
 
-def description(model: schema.Model, password: bool) -> dict[str, Any]:
-    """Return the OpenAPI document of a server; ``password``: whether it asks for one."""
+def description(model: schema.Model, password: bool, token: str = "") -> dict[str, Any]:
+    """Return the OpenAPI document of a server, given whether it asks for a password, and the token in its address."""
     (about, answer, error, prompts), schemas = msgspec.json.schema_components(
         [schema.Model, schema.Answer, schema.Error, list[schema.Prompt]], ref_template="#/components/schemas/{name}"
     )
@@ -70,6 +73,7 @@ def description(model: schema.Model, password: bool) -> dict[str, Any]:
     return {
         "openapi": "3.1.0",
         "info": {"title": f"{model.name} · medvid", "version": "1", "description": model.notice},
+        "servers": [{"url": f"/{token}"}],
         "paths": {
             MODEL: {"get": operation("describe", "The model and the limits.", {JSON: {"schema": about}}, {})},
             PREDICT: {"post": predict},

@@ -1,4 +1,4 @@
-"""Answer the requests of programs. The guard has already checked host, origin and password."""
+"""Answer the requests of programs. The guard has already checked host, origin, and token or password."""
 
 from __future__ import annotations
 
@@ -33,11 +33,14 @@ class Api:
         intended_use: as its publisher states it; may be empty.
         synthetic: whether its run says that it was trained on synthetic clips.
         password: whether the server asks for one.
+        token: what its paths begin with; empty for none.
     """
 
-    def __init__(self, trial: Trial, intended_use: str = "", synthetic: bool = False, password: bool = False) -> None:
+    def __init__(
+        self, trial: Trial, intended_use: str = "", synthetic: bool = False, password: bool = False, token: str = ""
+    ) -> None:
         model = describe_model(trial, intended_use, synthetic)
-        self._documents = {openapi.MODEL: model, openapi.OPENAPI: openapi.description(model, password)}
+        self._documents = {openapi.MODEL: model, openapi.OPENAPI: openapi.description(model, password, token)}
         self._trial, self._callers, self._threads = trial, 0, ThreadPoolExecutor(VISITORS, "medvid-api")
 
     async def __call__(self, exchange: Exchange) -> None:
