@@ -156,7 +156,7 @@ def test_confusion_of_cases_and_of_patients(found):
 def test_what_is_positive_is_said(found):
     out, _ = found
     text = (out / "cv.md").read_text("utf-8")
-    assert "gait: positive is ill (class 1, the other is healthy)" in text
+    assert "gait: positive is ill where a metric has one" in text
     assert text == markdown_of(found[1])
     data = json.loads((out / "cv.json").read_text("utf-8"))
     assert data["classes"][0]["positive"].startswith("gait: positive is ill")
