@@ -8,8 +8,9 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, ImageDraw
 
+from medvid.media import read_shown
 from medvid.prediction import has_segments
-from medvid_core.data import Case, read_images
+from medvid_core.data import Case
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Track, task_of
@@ -138,7 +139,7 @@ def write_captioned(
         writer = VideoWriter(path, TIME_LAPSE_FPS)
     with writer:
         for numbers in read_together(shown, case.streams["video"]):
-            for number, image in zip(numbers, read_images(case.streams["video"], numbers), strict=True):
+            for number, image in zip(numbers, read_shown(case, numbers), strict=True):
                 if panel is None:
                     size = fitted_size(image.shape[0], image.shape[1], 256, longest, aspect)
                     panel = Panel(scored, outputs, size, more)
