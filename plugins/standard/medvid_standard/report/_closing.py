@@ -24,7 +24,7 @@ from medvid_standard.report._numbers import describe_numbers
 from medvid_standard.report.breakdown import in_lines, looked_at
 from medvid_standard.report.evidence import evidence_of
 from medvid_standard.report.html import mark_absent_classes
-from medvid_standard.report.overview import format_result, leave_out_classes, list_titles
+from medvid_standard.report.overview import choose_baseline, leave_out_classes, list_rows
 from medvid_standard.report.rundata import RunData, run_data
 from medvid_standard.report.summary import SMALL, list_cautions
 
@@ -68,15 +68,10 @@ def _say_result(progress: Progress, run: RunData) -> None:
         remarks.append(f"note     the table leaves out {joined(absent)}, which no scored case shows; {over_all}")
         run = leave_out_classes(run, absent)
     known = [which for which in run.baseline_names if not math.isnan(run.baseline(which, name))]
-    choose = max if run.higher_is_better(name) else min
-    best = choose(known, key=lambda which: run.baseline(which, name), default="")
+    best = choose_baseline(run)
     patients = len({row.get("group_id") for row in run.scored})
     cases = counted(len(run.scored), f"{run.record.get('split') or ''} case".removeprefix("all").strip())
-    rows = [
-        [title, *format_result(run, column), number(run.baseline(best, column))]
-        for column, title in list_titles(run, absent).items()
-        if column not in _VOLUMES
-    ]
+    rows = [row for column, row in list_rows(run, absent).items() if column not in _VOLUMES]
     say_table(progress, f"{cases} of {counted(patients, 'patient')}", rows)
     if run.live:
         progress.say(f"live     {name} {number(run.live.get(name, math.nan))} without looking ahead", "closing")

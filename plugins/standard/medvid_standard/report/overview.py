@@ -56,18 +56,42 @@ def list_titles(run: RunData, absent: Sequence[str]) -> dict[str, str]:
     return titles
 
 
+def choose_baseline(run: RunData) -> str:
+    """Return the baseline with the best headline result; empty if none has one."""
+    known = [which for which in run.baseline_names if not math.isnan(run.baseline(which, run.headline))]
+    choose = max if run.higher_is_better(run.headline) else min
+    return choose(known, key=lambda which: run.baseline(which, run.headline), default="")
+
+
+def list_rows(run: RunData, absent: Sequence[str]) -> dict[str, list[str]]:
+    """Return title, result, interval and strongest baseline for each of `list_titles`, for pages and the console."""
+    baseline = choose_baseline(run)
+    return {
+        column: [title, *format_result(run, column), number(run.baseline(baseline, column), _count_digits(run, column))]
+        for column, title in list_titles(run, absent).items()
+    }
+
+
 def overview_table(run: RunData, absent: Sequence[str]) -> str:
-    """Return the headline, its classes and the measurements, each with its interval."""
+    """Return the headline, its classes and the measurements, each with its interval and its baseline."""
     patients = counted(len({row.get("group_id") or row.get("case_id") for row in run.scored}), "patient")
-    rows = [[title, *format_result(run, column)] for column, title in list_titles(run, absent).items()]
-    if all(interval == UNDEFINED for _, _, interval in rows):
-        return text_table(["", f"result, {patients}"], [row[:2] for row in rows])
-    return text_table(["", "result", f"95 % interval, {patients}"], rows)
+    rows = list(list_rows(run, absent).values())
+    baseline = run.baseline_names.get(choose_baseline(run))
+    head = ["", "result", f"95 % interval, {patients}", f"baseline: {baseline}"]
+    shown = [0, 1, 2, 3] if baseline else [0, 1, 2]
+    if all(interval == UNDEFINED for _, _, interval, _ in rows):
+        head[1] = f"result, {patients}"
+        shown.remove(2)
+    return text_table([head[place] for place in shown], [[row[place] for place in shown] for row in rows])
+
+
+def _count_digits(run: RunData, column: str) -> int:
+    return 1 if column in _MEASURED and column != run.headline else 3
 
 
 def format_result(run: RunData, column: str) -> tuple[str, str]:
     """Return a value and its interval."""
-    digits = 1 if column in _MEASURED and column != run.headline else 3
+    digits = _count_digits(run, column)
     low, high = map(as_float, (run.record.get("intervals") or {}).get(column) or (None, None))
     if not has_width(low, high) and run.of_cases(column) and (interval := mean_interval_of(run, column)).groups >= 3:
         low, high = interval.low, interval.high

@@ -20,8 +20,10 @@ def unfolded(run_files, drawn):
 @pytest.mark.slow
 def test_each_class_has_its_name_and_its_interval(run_files):
     run_files.record["results"] |= {"dice/lv": 0.83, "dice/wall": 0.77}
+    run_files.record["baselines"]["constant"] |= {"dice/lv": 0.6, "dice/wall": 0.4}
     text = unfolded(run_files, [9, 9, 9])
-    assert "95 % interval, 8 patients Dice 0.800 0.712 to 0.888 Left ventricle (lv): Dice 0.830 0.742 to 0.918" in text
+    assert "95 % interval, 8 patients baseline: best constant map Dice 0.800 0.712 to 0.888 0.500" in text
+    assert "Left ventricle (lv): Dice 0.830 0.742 to 0.918 0.600" in text
     assert "case-3" not in text
 
 
@@ -31,6 +33,12 @@ def test_one_patient_gets_no_column_of_intervals(run_files):
     table = overview_table(read_run(run_files.write()), absent=())
     assert "result, 1 patient" in table
     assert "interval" not in table
+    assert "baseline: best constant map" in table
+
+
+def test_without_baselines_there_is_no_column_for_them(run_files):
+    run_files.record["baselines"] = {}
+    assert "baseline" not in overview_table(read_run(run_files.write()), absent=())
 
 
 def test_the_headline_leaves_out_a_class_that_never_occurs(run_files):

@@ -19,7 +19,7 @@ from medvid_core.data import Case, Source
 from medvid_core.errors import ReportError
 from medvid_core.hookspecs import hookimpl
 from medvid_standard.render.video import VideoWriter
-from medvid_standard.report import _live
+from medvid_standard.report import _closing, _live
 from medvid_standard.report._gallery import write_gallery
 from medvid_standard.report.overlay import name_phases
 
@@ -243,3 +243,22 @@ def test_the_ends_of_a_beat_are_named_only_where_known(structure, labelled, meta
     streams = {"video": Source(reader=reader), "mask": Source(reader=reader, values=(0, 1))}
     case = Case(case_id="a", group_id="a", frames=6, labelled=labelled, streams=streams, metadata=metadata)
     assert name_phases(case, [structure]) == dict(zip(ends, ("end diastole", "end systole"), strict=False))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("model", "settings"), [("unet", ECHO), ("cnn-mamba", ORDER)])
+def test_reports_show_each_class_beside_the_baseline_of_the_console(page, tmp_path, monkeypatch, model, settings):
+    tables = []
+    monkeypatch.setattr(_closing, "say_table", lambda progress, title, rows: tables.append(rows))
+    run = medvid.train(model, settings=settings, out=tmp_path / "run")
+    medvid.evaluate(tmp_path / "run", out=tmp_path / "scores")
+    for path, rows in zip((run.report, tmp_path / "scores" / "evaluation.html"), tables, strict=True):
+        page.goto(path.as_uri())
+        table = page.locator("table:visible", has=page.locator("th", has_text="baseline: ")).first
+        head, *lines = (row.locator("th, td").all_inner_texts() for row in table.locator("tr").all())
+        assert head[-1].startswith("baseline: ")
+        shown = {line[0]: (line[1], line[-1]) for line in lines}
+        assert all(shown[title] == (result, baseline) for title, result, _, baseline in rows)
+        classes = [row for row in rows if ": " in row[0]]
+        assert len(classes) >= 2
+        assert all(0 <= float(baseline) <= 1 for *_, baseline in classes[:2])
