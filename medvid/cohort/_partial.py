@@ -68,8 +68,9 @@ def mark_unknown_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec], p
         raise ConfigError("train.partial_classes needs masks of several classes. Remove the empty masks instead.")
     marked = []
     for case, content in zip(cases, Content.of_each(cases, outputs), strict=True):
-        lacking = [at for at, share in enumerate(content.presence) if not share and names[at] in partial]
-        marked.append(replace(case, unknown_classes=tuple(at + 1 for at in lacking)) if case.mask_count else case)
+        lacking = [at + 1 for at, share in enumerate(content.presence) if not share and names[at] in partial]
+        unknown = tuple(sorted({*case.unknown_classes, *lacking}))
+        marked.append(replace(case, unknown_classes=unknown) if case.mask_count else case)
     return marked
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -10,7 +11,6 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from medvid_annotate.drawings import Drawing
 from medvid_annotate.plan import digest_of
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED
@@ -22,29 +22,40 @@ if TYPE_CHECKING:
 
 
 def add_class(project: Project, name: str) -> int:
-    """Add a class unless it exists, and return its label. Frames that were drawn before no longer count as drawn."""
+    """Add a class unless it exists, and return its label. It is unknown in all that was drawn before."""
     name, folder = _check_name(name), project.folder
     with project.lock:
         if name in folder.classes:
             return folder.classes.index(name) + 1
         if len(folder.classes) + 1 >= UNLABELLED:
             raise DataError(f"Masks hold {UNLABELLED - 1} classes at most.")
-        limit_drawings(project, len(folder.classes))
+        current = [video for video in project.videos if _has_current_masks(project, video)]
+        limit_drawings(project, len(folder.classes), len(folder.classes) + 1)
         folder.classes.append(name)
         folder.added.append(name)
         folder.save()
+        for video in current:  # their masks need not be followed again
+            project.store(video).update_record(key=project.plan_key(video, project.plan(video)))
         return len(folder.classes)
 
 
-def limit_drawings(project: Project, classes: int) -> None:
-    """Let all that was drawn in the output folder speak only of its first classes, because there is a new one."""
+def _has_current_masks(project: Project, video: str) -> bool:
+    project.adopt_edits(video)
+    return bool(project.store(video).masked()) and project.is_current(video)
+
+
+def limit_drawings(project: Project, classes: int, total: int) -> None:
+    """Let the drawings and masks in the output folder speak only of its first ``classes``, out of a new ``total``."""
+    new = list(range(classes + 1, total + 1))
     for store in map(project.store, project.videos):
         project.adopt_edits(store.name)
         for frame in store.drawn():
             if (kept := store.read_drawing(frame)) and kept[0].mask is not None:
                 store.write_drawing(frame, kept[0].limit_to(range(1, classes + 1)), kept[1])
-        if drawn := (record := store.record()).get("drawn"):
-            store.update_record(key="", drawn=[], model_labelled=sorted({*drawn, *record["model_labelled"]}))
+        if record := store.record():
+            known = {str(frame): [] for frame in record.get("drawn", ())} | record.get("unknown_on", {})
+            unknown_on = {frame: [*labels, *new] for frame, labels in known.items()}
+            store.update_record(key="", unknown=[*record.get("unknown", ()), *new], unknown_on=unknown_on)
 
 
 def rename_class(project: Project, label: int, name: str) -> None:
@@ -75,11 +86,10 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
     Raises:
         DataError: the user's own files name this class, or a drawing or mask is damaged.
     """
-    folder, table = project.folder, np.arange(256, dtype=np.uint8)
+    folder = project.folder
     with project.lock:
         name = _check_own(project, label, "delete", "delete it here too")
-        table[label + 1 : UNLABELLED] -= 1
-        table[label] = table[into]
+        table = list_new_labels(label, into)
         for video in project.videos:
             project.adopt_edits(video)
         backup = next(path for n in count(1) if not (path := project.out / f"before-deleting-{n}").exists())
@@ -110,6 +120,14 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
     return backup
 
 
+def list_new_labels(deleted: int, into: int = 0) -> Array:
+    """Return the label that each one has after a class has been deleted, or merged ``into`` another."""
+    table = np.arange(256, dtype=np.uint8)
+    table[deleted + 1 : UNLABELLED] -= 1
+    table[deleted] = table[into]
+    return table
+
+
 def _check_name(name: str) -> str:
     name = name.strip()
     if not name or not name.isprintable() or name.lower() == "background":
@@ -132,42 +150,45 @@ def _check_own(project: Project, label: int, verb: str, afterwards: str) -> str:
 def _stage_drawings(project: Project, place: Path, table: Array) -> Path:
     """Write all drawings with new labels below a place, and return what will be the folder ``drawn``."""
     (staged := place / "drawn").mkdir(parents=True)
-    labels = set(range(1, len(project.classes)))
+    classes = len(project.classes) - 1
     if missing := [path.name for path in (project.out / "drawn").glob("[!.]*") if path.name not in project.videos]:
         shutil.rmtree(place.parent)
         raise DataError(f"{missing[0]} has drawings, but its video cannot be read. Bring it back, or delete them.")
-    for store in map(project.store, project.videos if labels else ()):
+    for store in map(project.store, project.videos if classes else ()):
         target = replace(store, folder=replace(project.folder, path=place))
         for frame in store.drawn():
             if (kept := store.read_drawing(frame)) and (drawing := kept[0].renumber(table)):
                 source, over = project.source_drawing(store.name, frame), kept[1]
                 if source is not None and digest_of(source) == over:
                     over = digest_of(source.renumber(table))
-                target.write_drawing(frame, _complete(drawing, labels, store.size), over)
+                target.write_drawing(frame, drawing.complete(classes, store.size), over)
     return staged
-
-
-def _complete(drawing: Drawing, labels: set[int], size: tuple[int, int]) -> Drawing:
-    """Return a drawing that settles all of these classes as a drawn frame, and any other as it is."""
-    marks = drawing.marks
-    if drawing.mask is not None or any(mark.is_hint for mark in marks) or {mark.label for mark in marks} != labels:
-        return drawing
-    mask = drawing.make_canvas(size)
-    for mark in marks:
-        if mark.mask is not None:
-            mask[mark.mask] = mark.label
-    return Drawing(mask=mask)
 
 
 def _renumber_masks(project: Project, video: str, table: Array, keep: bool) -> None:
     """Give the masks of a video the new labels. Unless ``keep``, they go if nothing is drawn on it any more."""
     store, plan, checksums = project.store(video), project.plan(video), {}
-    drawn = [frame for frame, keyframe in plan.keyframes.items() if keyframe.is_complete]
-    for frame in sorted({*store.masked(), *drawn}):
-        if frame in drawn and (drawing := project.drawing(video, frame)) and drawing.mask is not None:
-            checksums[str(frame)] = store.write_mask(frame, drawing.mask)
+    record = store.record()
+    unknown = _renumber(record.get("unknown", ()), table)
+    unknown_on = {frame: _renumber(labels, table) for frame, labels in record.get("unknown_on", {}).items()}
+    drawn = []
+    for frame in sorted({*store.masked(), *plan.keyframes}):
+        drawing = project.drawing(video, frame)
+        if drawing and (mask := project.drawn_mask(video, frame, unknown)) is not None:
+            checksums[str(frame)] = store.write_mask(frame, mask)
+            unknown_on[str(frame)] = drawing.find_unknown(unknown)
+            drawn.append(frame)
         elif (keep or plan.tracks) and (found := store.read_mask(frame, len(project.classes) + 1)):
             checksums[str(frame)] = store.write_mask(frame, table[found[0]])
         else:
-            project.folder.mask_file(video, frame).unlink()
-    store.update_record(drawn=drawn, model_labelled=sorted(set(store.masked()) - set(drawn)), checksums=checksums)
+            project.folder.mask_file(video, frame).unlink(missing_ok=True)
+    by_model = sorted(set(store.masked()) - set(drawn))
+    store.update_record(
+        drawn=drawn, model_labelled=by_model, unknown=unknown, unknown_on=unknown_on, checksums=checksums
+    )
+
+
+def _renumber(unknown: Sequence[int], table: Array) -> list[int]:
+    """Return the new labels of some unknown classes. Two that become one stay unknown only if both were."""
+    known = {0, *np.delete(table, list(unknown)).tolist()}
+    return sorted({int(table[label]) for label in unknown} - known)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -93,11 +93,14 @@ class Drawing:
         mask: the class of every pixel of the frame, uint8 [H,W]; all zero for "nothing here". Unless there are boxes or
             clicks as well, the frame counts as drawn, and this is its mask.
         ignored: without a ``mask``, the pixels that are to stay unlabelled, bool [H,W].
+        covered: the classes that lie under those that show, as in `list_layers`. They come back when what covers them
+            is taken away, and count for nothing until then.
     """
 
     marks: tuple[Mark, ...] = ()
     mask: Array | None = None
     ignored: Array | None = None
+    covered: tuple[Array, ...] = ()
 
     @classmethod
     def nothing(cls, size: Size) -> Drawing:
@@ -122,25 +125,59 @@ class Drawing:
         if self.mask is None:
             return self
         marks = self.all_marks()
-        absent = (Mark(label) for label in labels if all(mark.label != label for mark in marks))
-        return Drawing((*marks, *absent), ignored=self.find_ignored())
+        stated = {mark.label for mark in marks if mark.is_hint or not mark.object}
+        absent = (Mark(label) for label in labels if label not in stated)  # beside numbered objects: there is no other
+        return Drawing((*marks, *absent), ignored=self.find_ignored(), covered=self.covered)
+
+    def find_unknown(self, labels: Iterable[int]) -> list[int]:
+        """Return those of some classes about which it says nothing."""
+        stated = {mark.label for mark in self.marks}
+        return [label for label in labels if self.mask is None and label not in stated]
+
+    def complete(self, classes: int, size: Size) -> Drawing:
+        """Return it as a drawn frame if it settles all classes, and otherwise as it is."""
+        if self.mask is not None or self.find_unknown(range(1, classes + 1)) or any(m.is_hint for m in self.marks):
+            return self
+        top, *covered = self.list_layers(size)
+        return Drawing(tuple(mark for mark in self.marks if mark.object), top, covered=tuple(covered))
+
+    def list_layers(self, size: Size) -> list[Array]:
+        """Return masks of classes [H,W]: first what shows in each pixel, then what lies under that, and so on."""
+        if self.mask is not None:
+            return [self.mask, *self.covered]
+        outlines = [mark.mask * np.uint8(mark.label) for mark in reversed(self.marks) if mark.mask is not None]
+        ignored = np.zeros(size, np.uint8) if self.ignored is None else self.ignored * np.uint8(UNLABELLED)
+        return pack_layers([*outlines, *self.covered, ignored])
+
+    def with_layers(self, layers: Sequence[Array], labels: Collection[int]) -> Drawing:
+        """Return it with the outlines that some layers have of these classes, in the place of their marks."""
+        top, *covered = pack_layers(layers)
+        marks = [mark for mark in self.marks if mark.label not in labels]
+        if self.mask is not None:
+            return Drawing(tuple(marks), top, covered=tuple(covered))
+        marks += [Mark(label, mask=top == label if label in top else None) for label in sorted(labels)]
+        return Drawing(tuple(marks), ignored=top == UNLABELLED if UNLABELLED in top else None, covered=tuple(covered))
+
+    def find_outlined(self, classes: int) -> set[int]:
+        """Return the classes of which it leaves nothing to the model."""
+        labels = set(range(1, classes + 1))
+        return labels.difference(self.find_unknown(labels), (mark.label for mark in self.marks if mark.is_hint))
 
     def find_ignored(self) -> Array | None:
         """Return the pixels that are to stay unlabelled, bool [H,W]; None if there are none."""
         ignored = self.ignored if self.mask is None else self.mask == UNLABELLED
         return ignored if ignored is not None and ignored.any() else None
 
-    def make_canvas(self, size: Size) -> Array:
-        """Return a mask to paint classes on: it is background, apart from the pixels that stay unlabelled."""
-        ignored = self.find_ignored()
-        return np.zeros(size, np.uint8) if ignored is None else ignored * np.uint8(UNLABELLED)
-
     def renumber(self, table: Array) -> Drawing | None:
         """Return it with the label ``table[n]`` for each label n, and without those that become 0; None if empty."""
         marks = tuple(replace(mark, label=int(table[mark.label])) for mark in self.marks if table[mark.label])
-        if self.mask is None:
-            return Drawing(marks, ignored=self.ignored) if marks else None
-        return Drawing(marks, table[self.mask])
+        if self.mask is None and not marks:
+            return None
+        drawing = Drawing(marks, None if self.mask is None else table[self.mask], self.ignored)
+        if not self.covered:
+            return drawing
+        layers = [table[layer] for layer in self.list_layers(self.covered[0].shape)]
+        return drawing.with_layers(layers, drawing.find_outlined(UNLABELLED - 1))
 
     def over(self, other: Drawing) -> Drawing:
         """Return this drawing with the marks of another for the objects that it says nothing about.
@@ -154,7 +191,7 @@ class Drawing:
         if not (own := [mark for mark in self.marks if not mark.repeats(outlines)]):
             return other
         kept = (old for old in theirs if old in outlines or not _speaks_of(own, old))
-        return Drawing((*kept, *own), ignored=other.ignored if self.ignored is None else self.ignored)
+        return replace(self, marks=(*kept, *own), ignored=other.ignored if self.ignored is None else self.ignored)
 
     def with_outlines(self, other: Drawing) -> Drawing:
         """Return this drawing with the outlines of another for the classes that it leaves to the model."""
@@ -165,7 +202,7 @@ class Drawing:
         mask = self.mask.copy()
         for mark in outlines:
             mask[np.logical_and(np.asarray(mark.mask), np.isin(self.mask, (0, UNLABELLED)))] = mark.label
-        return Drawing((*outlines, *(mark for mark in self.all_marks() if not mark.repeats(outlines))), mask)
+        return replace(self, marks=(*outlines, *(m for m in self.all_marks() if not m.repeats(outlines))), mask=mask)
 
     def check(self, size: Size, classes: int, where: str) -> None:
         """Refuse a drawing that does not fit the frame or the number of classes.
@@ -176,7 +213,7 @@ class Drawing:
         height, width = size
         if self.mask is None and not self.marks:
             raise DataError(f"{where}: the drawing is empty. Give a mask, a box or clicks.")
-        for mask in (self.mask, *(mark.mask for mark in self.marks), *(mark.corrects for mark in self.marks)):
+        for mask in (self.mask, *self.covered, *(each for mark in self.marks for each in (mark.mask, mark.corrects))):
             if mask is not None and mask.shape != size:
                 shape = " x ".join(map(str, mask.shape[::-1]))
                 raise DataError(f"{where}: the mask has {shape} pixels, the frame {width} x {height}.")
@@ -193,6 +230,19 @@ class Drawing:
             for x, y in (*mark.points, *((mark.box[:2], mark.box[2:]) if mark.box else ())):
                 if not (math.isfinite(x + y) and -1 <= x <= width and -1 <= y <= height):
                     raise DataError(f"{where}: ({x:g}, {y:g}) lies outside the frame of {width} x {height} pixels.")
+
+
+def pack_layers(layers: Sequence[Array]) -> list[Array]:
+    """Return layers in which the classes of each pixel have moved up into its gaps, and each of them occurs once."""
+    packed: list[Array] = []
+    for layer in layers:
+        rest = layer.copy()
+        for upper in packed:
+            np.copyto(upper, rest, where=upper == 0)
+            rest[rest == upper] = 0
+        if rest.any() or not packed:
+            packed.append(rest)
+    return packed
 
 
 def _window(pixels: Array, left: float, top: float, right: float, bottom: float) -> Array:

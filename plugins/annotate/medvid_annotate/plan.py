@@ -46,7 +46,7 @@ class Keyframe:
 
     def sources(self, track: Track) -> tuple[Track, ...] | None:
         """Return the tracks of this frame that stand for a track: none if it is absent, and None if that is unknown."""
-        if track in self.absent:
+        if track[1] and track in self.absent:
             return ()
         if track[1] and track in self.present:
             return (track,)
@@ -60,7 +60,7 @@ def digest_of(drawing: Drawing | None) -> str:
     if drawing is None:
         return ""
     marks = [[m.track, m.mask, m.box, m.points, m.positive, m.stays_away] for m in drawing.marks]
-    optional = (*(m.corrects for m in drawing.marks), drawing.ignored)
+    optional = (*(m.corrects for m in drawing.marks), drawing.ignored, *drawing.covered)
     return hash_of([marks, drawing.mask, *(each for each in optional if each is not None)])
 
 

@@ -119,7 +119,7 @@ class Project:
         self.skipped = {**index.skipped, **skipped}
         self.out.mkdir(parents=True, exist_ok=True)
         if 0 < classes < len(self.classes):
-            limit_drawings(self, classes)
+            limit_drawings(self, classes, len(self.classes))
         self.folder.save()
         self.notes = [write_paths(self.out, index.paths)] if index.paths else []
 
@@ -185,9 +185,35 @@ class Project:
             return own
         if own is not None and digest_of(source) != replaced:
             own = own.with_outlines(source)
-        if unknown := set(self.folder.added) - self.folder.named:
-            source = source.limit_to(label for label, name in enumerate(self.classes, 1) if name not in unknown)
-        return source if own is None else own.over(source)
+        unknown = set(self.folder.added) - self.folder.named
+        limited = source.limit_to(label for label, name in enumerate(self.classes, 1) if name not in unknown)
+        both = limited if own is None else own.over(limited)
+        if both is limited:
+            return limited if unknown else source
+        return both.complete(len(self.classes), self.videos[video].size) if source.is_complete else both
+
+    def find_unknown(self, video: str, plan: Plan) -> list[int]:
+        """Return the classes that nobody has looked for in a video: no drawing, file or proposal speaks of them."""
+        labels = range(1, len(self.classes) + 1)
+        if proposal := self.proposal(video):  # a drawing then counts for its own frame alone
+            return [label for label in labels if label not in proposal.labels]
+        if any(keyframe.is_complete for keyframe in plan.keyframes.values()):
+            return []
+        stated = {label for keyframe in plan.keyframes.values() for label, _ in (*keyframe.present, *keyframe.absent)}
+        named = self.folder.named if self._sources[video] else ()
+        return [label for label in labels if label not in stated and self.classes[label - 1] not in named]
+
+    def drawn_mask(self, video: str, frame: int, unknown: Sequence[int]) -> Array | None:
+        """Return the mask of a frame if a person has settled every class on it, apart from some ``unknown`` ones."""
+        drawing = self.drawing(video, frame)
+        if drawing is None or drawing.is_complete:
+            return drawing and drawing.mask
+        outlined = drawing.find_outlined(len(self.classes))
+        if (source := self.source_drawing(video, frame)) and not source.is_complete:  # its outlines may lack an object
+            own = self.store(video).read_drawing(frame)
+            outlined &= own[0].find_outlined(len(self.classes)) if own else set()
+        is_settled = len(outlined.union(unknown)) == len(self.classes) and not any(m.is_hint for m in drawing.marks)
+        return drawing.list_layers(self.videos[video].size)[0] if is_settled else None
 
     def draw(self, video: str, frame: int, drawing: Drawing | None, model_mask: Array | None = None) -> None:
         """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there.
@@ -208,11 +234,15 @@ class Project:
             drawing, record = self.drawing(video, frame), store.record()
             drawn, by_model = (set(record.get(kind, ())) for kind in ("drawn", "model_labelled"))
             checksums = {key: value for key, value in _checksums(store).items() if key != str(frame)}
-            if drawing is not None and drawing.is_complete and drawing.mask is not None:
-                checksums[str(frame)] = store.write_mask(frame, drawing.mask)
+            unknown = record.get("unknown", [])
+            unknown_on = record.get("unknown_on", {})
+            if drawing is not None and (mask := self.drawn_mask(video, frame, unknown)) is not None:
+                checksums[str(frame)] = store.write_mask(frame, mask)
+                unknown_on[str(frame)] = drawing.find_unknown(unknown)
                 drawn, by_model = drawn | {frame}, by_model - {frame}
             elif model_mask is not None and record.get("doubts"):
                 checksums[str(frame)] = store.write_mask(frame, model_mask)
+                unknown_on[str(frame)] = unknown
                 drawn, by_model = drawn - {frame}, by_model | {frame}
             elif frame not in by_model or store.edited(frame, _checksums(store)) is not None:
                 self.folder.mask_file(video, frame).unlink(missing_ok=True)
@@ -222,6 +252,7 @@ class Project:
                 recording=record.get("recording", self.videos[video].case.recording),
                 drawn=sorted(drawn),
                 model_labelled=sorted(by_model),
+                unknown_on=unknown_on,
                 checksums=checksums,
             )
 
@@ -296,7 +327,8 @@ class Project:
         """Return a hash of what a result depends on."""
         return hash_of([self.videos[video].case.recording, self.tracker.identity, *parts])[:32]
 
-    def _plan_key(self, video: str, plan: Plan) -> str:
+    def plan_key(self, video: str, plan: Plan) -> str:
+        """Return a hash of what the masks of a video depend on."""
         digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
         return self._key(video, digests, *([] if plan.follows else [self.store(video).record()["proposal"]]))
 
@@ -309,10 +341,10 @@ class Project:
         record, masked = store.record(), store.masked()
         if plan.follows and not plan.keyframes:
             return not masked
-        if self._find_files(video).differ_from(record):
+        if self._find_files(video).differ_from(record) or record.get("unknown", []) != self.find_unknown(video, plan):
             return False
         is_whole = {*record.get("drawn", ()), *record.get("model_labelled", ())} <= set(masked)
-        return is_whole and not record.get("unfinished") and record.get("key") == self._plan_key(video, plan)
+        return is_whole and not record.get("unfinished") and record.get("key") == self.plan_key(video, plan)
 
     def _find_files(self, video: str) -> CaseFiles:
         return CaseFiles(self.videos[video].case.restrict_to(()))
@@ -416,7 +448,9 @@ class Project:
                 archives[frame, direction] = zipfile.ZipFile(files[frame, direction])
             return read_step(archives[frame, direction], step)
 
-        drawn = [frame for frame, keyframe in plan.keyframes.items() if keyframe.is_complete]
+        unknown = self.find_unknown(video, plan)
+        unknown_on = {}
+        drawn = [frame for frame in plan.keyframes if self.drawn_mask(video, frame, unknown) is not None]
         proposal = self.proposal(video)
         frames = range(case.frames) if plan.tracks or proposal else drawn  # else nothing is known of the others
         proposed = proposal.read() if proposal else repeat(None)
@@ -429,7 +463,9 @@ class Project:
                 if store.edited(frame, before) is not None:
                     return
                 checksums[str(frame)] = store.write_mask(frame, mask)
-                if drawing is None or not drawing.is_complete:
+                if drawing is not None:
+                    unknown_on[str(frame)] = drawing.find_unknown(unknown)
+                if frame not in drawn:
                     doubts[frame] = round(doubt, 4), reason
                 for start in [start for start in archives if frame + 1 not in plan.passes[start]]:
                     archives.pop(start).close()
@@ -442,12 +478,14 @@ class Project:
             path.unlink()
         store.update_record(
             unfinished=False,
-            key=self._plan_key(video, plan),
+            key=self.plan_key(video, plan),
             recording=case.recording,
             **self._find_files(video).describe(),
             model=self.tracker.identity,
             drawn=drawn,
             model_labelled=list(doubts),
+            unknown=unknown,
+            unknown_on=unknown_on,
             checksums=checksums,
             doubts={frame: f"{doubt} {reason}" for frame, (doubt, reason) in doubts.items()},
         )

@@ -153,8 +153,9 @@ def _shown(progress: Progress, total: int) -> Callable[[int, int], None]:
 
 
 def _summarise(project: Project, progress: Progress, names: list[str]) -> None:
-    origins = [origin for name in names for origin in project.origins(name)]
-    counts = f"{origins.count('drawn'):,} drawn and {origins.count('model-labelled'):,} model-labelled frames"
+    records = [project.store(name).record() for name in names]
+    drawn, by_model = (sum(len(record.get(kind, ())) for record in records) for kind in ("drawn", "model_labelled"))
+    counts = f"{drawn:,} drawn and {by_model:,} model-labelled frames"
     progress.say(f"masks    {counts} in {project.out}")
     doubts = project.review()
     progress.say(f"review   {counted(len(doubts), 'doubtful frame')} in {project.write_review()}")
@@ -163,5 +164,5 @@ def _summarise(project: Project, progress: Progress, names: list[str]) -> None:
     if ranked := project.rank_videos():
         first = ", ".join(each.video for each in ranked[:_SHOWN])
         progress.say(f"first    correct {first}; all proposed videos are ranked in {project.out / VIDEOS_TABLE}")
-    if origins and "drawn" not in origins:
+    if names and not drawn:
         progress.say("note     validation and test score drawn frames only: accept or correct some with --page")

@@ -149,7 +149,8 @@ class Store:
         try:
             content = parse_json(path.read_bytes())
             marks, ignored = tuple(map(_mark, content["marks"])), _decoded(content.get("ignored"))
-            drawing = Drawing(marks, _decoded(content["mask"]), None if ignored is None else ignored > 0)
+            covered = tuple(np.asarray(_decoded(layer), np.uint8) for layer in content.get("covered", ()))
+            drawing = Drawing(marks, _decoded(content["mask"]), None if ignored is None else ignored > 0, covered)
             drawing.check(self.size, len(self.folder.classes), f"{path}, frame {frame}")
             return drawing, str(content["over"])
         except FileNotFoundError:
@@ -166,7 +167,9 @@ class Store:
         marks = [asdict(m) | {"mask": _encoded(m.mask), "corrects": _encoded(m.corrects)} for m in drawing.marks]
         path.parent.mkdir(parents=True, exist_ok=True)
         masks = {"mask": _encoded(drawing.mask), "ignored": _encoded(drawing.ignored)}
-        return write_json(path, {"marks": marks, **masks, "over": over})
+        return write_json(
+            path, {"marks": marks, **masks, "covered": list(map(_encoded, drawing.covered)), "over": over}
+        )
 
 
 def checksum(mask: Array) -> str:

@@ -29,6 +29,8 @@ _SPECK = 0.05
 _MOST_PIECES = 8
 _STEP = 0.25
 """Logits are stored as multiples of this, in a byte."""
+_LEAST_CONTRAST = 16
+"""A pixel belongs to the picture, and not to its margin, if it differs by more from the commonest brightness."""
 _NETWORK = threading.Lock()
 """It is held while SAM 2 computes a frame: PyTorch ends the process if two threads use Apple's GPU at once."""
 
@@ -103,15 +105,32 @@ def follow(model: Any, image: Callable[[int], torch.Tensor], frames: range, draw
 def _run(
     model: Any, image: Callable[[int], torch.Tensor], frames: range, prompts: Sequence[dict[str, Any]]
 ) -> Iterator[list[torch.Tensor]]:
-    """Yield for each frame the logits, presence and quality of each prompt's object, on the CPU."""
+    """Yield for each frame the logits, presence and quality of each prompt's object, on the CPU.
+
+    Raises:
+        DataError: SAM 2 takes clicks for most of the picture, as it takes a click into a heart for the whole sector.
+    """
     numbered = [{"class": number, "frame": frames[0], **prompt} for number, prompt in enumerate(prompts, 1)]
     with _NETWORK:
         steps = model.follow(image, frames, numbered)
-    for _ in frames:
+    clicked = [number for number, prompt in enumerate(prompts) if "points" in prompt and "box" not in prompt]
+    for frame in frames:
         with _NETWORK:
             seen = next(steps)
             found = [each.float().cpu() for each in (seen.logits, seen.present.sigmoid(), seen.quality)]
+        if frame == frames[0] and any(_fills_picture(found[0][number], image(frame)) for number in clicked):
+            raise DataError(
+                f"The click on frame {frame} selects most of the picture, not one object. Drag a box around the object."
+            )
         yield found
+
+
+def _fills_picture(logits: torch.Tensor, image: torch.Tensor) -> bool:
+    """Whether a mask covers a third of the frame, or a tenth of it with most of the picture inside its margin."""
+    brightness = image.numpy().max(-1).astype(int)
+    picture = np.abs(brightness - np.bincount(brightness.ravel()).argmax()) > _LEAST_CONTRAST
+    mask = (_enlarge(logits[None], picture.shape)[0] > 0).numpy()
+    return bool(mask.mean() > 1 / 3 or (mask.mean() > 1 / 10 and 2 * (mask & picture).sum() > picture.sum()))
 
 
 def _segment(model: Any, image: Callable[[int], torch.Tensor], frame: int, size: Size, hints: Sequence[Mark]) -> Array:

@@ -1,15 +1,22 @@
 """Classes are added, renamed and deleted without changing what the drawings say."""
 
+import json
+
 import numpy as np
 import pytest
 from PIL import Image
 
 from medvid import open_dataset
+from medvid.cli.main import main
 from medvid_annotate.classes import delete_class, rename_class
 from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.page.editor import Editor
+from medvid_annotate.page.edits import Edit
+from medvid_annotate.page.pixels import from_runs
 from medvid_annotate.project import Project
 from medvid_annotate.store import Store
 from medvid_core.errors import DataError
+from medvid_core.io import read_rows
 from medvid_standard.annotated import AnnotatedFolder
 
 SIZE = (16, 24)
@@ -54,10 +61,17 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3, 4)
 
     assert project.add_class("right") == 2
-    assert open_dataset(project.out).cases[0].model_labelled == (0, 1, 2, 3, 4)
+    (case,) = open_dataset(project.out).cases
+    assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 3, 4))
+    assert case.notes[-1].startswith("nobody has looked for right")
     project = Project(project.out)
+    assert project.is_current("a")
     project.draw("a", 4, Drawing(mask=paint(left=1, right=2)))
+    (case,) = open_dataset(project.out).cases
+    assert (case.unknown_classes, case.labelled) == ((), (4,))  # the other masks have it as background
     project.spread("a")
+    (case,) = open_dataset(project.out).cases
+    assert (case.unknown_classes, case.model_labelled) == ((), (0, 1, 2, 3))
     mask, origin = project.mask("a", 0)
     assert (mask.tolist(), origin) == (paint(left=1, right=2).tolist(), "model-labelled")
 
@@ -65,6 +79,89 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     mask, origin = project.mask("a", 0)
     assert (mask.tolist(), origin) == (paint(left=1).tolist(), "drawn")
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3)
+
+
+def test_a_class_that_is_marked_in_no_frame_is_unknown_until_it_is_said_to_be_absent(project):
+    project.add_class("right")
+    project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
+    project.spread("a")
+    assert open_dataset(project.out).cases[0].unknown_classes == (2,)
+    project.draw("a", 3, Drawing((Mark(2),)))
+    project.spread("a")
+    assert open_dataset(project.out).cases[0].unknown_classes == ()
+
+
+def test_masks_that_do_not_record_their_unknown_classes_are_written_again(project, stand_in):
+    project.add_class("right")
+    project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
+    project.spread("a")
+    record = {key: value for key, value in project.store("a").record().items() if not key.startswith("unknown")}
+    project.folder.record_file("a").write_text(json.dumps(record))
+    stand_in.seen.clear()
+    Project(project.out).spread("a")
+    assert (open_dataset(project.out).cases[0].unknown_classes, stand_in.seen) == ((2,), [])
+
+
+def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(project):
+    left, right = (Mark(1, number, paint(**{side: 1}) > 0) for number, side in enumerate(("left", "right"), 1))
+    project.draw("a", 0, Drawing((left, right), paint(left=1, right=1)))
+    project.draw("a", 2, Drawing((left,), paint(left=1)))
+    project.add_class("vessel")
+    project.draw("a", 4, Drawing((Mark(2),)))
+    project.spread("a")
+    assert np.array_equal(project.mask("a", 2)[0], paint(left=1))
+
+
+@pytest.mark.parametrize("tool", ["eraser", "clear", "nothing"])
+def test_an_outline_of_the_users_file_comes_back_from_under_another_class(videos, tool):
+    outline_in_a_file(videos)
+    editor = Editor(Project(videos))
+    editor.add_class("right")
+    for each in ("brush", tool):
+        editor.edit(Edit(each, 2, [(0, 5), (12, 5)], revision=1), 0, 0)
+    assert np.array_equal(from_runs(editor.frame(0, 0)["layers"][0]["runs"], SIZE), paint(left=1))
+
+
+def test_removing_a_correction_leaves_the_frame_as_the_users_file_has_drawn_it(videos):
+    outline_in_a_file(videos)
+    file = videos / "annotations.xml"
+    other = '<polygon label="right" points="14,8;20,8;20,14;14,14"/></image>'
+    file.write_text(file.read_text("utf-8").replace("</image>", other))
+    editor = Editor(Project(videos))
+    for tool in ("brush", "clear"):
+        editor.edit(Edit(tool, 2, [(0, 5), (12, 5)]), 0, 0)
+    mask, origin = editor.project.mask("a", 0)
+    assert (mask.tolist(), origin) == (paint(left=1, right=2).tolist(), "drawn")
+
+
+@pytest.mark.slow
+def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path, stand_in, capsys):
+    rows = ["case_id,file,group_id,split"]
+    for number, part in enumerate(["train"] * 5 + ["val", "test", "test"]):
+        (folder := tmp_path / "videos" / f"v{number}").mkdir(parents=True)
+        rows.append(f"v{number},v{number},p{number},{part}")
+        for frame in range(3):
+            noise = np.random.default_rng([number, frame]).integers(0, 120, SIZE, np.uint8)
+            Image.fromarray(np.maximum(paint(left=255, right=255), noise)).save(folder / f"{frame}.png")
+    (tmp_path / "videos" / "manifest.csv").write_text("\n".join(rows))
+    project = Project(tmp_path / "videos")
+    project.add_class("left")
+    for video in project.videos:
+        project.draw(video, 0, Drawing(mask=paint(left=1)))
+    project.add_class("right")
+    for video in ("v0", "v6"):
+        project.draw(video, 0, Drawing(mask=paint(left=1, right=2)))
+    main(["annotate", str(project.out)])
+    main(["data", "check", str(project.out)])
+    said = " ".join("".join(capsys.readouterr()).split())
+    assert "nobody has looked for right" in said
+    words = ["--model", "unet", "--data", str(project.out), "preset=tiny", "train.max_steps=2"]
+    main([*words, "--out", str(tmp_path / "run")])
+    scores = {row["case_id"]: row for row in read_rows(tmp_path / "run" / "cases.csv")}
+    assert [name for name, row in scores.items() if row["dice/right"] not in ("", "nan")] == ["v6"]
+    assert scores["v7"]["dice"] == scores["v7"]["dice/left"]
+    main(["evaluate", str(tmp_path / "run"), "--out", str(tmp_path / "scores"), "evaluate.map=[left:-]"])
+    assert [row["case_id"] for row in read_rows(tmp_path / "scores" / "cases.csv")] == ["v6"]
 
 
 def test_later_classes_move_up_and_the_old_drawings_are_kept(project):

@@ -4,6 +4,7 @@ import re
 import sys
 import threading
 import time
+from contextlib import nullcontext
 from fractions import Fraction
 from types import SimpleNamespace
 
@@ -15,6 +16,8 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cli.main import main
+from medvid_annotate import tracking
+from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
@@ -46,7 +49,16 @@ def write_videos(folder):
 
 
 def stand_in(monkeypatch, hold):
-    """Replace SAM 2 by a model that finds red, is unsure on frame 5, and waits on frame 3 while a file exists."""
+    """Replace SAM 2 by a model that finds red, is unsure on frame 5, and waits on frame 3 while a file exists.
+
+    It takes a single click beside the red for all that is not red.
+    """
+
+    def is_vague(prompt, image):
+        if "box" in prompt or len(prompt.get("points", ())) != 1:
+            return False
+        x, y = prompt["points"][0].int()
+        return image[y, x, 0] < 200
 
     def follow(image, frames, prompts, **_):
         for frame in frames:
@@ -54,7 +66,8 @@ def stand_in(monkeypatch, hold):
                 time.sleep(0.01)
             logits, each = torch.where(image(frame)[..., 0] > 200, 9.0, -9.0), torch.ones(len(prompts))
             quality = each * (0.2 if frame == 5 else 1)
-            yield SimpleNamespace(logits=logits.expand(len(prompts), -1, -1), present=each * 9, quality=quality)
+            signs = torch.tensor([-1 if is_vague(prompt, image(frames[0])) else 1 for prompt in prompts])
+            yield SimpleNamespace(logits=signs[:, None, None] * logits, present=each * 9, quality=quality)
 
     monkeypatch.setattr(Tracker, "load", lambda self, *_: SimpleNamespace(follow=follow))
 
@@ -183,6 +196,51 @@ def test_an_edit_for_a_deleted_class_does_not_go_to_the_next(editor):
     with pytest.raises(DataError, match="just been deleted"):
         use(editor, "brush", (5.5, 5.5), shown=stale)
     assert use(editor, "brush", (5.5, 5.5))["origin"] == "drawn"
+
+
+def test_a_stale_tab_neither_deletes_nor_renames_the_next_class(editor):
+    editor.add_class("vessel")
+    stale = editor.state("", 0)["revision"]
+    editor.delete_class(1, stale)
+    for change in (lambda: editor.delete_class(1, stale), lambda: editor.rename_class("cyst", 1, stale)):
+        with pytest.raises(DataError, match="just been deleted"):
+            change()
+    assert editor.project.classes == ("vessel",)
+
+
+def test_accepting_says_nothing_of_a_class_that_the_tab_has_not_seen(editor):
+    followed(editor)
+    stale = editor.frame(0, 2)
+    editor.add_class("vessel")
+    use(editor, "accept", frame=2, shown=stale)
+    assert [layer["origin"] for layer in editor.frame(0, 2)["layers"]] == ["drawn", "none"]
+
+
+def test_a_click_that_selects_most_of_the_picture_gives_no_mask(editor):
+    use(editor, "inside", (40, 30))
+    for work in (lambda: editor.segment(0, 0), lambda: editor.project.spread("clip0")):
+        with pytest.raises(DataError, match="Drag a box"):
+            work()
+    assert editor.project.origins("clip0") == ["unlabelled"] * 8
+    use(editor, "clear")
+    followed(editor)
+    use(editor, "inside", (60, 44), frame=3)  # far from the model's mask, it stands for another object
+    with pytest.raises(DataError, match="Drag a box"):
+        editor.segment(0, 3)
+
+
+@pytest.mark.parametrize("margin", [0, 40])
+@pytest.mark.parametrize(("side", "is_refused"), [(11, False), (22, True)])
+def test_a_small_sector_on_a_large_screen_is_most_of_the_picture(margin, side, is_refused):
+    image = torch.full((*SIZE, 3), margin, dtype=torch.uint8)
+    image[10:34, 10:34] = 120
+    logits = torch.full((1, *SIZE), -9.0)
+    logits[0, 11 : 11 + side, 11 : 11 + side] = 9
+    answer = SimpleNamespace(logits=logits, present=torch.ones(1), quality=torch.ones(1))
+    model = SimpleNamespace(follow=lambda *_: iter([answer]))
+    click = Drawing((Mark(1, points=((15, 15),), positive=(True,)),))
+    with pytest.raises(DataError, match="Drag a box") if is_refused else nullcontext():
+        next(tracking.follow(model, lambda _: image, range(1), click))
 
 
 def test_corrections_and_undo(editor):

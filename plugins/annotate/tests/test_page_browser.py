@@ -90,6 +90,24 @@ class Tab:
     def layer(self, video, frame):
         return self.get(f"videos/{video}/frames/{frame}")["layers"][0]
 
+    def layers(self, video=0, frame=0):
+        """Return the origin and the runs of each class."""
+        return [(each["origin"], each["runs"]) for each in self.get(f"videos/{video}/frames/{frame}")["layers"]]
+
+    def add_class(self, name):
+        self.page.fill("#class-name", name)
+        self.keys("Enter")
+        self.expect("#classes [aria-current=true]").to_have_text(name)
+
+    def drag(self, *places):
+        """Move the pressed mouse through places, which are shares of the width and height of the stage."""
+        stage = self.page.locator("#stage").bounding_box()
+        for number, (x, y) in enumerate(places):
+            self.page.mouse.move(stage["x"] + x * stage["width"], stage["y"] + y * stage["height"])
+            if not number:
+                self.page.mouse.down()
+        self.page.mouse.up()
+
     def red(self):
         """Return left, top, right and bottom of the red area in a screenshot, in CSS pixels."""
         pixels = np.asarray(Image.open(io.BytesIO(self.page.screenshot())).convert("RGB")).astype(int)
@@ -223,3 +241,83 @@ def test_from_videos_without_annotations_to_a_data_set(browser, tmp_path):
     project = made.editor_of(tmp_path)
     assert np.array_equal(made.from_runs(project.frame(0, 1)["layers"][0]["runs"], size), wanted)
     assert project.frame(1, 0)["layers"][0]["origin"] == "drawn"
+
+
+ACROSS = ((0.4, 0.5), (0.8, 0.5))
+DOWN = ((0.6, 0.35), (0.6, 0.65))
+
+
+def test_a_class_comes_back_from_under_another_and_nothing_here_stays(browser, tmp_path):
+    load_module(HELPERS).write_videos(tmp_path / "videos")
+    with serving(tmp_path) as url:
+        tab = Tab(browser, url)
+        tab.add_class("wall")
+        tab.keys("b", *"[" * 5)
+        tab.drag(*ACROSS)
+        (wall,) = tab.layers()
+        tab.add_class("needle")
+        for take_away in (lambda: (tab.keys("e"), tab.drag(*DOWN)), lambda: tab.page.click("#clear")):
+            tab.keys("b")
+            tab.drag(*DOWN)
+            assert tab.layers()[0] != wall
+            take_away()
+            assert tab.layers()[0] == wall
+        tab.keys("Control+z")
+        assert tab.layers()[0] != wall
+
+        tab.keys("ArrowRight", "1")
+        tab.shows(0, 1)
+        tab.keys("n", "2")
+        tab.drag(*DOWN)
+        tab.expect("#origin").to_contain_text("Following never changes it")
+        tab.page.click("#clear")
+        tab.expect("#origin").to_contain_text("Unlabelled")
+        tab.keys("1")
+        tab.expect("#origin").to_contain_text("Drawn: nothing here")
+        tab.page.close()
+
+    with serving(tmp_path) as url:
+        tab = Tab(browser, url)
+        other = Tab(browser, url)
+        tab.add_class("vessel")
+        other.expect("#classes button").to_have_count(3)
+        other.keys("3")
+        tab.keys("2")
+        tab.page.click("#delete")
+        tab.page.click("#agree")
+        other.expect("#classes button").to_have_text(["wall", "vessel"])
+        other.expect("#classes [aria-current=true]").to_have_text("vessel")
+        assert tab.layers()[0] == wall
+        assert tab.odd == other.odd == []
+        tab.page.close()
+        other.page.close()
+
+
+def test_a_vague_click_asks_for_a_box_and_a_new_class_keeps_undo(browser, tmp_path):
+    load_module(HELPERS).write_videos(tmp_path / "videos")
+    with serving(tmp_path) as url:
+        tab = Tab(browser, url)
+        tab.add_class("cavity")
+        tab.drag((0.6, 0.5))
+        tab.expect("#problem").to_contain_text("Drag a box around the object")
+        tab.expect("#accept").to_be_disabled()
+        assert tab.layers() == [("prompted", None)]
+        tab.keys("x")
+        tab.drag((0.1, 0.35), (0.7, 0.65))
+        tab.expect("#accept").to_be_enabled()
+        tab.expect("#problem").to_be_hidden()
+        tab.keys("a", "f")
+        tab.expect("#following").to_have_text("The masks are up to date.")
+
+        tab.add_class("wall")
+        tab.expect("#origin").to_contain_text("Unlabelled")
+        tab.keys("Control+s")
+        tab.expect("#summary").to_contain_text("1 drawn and 7 model-labelled frames")
+        tab.expect("#summary").to_contain_text("Nobody has looked for wall in clip0")
+        tab.keys("Escape")
+        tab.page.click("#undo")
+        assert tab.layers()[0][0] == "prompted"
+        tab.page.click("#redo")
+        assert [origin for origin, _ in tab.layers()] == ["drawn", "none"]
+        assert tab.odd == []
+        tab.page.close()

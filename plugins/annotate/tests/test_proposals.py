@@ -113,6 +113,19 @@ def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys
     assert np.array_equal(annotate(videos).mask("clear", 1)[0], square(1))
 
 
+def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(videos, tmp_path):
+    project = Project(videos)
+    for name in ("vessel", "square"):
+        project.add_class(name)
+    project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
+    project.draw("clear", 0, Drawing(mask=square(0) * np.uint8(2)))
+    project.draw("faint", 0, Drawing(mask=square(0) * np.uint8(1)))
+    project = annotate(videos)
+    cases = {case.case_id: (case.unknown_classes, case.labelled) for case in medvid.open_dataset(project.out).cases}
+    assert cases == {"clear": ((1,), None), "drawn": ((1,), None), "faint": ((), (0,))}
+    assert "In faint, the masks that were made without a class are left out" in Editor(project).save()["summary"]
+
+
 def test_a_replaced_frame_ends_the_proposal(videos, tmp_path):
     annotate(videos, "--model", model := save(tmp_path / "a.safetensors"))
     Image.fromarray(square(9).astype(np.uint8) * 255).save(videos / "clear" / "1.png")

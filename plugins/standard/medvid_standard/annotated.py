@@ -16,10 +16,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from medvid.cohort import NewData, UnlabelledRemark
 from medvid.settings import compose_data, datasets_for
 from medvid.system import safe_names
-from medvid_core.data import UNLABELLED, Case, Index, Source
+from medvid_core.data import UNLABELLED, Case, Index, Source, read_masks
 from medvid_core.errors import ConfigError, DataError, quoted
 from medvid_core.io import read_json, upgraded, write_json
 from medvid_core.plugins import registry
@@ -34,12 +36,14 @@ if TYPE_CHECKING:
     from medvid_standard.annotations import AnnotatedVideo
     from medvid_standard.prompts.read import Prompt
 
-__all__ = ["HEAD", "AnnotatedFolder"]
+__all__ = ["HEAD", "LEFT_OUT", "AnnotatedFolder"]
 
 FORMAT = 1
 HEAD = "annotated.json"
 LAYOUT = "the folder that medvid-run annotate wrote"
+LEFT_OUT = "the masks that were made without a class are left out, because other frames show it"
 _STALE = "drawings have changed since the masks were spread: repeat medvid-run annotate"
+_UNKNOWN = "nobody has looked for {}, so it is neither learnt as background nor scored"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -259,6 +263,8 @@ class AnnotatedFolder:
         """Return the JSON file with a video's ``recording``, and its ``drawn`` and ``model_labelled`` frames.
 
         Its ``key`` is empty if drawings have changed since; while masks are being replaced, it is ``unfinished``.
+        ``unknown`` lists the classes that nobody had looked for when they were spread. ``unknown_on`` takes its place
+        on frames with a drawing.
         """
         return self.path / "masks" / video / "record.json"
 
@@ -280,15 +286,38 @@ class AnnotatedFolder:
         if not all(type(each) is list and all(type(frame) is int for frame in each) for each in (drawn, by_model)):
             raise DataError(f"{self.record_file(video)} is damaged: remove it, and {again}")
         labelled = {*drawn, *by_model}
-        paths = tuple(str(self.mask_file(video, frame)) if frame in labelled else "" for frame in range(case.frames))
-        source = Source(reader="frames", paths=paths, values=tuple(range(len(self.classes) + 1)), ignore=UNLABELLED)
+        paths = [str(self.mask_file(video, frame)) if frame in labelled else "" for frame in range(case.frames)]
+        values = tuple(range(len(self.classes) + 1))
+        source = Source(reader="frames", paths=tuple(paths), values=values, ignore=UNLABELLED)
+        unknown, usable = _choose_frames(record, source)
+        if not usable or len(unknown) == len(self.classes):
+            raise DataError(f"each of its masks leaves out a class: accept a frame, and {again}")
+        notes = [] if record.get("key") else [_STALE]
+        notes += [_UNKNOWN.format(self.classes[label - 1]) for label in unknown]
+        notes += [LEFT_OUT] if usable != labelled else []
         return replace(
             case,
             streams={**case.streams, "mask": source},
-            labelled=None if len(labelled) == case.frames else tuple(sorted(labelled)),
-            model_labelled=tuple(sorted(by_model)),
-            notes=case.notes if record.get("key") else (*case.notes, _STALE),
+            labelled=None if len(usable) == case.frames else tuple(sorted(usable)),
+            model_labelled=tuple(sorted(usable.intersection(by_model))),
+            unknown_classes=tuple(unknown),
+            notes=(*case.notes, *notes),
         )
+
+
+def _choose_frames(record: dict[str, Any], masks: Source) -> tuple[list[int], set[int]]:
+    """Return the classes that are unknown in a video, and the frames whose masks can be used.
+
+    A class that has been drawn on some frames is known. The masks that were made without it are then left out.
+    """
+    lacking = {frame: set(record.get("unknown", ())) for frame in record.get("model_labelled", ())}
+    lacking |= {frame: set() for frame in record.get("drawn", ())}
+    marked = {int(frame): set(labels) for frame, labels in record.get("unknown_on", {}).items()}
+    lacking |= {frame: labels for frame, labels in marked.items() if frame in lacking}
+    unknown = set[int]().union(*lacking.values())
+    for frame in lacking.keys() & marked.keys() if unknown else ():
+        unknown -= set(np.unique(read_masks(masks, [frame])).tolist())
+    return sorted(unknown), {frame for frame, labels in lacking.items() if labels <= unknown}
 
 
 def can_read(root: Path) -> bool:

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict, deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 
 from medvid.prediction import palette, to_hex
-from medvid_annotate.classes import delete_class, rename_class
-from medvid_annotate.drawings import Drawing
+from medvid_annotate.classes import delete_class, list_new_labels, rename_class
+from medvid_annotate.drawings import Drawing, Size
 from medvid_annotate.page.edits import Canvas, Edit, outlines
 from medvid_annotate.page.following import Following, sentence
 from medvid_annotate.page.pictures import Pictures
@@ -22,7 +22,9 @@ from medvid_annotate.plan import digest_of
 from medvid_annotate.project import Project, Video
 from medvid_annotate.review import LEAST_DOUBT, Doubt
 from medvid_core.arrays import Array
+from medvid_core.data import Case
 from medvid_core.errors import DataError, counted, few, quoted
+from medvid_standard.annotated import LEFT_OUT
 
 MOST_STEPS = 50
 """Edits of one tab that can be undone."""
@@ -36,12 +38,12 @@ Place = tuple[int, int]
 
 @dataclass(frozen=True)
 class _Step:
-    """How to undo or redo an edit: put back what the frame had, provided that its drawing still has this digest."""
+    """How to undo or redo an edit: put back what the frame had, provided that its drawing is still the ``expected``."""
 
     place: Place
     drawing: Drawing | None
     model_mask: Array | None
-    digest: str
+    expected: Drawing | None
 
 
 @dataclass(frozen=True)
@@ -165,10 +167,12 @@ class Editor:
         drawn = outlines(drawing, canvas.size, canvas.classes)
         digest, preview = self._previews.get((video, frame), ("", {}))
         found = self.following.found(name)
+        unknown = self.project.store(name).record().get("unknown", ())
         is_ready, layers = timeline.is_current or digest == digest_of(drawing), []
         for label in range(1, canvas.classes + 1):
             hints = [mark for mark in (drawing.marks if drawing else ()) if mark.label == label and mark.is_hint]
-            pixels = drawn.get(label, None if mask is None else mask == label)
+            is_unknown = mask is None or (label in unknown and label not in mask)
+            pixels = drawn.get(label, None if is_unknown else mask == label)
             runs = None if pixels is None else to_runs(pixels)
             if label not in drawn and not hints:
                 runs = found.get((frame, label), runs)
@@ -221,13 +225,12 @@ class Editor:
         self._authors[place] = tab, self._revision
         if drawing is None:
             self._previews.pop(place, None)
-        return _Step(place, before, mask if origin == "model-labelled" else None, digest_of(self._canvas(*place).own))
+        return _Step(place, before, mask if origin == "model-labelled" else None, self._canvas(*place).own)
 
     def edit(self, edit: Edit, video: int, frame: int) -> None:
         """Apply a tool to a frame, and store the result."""
         with self._lock:
-            if edit.revision < self._renumbered:
-                raise DataError("A class has just been deleted. Look at the frame, and try again.")
+            self._check_labels(edit.revision)
             canvas, (author, revision) = self._adopted(video, frame), self._authors.get((video, frame), (edit.tab, 0))
             if author != edit.tab and revision > edit.revision and not canvas.adds_to(edit):
                 raise DataError("This frame has just been changed in another tab. Look at it, and try again.")
@@ -241,50 +244,72 @@ class Editor:
                 raise DataError(f"There is nothing to {'undo' if back else 'redo'}.")
             step = steps.pop()
             own, (video, frame) = self._adopted(*step.place).own, step.place
-            if digest_of(own) != step.digest:
+            if digest_of(own) != digest_of(step.expected):
                 where = f"Frame {frame} of {self._videos[video].name}"
                 raise DataError(f"{where} has since been changed in another tab or program, and stays as it is.")
             self._steps[tab, not back].append(self._draw(tab, step.place, own, step.drawing, step.model_mask))
             return {"video": video, "frame": frame}
 
+    def _check_labels(self, revision: int | None) -> None:
+        """Refuse a request that was made before the classes got their present numbers."""
+        if revision is not None and revision < self._renumbered:
+            raise DataError("A class has just been deleted. Look at the page, and try again.")
+
     def add_class(self, name: str) -> Json:
         """Add a class unless it exists, and return its label."""
-        if name.strip() in self.project.classes:
-            return {"label": self.project.add_class(name)}
-        with self._changing_classes():
-            return {"label": self.project.add_class(name)}
-
-    def rename_class(self, name: str, label: int) -> None:
-        """Give a class another name."""
-        if self.project.folder.find_label(name) not in (0, label):  # the two may become one
-            with self._removing_class():
-                rename_class(self.project, label, name)
-            return
         with self._lock:
+            earlier = range(1, len(self.project.classes) + 1)
+            label = self.project.add_class(name)
+            if label not in earlier:
+                self._convert_steps(lambda drawing, _: drawing.limit_to(earlier), lambda mask: mask)
+            return {"label": label}
+
+    def rename_class(self, name: str, label: int, revision: int | None = None) -> None:
+        """Give a class another name."""
+        with self._lock:
+            self._check_labels(revision)
+            if (other := self.project.folder.find_label(name)) not in (0, label):  # the two may become one
+                with self._removing_class(label, other):
+                    rename_class(self.project, label, name)
+                return
             rename_class(self.project, label, name)
             self._revision += 1
 
-    def delete_class(self, label: int) -> Json:
+    def delete_class(self, label: int, revision: int | None = None) -> Json:
         """Remove a class from all videos, and return where the drawings are kept as they were."""
-        with self._removing_class():
+        with self._lock, self._removing_class(label):
+            self._check_labels(revision)
             return {"backup": str(delete_class(self.project, label))}
 
     @contextmanager
-    def _removing_class(self) -> Iterator[None]:
+    def _removing_class(self, label: int, into: int = 0) -> Iterator[None]:
         if self.following.running:
             raise DataError("A video is being followed. Wait for it, or stop it, before you delete a class.")
-        with self._changing_classes():
-            yield
-            self._renumbered = self._revision + 1
+        yield
+        table = list_new_labels(label, into)
 
-    @contextmanager
-    def _changing_classes(self) -> Iterator[None]:
-        """Afterwards, forget all that was known for the old classes; edits made with them cannot be undone."""
-        with self._lock:
-            yield
-            self._revision += 1
-            for kept in (self._steps, self._previews, self._listed, self._timelines):
-                kept.clear()
+        def renumber(drawing: Drawing, size: Size) -> Drawing | None:
+            renumbered = drawing.renumber(table) if self.project.classes else None
+            return renumbered and renumbered.complete(len(self.project.classes), size)
+
+        self._convert_steps(renumber, lambda mask: table[mask])
+        self._renumbered = self._revision
+
+    def _convert_steps(
+        self, convert: Callable[[Drawing, Size], Drawing | None], convert_mask: Callable[[Array], Array]
+    ) -> None:
+        """After the classes have changed, do to the steps of Undo and Redo what was done to the stored drawings."""
+        self._revision += 1
+        for kept in (self._previews, self._listed, self._timelines):
+            kept.clear()
+        for steps in self._steps.values():
+            for _ in range(len(steps)):
+                step = steps.popleft()
+                size = self._videos[step.place[0]].size
+                drawing, expected = (each and convert(each, size) for each in (step.drawing, step.expected))
+                model_mask = None if step.model_mask is None else convert_mask(step.model_mask)
+                if digest_of(drawing) != digest_of(expected):
+                    steps.append(_Step(step.place, drawing, model_mask, expected))
 
     def discard_proposal(self, video: int) -> None:
         """Remove the masks that a trained model has proposed for a video."""
@@ -311,16 +336,28 @@ class Editor:
         """Write the review list, and return what the data set holds and the command that trains on it."""
         project = self.project
         timelines = {each.name: self._timeline(number) for number, each in enumerate(self._videos)}
-        records = [project.store(each.name).record() for each in self._videos]
-        drawn, spread = ([len(record.get(kind, ())) for record in records] for kind in ("drawn", "model_labelled"))
-        if not (videos := int(np.count_nonzero(np.add(drawn, spread)))):
+        cases: dict[str, Case] = {}
+        for each in self._videos:
+            with suppress(DataError):  # the data set leaves this video out
+                cases[each.name] = project.folder.with_masks(each.name, each.case)
+        if not cases:
             raise DataError("No frame has a mask to train on yet. Mark an object, and follow it through its video.")
         project.write_review()
         out = quoted(project.out)
-        lines = [f"{counted(videos, 'video')}: {sum(drawn)} drawn and {counted(sum(spread), 'model-labelled frame')}."]
+        spread = sum(len(case.model_labelled) for case in cases.values())
+        drawn = sum(case.mask_count for case in cases.values()) - spread
+        lines = [f"{counted(len(cases), 'video')}: {drawn} drawn and {counted(spread, 'model-labelled frame')}."]
         if stale := [name for name, timeline in timelines.items() if not timeline.is_current]:
             lines.append(f"Your latest marks have not been followed in {few(stale)}. Follow them before you train.")
-        if undrawn := [name for name, own, other in zip(timelines, drawn, spread, strict=True) if other and not own]:
+        for label, class_name in enumerate(project.classes, 1):
+            if lacking := [name for name, case in cases.items() if label in case.unknown_classes]:
+                lines.append(
+                    f"Nobody has looked for {class_name} in {few(lacking)}, so it is neither learnt nor scored there. "
+                    'Mark it, or choose "Nothing here".'
+                )
+        if fewer := [name for name, case in cases.items() if LEFT_OUT in case.notes]:
+            lines.append(f"In {few(fewer)}, {LEFT_OUT}.")
+        if undrawn := [name for name, case in cases.items() if len(case.model_labelled) == case.mask_count]:
             lines.append(f"Validation and test score drawn frames only: accept or correct some in {few(undrawn)}.")
         return {"summary": "\n".join(lines), "command": f"medvid-run --model vivim --data {out}"}
 

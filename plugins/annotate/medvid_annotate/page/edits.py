@@ -6,15 +6,16 @@ The page has (0, 0) at the corner of the first pixel, and a `Mark` at its centre
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
 
-from medvid_annotate.drawings import Drawing, Mark, Size
+from medvid_annotate.drawings import Drawing, Mark, Size, pack_layers
 from medvid_annotate.page.pixels import Pixels, from_runs, stroke
+from medvid_core.arrays import Array
 from medvid_core.errors import DataError
 
 _Coordinate = Annotated[float, msgspec.Meta(ge=-1e7, le=1e7)]
@@ -45,12 +46,8 @@ def outlines(drawing: Drawing | None, size: Size, classes: int) -> dict[int, Pix
     """Return the pixels of each class of which a drawing leaves nothing to the model."""
     if drawing is None:
         return {}
-    labels = set(range(1, classes + 1)) if drawing.mask is not None else {mark.label for mark in drawing.marks}
-    mask = np.zeros(size, np.uint8) if drawing.mask is None else drawing.mask.copy()
-    for mark in drawing.marks if drawing.mask is None else ():
-        if mark.mask is not None:
-            mask[mark.mask] = mark.label
-    return {label: mask == label for label in sorted(labels - {mark.label for mark in drawing.marks if mark.is_hint})}
+    top = drawing.list_layers(size)[0]
+    return {label: top == label for label in sorted(drawing.find_outlined(classes))}
 
 
 @dataclass(frozen=True)
@@ -82,14 +79,15 @@ class Canvas:
         if len(edit.path) < {"inside": 1, "outside": 1, "brush": 1, "eraser": 1, "box": 2}.get(edit.tool, 0):
             raise DataError(f"The tool {edit.tool} needs a place on the frame.")
         if edit.tool == "accept":
-            return self._accepted(edit)
+            return self._outline(self._layers(edit, edit.seen), set(edit.seen))
         if edit.tool == "clear":
-            drawing = self._without(edit.label)
-        else:
-            drawing = self._prompted(edit) if edit.tool in ("inside", "outside", "box") else self._painted(edit)
-        if drawing is None or drawing.mask is not None or self.own is None:
-            return drawing
-        return replace(drawing, ignored=self.own.find_ignored())
+            return self.own and self._clear(self.own, edit.label)
+        if edit.tool not in ("inside", "outside", "box"):
+            return self._paint(edit)
+        own = self.own or Drawing()
+        covered = pack_layers(_erase(own.covered, edit.label))
+        drawing = replace(self._prompted(edit), covered=tuple(layer for layer in covered if layer.any()))
+        return drawing if drawing.mask is not None else replace(drawing, ignored=own.find_ignored())
 
     def adds_to(self, edit: Edit) -> bool:
         """Whether an edit keeps all that is drawn, even what its author has not seen."""
@@ -106,36 +104,38 @@ class Canvas:
     def _others(self, label: int) -> tuple[Mark, ...]:
         return tuple(mark for mark in self.own.marks if mark.label != label) if self.own else ()
 
-    def _without(self, label: int) -> Drawing | None:
-        marks = tuple(mark for mark in self.own.all_marks() if mark.label != label) if self.own else ()
-        return Drawing(marks) if marks else None
+    def _clear(self, own: Drawing, label: int) -> Drawing | None:
+        """Leave a class unknown, and uncover what lay under it."""
+        others = own.limit_to(range(1, self.classes + 1))
+        others = replace(others, marks=tuple(mark for mark in others.marks if mark.label != label))
+        layers = _erase(own.list_layers(self.size), label)
+        return others.with_layers(layers, others.find_outlined(self.classes)) if others.marks else None
 
-    def _base(self) -> NDArray[np.uint8]:
-        """Return a mask to paint on, with the pixels that the drawing has no class for."""
-        return (self.whole or Drawing()).make_canvas(self.size)
+    def _layers(self, edit: Edit, labels: Iterable[int]) -> list[Array]:
+        """Return the layers of what is drawn, and under them the masks that the page showed of some classes."""
+        drawn = (self.whole or Drawing()).list_layers(self.size)
+        return [*drawn, *(self._shown(edit, label) * np.uint8(label) for label in labels)]
 
-    def _accepted(self, edit: Edit) -> Drawing:
-        mask = self._base()
-        for label, pixels in ({label: self._shown(edit, label) for label in edit.seen} | self._outlines()).items():
-            mask[pixels] = label
-        return Drawing(mask=mask)
+    def _paint(self, edit: Edit) -> Drawing:
+        """Change the outline of one class. The brush covers other classes, and the eraser uncovers them."""
+        layers = self._layers(edit, [edit.label])
+        if edit.tool == "nothing":
+            return self._outline(_erase(layers, edit.label), {edit.label})
+        touched = stroke(edit.path, edit.radius, self.size, self.aspect)
+        if not touched.any():
+            raise DataError("This stroke lies beside the frame.")
+        if edit.tool == "eraser":
+            return self._outline(_erase(layers, edit.label, touched), {edit.label})
+        return self._outline([touched * np.uint8(edit.label), *layers], {edit.label})
 
-    def _painted(self, edit: Edit) -> Drawing:
-        """Outline one class. The frame is drawn once no class is left to the model."""
-        pixels = np.zeros(self.size, bool)
-        if edit.tool != "nothing":
-            covered, before = stroke(edit.path, edit.radius, self.size, self.aspect), self._shown(edit, edit.label)
-            if not covered.any():
-                raise DataError("This stroke lies beside the frame.")
-            pixels = before | covered if edit.tool == "brush" else before & ~covered
-        others = {label: each for label, each in self._outlines().items() if label != edit.label}
-        if len(others) + 1 < self.classes and (self.whole is None or self.whole.mask is None):
-            return Drawing((*self._others(edit.label), Mark(edit.label, mask=pixels if pixels.any() else None)))
-        mask = self._base()
-        for label, each in (*others.items(), (edit.label, pixels)):
-            mask[each] = label
-        marks = self.whole.marks if self.whole else ()
-        return Drawing(tuple(mark for mark in marks if mark.label not in (edit.label, *others)), mask)
+    def _outline(self, layers: list[Array], labels: set[int]) -> Drawing:
+        """Outline some classes as these layers show them. The frame is drawn once no class is left to the model."""
+        whole = self.whole or Drawing()
+        outlined = labels | whole.find_outlined(self.classes)
+        if len(outlined) == self.classes or whole.mask is not None:
+            return replace(whole, mask=layers[0]).with_layers(layers, outlined)
+        own = self.own or Drawing()
+        return own.with_layers(layers, labels | own.find_outlined(self.classes))
 
     def _prompted(self, edit: Edit) -> Drawing:
         """Add a click to the nearest object of the class, or else let it correct the model's mask.
@@ -165,6 +165,11 @@ class Canvas:
             others = (mark for mark in self.whole.marks if mark.label != edit.label)
             return Drawing((*others, *kept, new), self.whole.mask)
         return Drawing((*self._others(edit.label), *kept, new))
+
+
+def _erase(layers: Iterable[Array], label: int, pixels: Pixels | bool = True) -> list[Array]:
+    """Return the layers without a class, everywhere or in some pixels."""
+    return [np.where((layer == label) & pixels, np.uint8(0), layer) for layer in layers]
 
 
 def _gap(mark: Mark, left: float, top: float, right: float, bottom: float) -> float:

@@ -32,12 +32,20 @@ class _View(msgspec.Struct):
     video: int = 0
 
 
-class _NewClass(msgspec.Struct):
-    name: str
+class _ClassChange(msgspec.Struct):
+    name: str = ""
+    revision: int | None = None
 
 
 def application(editor: Editor, token: str) -> ASGIApp:
     """Return the page as an ASGI application, which answers under ``/TOKEN/`` only."""
+
+    def rename_class(change: _ClassChange, label: int) -> None:
+        editor.rename_class(change.name, label, change.revision)
+
+    def delete_class(change: _ClassChange, label: int) -> dict[str, Any]:
+        return editor.delete_class(label, change.revision)
+
     frame = "/api/videos/{video:int}/frames/{frame:int}"
     routes = [
         *(
@@ -51,9 +59,9 @@ def application(editor: Editor, token: str) -> ASGIApp:
         _route("GET", f"{frame}/image", editor.image),
         _route("POST", frame, editor.edit, Edit),
         _route("POST", f"{frame}/segment", editor.segment),
-        _route("POST", "/api/classes", lambda new: editor.add_class(new.name), _NewClass),
-        _route("POST", "/api/classes/{label:int}", lambda new, label: editor.rename_class(new.name, label), _NewClass),
-        _route("POST", "/api/classes/{label:int}/delete", editor.delete_class),
+        _route("POST", "/api/classes", lambda new: editor.add_class(new.name), _ClassChange),
+        _route("POST", "/api/classes/{label:int}", rename_class, _ClassChange),
+        _route("POST", "/api/classes/{label:int}/delete", delete_class, _ClassChange),
         _route("POST", "/api/undo", lambda view: editor.retrace(view.tab, back=True), _View),
         _route("POST", "/api/redo", lambda view: editor.retrace(view.tab, back=False), _View),
         _route("POST", "/api/videos/{video:int}/follow", editor.follow),

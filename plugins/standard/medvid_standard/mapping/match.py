@@ -174,7 +174,13 @@ class Matched:
         for field in TRUTH:
             values = {**getattr(case, field), **{name: truth.get(field) for name, truth in truths.items()}}
             fields[field] = {name: value for name, value in values.items() if value is not None}
-        return replace(case, **fields)
+        if self._masks is None or not case.unknown_classes:
+            return replace(case, **fields)
+        groups = [{place + 1 for place in group.data} for group in self._masks.common]
+        unknown = tuple(number for number, labels in enumerate(groups, 1) if labels.intersection(case.unknown_classes))
+        if len(unknown) == len(groups):
+            return replace(case, **fields, unknown_classes=()).restrict_to(())
+        return replace(case, **fields, unknown_classes=unknown)
 
     def _metrics(self, composed: ResolvedConfig) -> tuple[Sequence[str], list[str]]:
         """Return the metrics, and those of the run that no longer apply; those asked for now must apply."""

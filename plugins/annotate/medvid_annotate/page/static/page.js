@@ -5,7 +5,7 @@ import { Timeline } from "./timeline.js";
 
 const $ = (id) => document.getElementById(id);
 const HINTS = {
-  inside: "Click inside the object, or on what its mask misses. A right click marks what does not belong to it.",
+  inside: "Click inside the object, or on what its mask misses. A right click marks what does not belong to it. In ultrasound, begin with a box.",
   outside: "Click on what does not belong to the object.",
   box: "Drag a box around the object. A box elsewhere marks a second one.",
   brush: "Paint to add to the mask. It then counts as drawn.",
@@ -75,6 +75,8 @@ const loadState = latest(async () => {
   if (offline) complain(null);
   offline = false;
   if (project.job.problem && before && (before.job.running || before.job.turn !== project.job.turn)) complain(project.job.problem);
+  const moved = project.classes.findIndex(({ name }) => name === before?.classes[chosen.label]?.name);
+  if (moved >= 0) chosen.label = moved; // another tab may have deleted a class above it
   chosen.label = Math.max(0, Math.min(chosen.label, project.classes.length - 1)); // another tab may have deleted it
   if (before && (before.revision !== project.revision || before.job.done !== project.job.done || before.job.running !== project.job.running)) loadFrame();
   showProject();
@@ -104,9 +106,12 @@ const segment = latest(async () => {
   if (!shown?.layers.some((layer) => layer.pending)) return;
   segmenting = true;
   showFrame();
+  const turn = edits;
   try {
     await ask(`${pathOf(shown)}/segment`, {});
     await loadFrame();
+  } catch (problem) {
+    if (turn === edits) throw problem; // otherwise it is about marks that have changed since
   } finally {
     segmenting = false;
     showFrame();
@@ -132,7 +137,7 @@ function mayEdit(tool) {
   if (playing) return pause(), false;
   if (!project.classes.length) return complain("Name a class first, such as nodule."), $("class-name").focus(), false;
   const prompting = (segmenting && shown?.layers[chosen.label]?.pending) || stage.waiting.some((each) => !paints(each.tool));
-  if (paints(tool) && prompting) return complain("The model is still making this mask. Paint on it once it shows."), false;
+  if ((paints(tool) || tool === "accept") && prompting) return complain("The model is still making this mask. Go on once it shows."), false;
   return shown !== null;
 }
 
@@ -229,7 +234,7 @@ function showFrame() {
   const [title, note] = ORIGINS[origin], [chip, words, more] = $("origin").children, doubt = origin === "model" && shown.doubt;
   chip.className = doubt ? "doubtful" : origin;
   say(words, layer?.runs?.length === 1 ? `${title}: nothing here` : title);
-  say(more, doubt ? `Doubtful: ${doubt}.` : origin === "drawn" && !shown.complete ? "Other classes are left to the model until you accept the frame." : note);
+  say(more, doubt ? `Doubtful: ${doubt}.` : origin === "drawn" && !shown.complete ? "Other classes are left to the model until you accept the frame." : layer?.pending ? "" : note);
   $("accept").disabled = !shown?.layers.some((each) => each.runs) || shown.complete || shown.layers.some((each) => each.pending);
   $("nothing").disabled = !shown || !label;
   $("clear").disabled = !layer?.own;
@@ -289,13 +294,15 @@ function confirmed({ title, consequence, verb, text }, work) {
 
 function renameClass(label) {
   const { name } = project.classes[label];
+  const { revision } = project;
   confirmed({ title: `Rename ${name}`, consequence: "The new name holds for all videos. If it is a class of your own files, the two become one.", verb: "Rename", text: name },
-    (name) => ask(`classes/${label + 1}`, { name }));
+    (name) => ask(`classes/${label + 1}`, { name, revision }));
 }
 
 function deleteClass(label) {
-  const consequence = "Its marks and masks go from all videos, and Undo cannot bring them back. A copy of your drawings stays in the output folder.";
-  confirmed({ title: `Delete ${project.classes[label].name}?`, consequence, verb: "Delete" }, () => ask(`classes/${label + 1}/delete`, {}));
+  const { revision } = project;
+  const consequence = "Its marks and masks go from all videos, and Undo cannot bring them back. The other classes stay whole. A copy of your drawings stays in the output folder.";
+  confirmed({ title: `Delete ${project.classes[label].name}?`, consequence, verb: "Delete" }, () => ask(`classes/${label + 1}/delete`, { revision }));
 }
 
 function discardProposal(video) {
@@ -308,7 +315,7 @@ const CLICKS = {
   "zoom-in": () => stage.zoom(1.5), "zoom-out": () => stage.zoom(1 / 1.5), fit: () => stage.zoom(0),
   undo: () => retrace("undo"), redo: () => retrace("redo"),
   back: () => step(-1), forth: () => step(1), play: () => (playing ? pause() : play()),
-  accept: () => mayEdit() && edit({ tool: "accept" }),
+  accept: () => mayEdit("accept") && edit({ tool: "accept" }),
   nothing: () => mayEdit() && edit({ tool: "nothing" }),
   clear: () => mayEdit() && edit({ tool: "clear" }),
   follow: (_, { video } = chosen) => change(() => ask(`videos/${video}/follow`, {})),
