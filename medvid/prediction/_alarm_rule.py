@@ -53,8 +53,8 @@ class AlarmRule:
         rule = f"A score above {self.threshold:.4g} raises an alarm."
         if not self.is_armed:
             rule = (
-                f"No alarm is raised, because {UNSUPPORTED}. To choose a threshold, run medvid-run calibrate RUN "
-                f"--threshold SCORE. Evaluations score the threshold {self.threshold:.4g}."
+                f"No alarm is raised, because {UNSUPPORTED}. Predictions list the most unusual moments instead. For "
+                f"alarms, run medvid-run calibrate RUN --threshold SCORE. Evaluations use {self.threshold:.4g}."
             )
         if self.false_alarms_per_hour >= 3600:  # alarms cannot follow each other faster
             return f"{rule} Too little normal video of a known frame rate was left out to say how often it is false."

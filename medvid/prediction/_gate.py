@@ -21,6 +21,7 @@ from medvid_core.tasks import ends, task_of
 
 IMPOSSIBLE = "the value is impossible"
 _TRAINING_MEAN = "the network has proved no gain, and every video would get the training mean"
+_PRIOR = "the model has learnt nothing about it, and every video would get the same answer"
 _LAST_VALUE = "the forecast would only repeat the last measurement"
 
 
@@ -31,7 +32,7 @@ def find_constants(model: nn.Module) -> dict[str, str]:
 
 
 def _list_constants(info: ModelInfo) -> dict[str, str]:
-    constants = {}
+    constants = dict.fromkeys(info.constants, _PRIOR)
     for output in info.outputs:
         fit = info.shrinkage.get(output.name)
         if fit and "forecast" not in fit:

@@ -293,7 +293,7 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
 
 
 def _find_moments(case: ScoredCase, output: str, clock: FrameClock) -> Iterator[Segment]:
-    """Yield the seconds around the highest peaks of an anomaly's scores, the highest first."""
+    """Yield the second around each of the highest peaks of an anomaly's scores, the highest first."""
     scores = case.predicted[output].copy()
     times_s = clock.assumed_seconds[:-1]
     for _ in range(_MOST_MOMENTS):
@@ -301,7 +301,7 @@ def _find_moments(case: ScoredCase, output: str, clock: FrameClock) -> Iterator[
             return
         frame = int(np.nanargmax(scores))
         distances_s = np.abs(times_s - times_s[frame])
-        near = np.flatnonzero(distances_s < HOLD_S)
+        near = np.flatnonzero(distances_s < HOLD_S / 2)
         segment = clock.make_segment("unusual", slice(near[0], near[-1] + 1))
         peak = _locate_peak(case, output, clock, frame)
         yield replace(segment, confidence=None, peak=peak, score=float(f"{scores[frame]:.4g}"))

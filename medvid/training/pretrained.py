@@ -100,7 +100,7 @@ def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> Mo
     config, kept = composed.config, {"pictures", "form", "alarms", "alarm_curves", *OF_ANSWERS}
     outputs = ours.outputs
     if [(o.name, o.classes) for o in theirs.outputs] == [(o.name, o.classes) for o in ours.outputs]:
-        kept |= {"shrinkage", "class_weights"}
+        kept |= {"shrinkage", "class_weights", "constants"}
         outputs = theirs.outputs  # numbers keep their centre, their scale and their baseline
         if ours.pooling and theirs.pooling and config.study == StudyConfig():
             kept |= {"pooling", "calibration"}

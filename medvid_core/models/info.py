@@ -41,6 +41,7 @@ OF_TRAINING = (
     "alarm_curves",
     "lesions",
     "agreement",
+    "constants",
     "class_weights",
     *OF_ANSWERS,
 )
@@ -153,6 +154,7 @@ class ModelInfo:
             ``most_patients`` are those of an earlier, larger check.
         class_weights: by output, the factors by which training has raised the odds of its classes or labels. Reported
             probabilities are corrected for them, and decisions are not; see `ScoredCase.get_weighted`.
+        constants: the outputs, or labels as ``OUTPUT/LABEL``, whose probabilities have come to ignore the video.
         added_settings: the dotted keys that its file lacked, and that have the defaults of release 0.8.0.
     """
 
@@ -187,6 +189,7 @@ class ModelInfo:
     lesions: Mapping[str, float] = field(default_factory=dict, kw_only=True)
     shrinkage: Mapping[str, Any] = field(default_factory=dict, kw_only=True)
     agreement: Mapping[str, Mapping[str, float]] = field(default_factory=dict, kw_only=True)
+    constants: tuple[str, ...] = field(default=(), kw_only=True)
     added_settings: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
     class_weights: Mapping[str, tuple[float, ...]] = field(default_factory=dict, kw_only=True)
 

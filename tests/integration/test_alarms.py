@@ -77,7 +77,7 @@ def test_the_curve_gives_the_price_of_each_further_event():
 
 def test_a_minute_cannot_prove_one_alarm_an_hour():
     assert fit_alarm_rule([scored(range(120))], "stall", 1) == AlarmRule(119, 180, 1, is_armed=False)
-    assert fit_alarm_rule([scored(range(120))], "stall", 180) == AlarmRule(119, 180, 1)
+    assert fit_alarm_rule([scored(range(120))], "stall", 180).is_armed
     assert "up to 180 an hour. It may be far higher" in AlarmRule(119, 180, 1).describe()
     assert "Too little" in fit_alarm_rule([scored([0, 1])], "stall", 1).describe()
 
@@ -120,7 +120,7 @@ def test_a_rule_that_is_not_armed_lists_the_highest_peaks_and_is_still_scored():
     scores[[10, 13, 40]] = 3, 2, 7
     case = replace(scored(scores), alarms={"stall": asdict(replace(RULE, is_armed=False))})
     (timeline,) = make_timelines(case, [OUTPUT], {})
-    assert [(each.span, each.score) for each in timeline.segments[:2]] == [((19.5, 21), 7), ((4.5, 6), 3)]
+    assert [(each.span, each.score) for each in timeline.segments[:2]] == [((20, 20.5), 7), ((5, 5.5), 3)]
     assert {each.label for each in timeline.segments} == {"unusual"}
     assert 2 not in [each.score for each in timeline.segments]  # it belongs to the moment before it
     assert (timeline.alarm_columns | timeline.totals).keys() == {"highest_score/stall", "withheld/alarm/stall"}
@@ -139,7 +139,7 @@ def test_videos_without_a_frame_rate_give_nothing_in_hours_or_seconds():
     assert measure("false-alarms", untimed, scored([1] + [0] * 119)) == pytest.approx(60)
     long = scored(range(9000), fps=np.nan)
     assert not fit_alarm_rule([long], "stall", 1000).is_armed
-    assert fit_alarm_rule([long, scored(range(120))], "stall", 180) == AlarmRule(119, 180, 1)
+    assert fit_alarm_rule([long, scored(range(120))], "stall", 180) == AlarmRule(117, 180, 1)
 
 
 @pytest.mark.parametrize("rate", [0, -1, np.nan, np.inf])

@@ -1,5 +1,7 @@
 """Numbers are shrunk towards their baseline, and forecasts are for visits that have not happened."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
@@ -20,6 +22,7 @@ from medvid_standard.baselines.trivial import list_courses
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets._manifest.manifest_config import ManifestConfig
 from medvid_standard.stats._forecasting import Forecaster
+from medvid_standard.tools.explain.explain import explain
 
 QUICK = {"preset": "tiny", "train.max_steps": 1, "train.workers": 0, "evaluate.overlays": 0, "train.shrink": True}
 QUICK |= {"clip.size": [32, 32], "clip.frames": 4}
@@ -144,7 +147,13 @@ def test_a_planned_forecast(tmp_path):
     report = (tmp_path / "run" / "report.html").read_text()
     assert all(words in report for words in ("next_size starts from", "held the true value", "the model reaches"))
     table, out = write_table(tmp_path / "new", [*EYES[:2], ",a,2021-03-01,,"]), tmp_path / "out"
-    medvid.predict(run, table, out, settings=["dataset.horizon=2years"], video=False)
+    medvid.predict(run, table, tmp_path / "carried", settings=["dataset.horizon=2years"], video=False)
+    for row in read_rows(tmp_path / "carried" / "predictions.csv"):
+        assert [row[f"{kind}/next_size"] for kind in ("lower", "predicted", "upper")] == [""] * 3
+        assert "last measurement" in row["withheld/next_size"]
+    shrinkage = {"next_size": {**model.medvid.shrinkage["next_size"], "shares": [0.5]}}
+    model.medvid = replace(model.medvid, shrinkage=shrinkage)
+    medvid.predict(model, table, out, settings=["dataset.progression=size", "dataset.horizon=2years"], video=False)
     near, far = read_rows(out / "predictions.csv")
     low, value, high, last = (float(near[f"{kind}/next_size"]) for kind in ("lower", "predicted", "upper", "last"))
     assert low < value < high
@@ -173,6 +182,8 @@ def test_the_model_file_holds_the_share(tmp_path):
     model = medvid.load_model(run)
     assert model(torch.randn(1, 4, 3, 32, 32))["size"].item() == pytest.approx(model.medvid.outputs[0].center[0])
     assert "size is withheld" in medvid.Predictor.load(run).cautions()[0]
+    with pytest.raises(ConfigError, match="no answer to explain"):
+        explain(run.path, table.parent / "0.png", tmp_path / "explained")
     settings |= {"train.max_steps": 0, "train.shrink": False}
     undone = medvid.train("cnn-gru", table, settings, weights=tmp_path / "run", out=tmp_path / "undone")
     assert not medvid.load_model(undone).medvid.shrinkage

@@ -40,6 +40,7 @@ UNCHANGED = (
     "shrinkage",
     "class_weights",
     "agreement",
+    "constants",
 )
 """Fields of `ModelInfo` that leave as they are, besides its `clip_settings`."""
 

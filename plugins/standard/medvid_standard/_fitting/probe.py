@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import compress
 from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
+from medvid.prediction import name_answers
 from medvid_core.arrays import Floats
 from medvid_core.data import Case
 from medvid_core.errors import DataError, counted
 from medvid_core.inference import predict_case, with_truth
 from medvid_core.metrics import ScoredCase
+from medvid_core.models import describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_core.training import Session
@@ -62,6 +65,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> LeftOut:
     refits, shrinks = session.config.train.refit_probe, session.config.train.shrink
     validation = _read(probe, session, "val") if session.state.step or refits or shrinks else []
     shares, left_out = [], {}
+    constants: list[str] = []
     for output, line in zip(probe.outputs, cast("Sequence[Line]", probe.lines), strict=True):
         known = [seen for seen in training if output.name in seen.case.targets]
         judges = [seen for seen in validation if output.name in seen.case.targets]
@@ -81,7 +85,11 @@ def fit_probe(probe: LinearProbe, session: Session) -> LeftOut:
         line.weight.copy_(torch.tensor(factor * fit.weight))
         line.bias.copy_(torch.tensor(factor * fit.bias))
         line.share.fill_(share)
+        if not share:
+            constants += compress(name_answers(output), fit.are_constant)
         session.note(f"{output.name}: {said}; {verdict}", "detail")
+    network: Any = session.network
+    network.medvid = replace(describe(network), constants=tuple(constants))
     session.run.update(
         caveat="" if probe.uses_network else PROBE_ALONE, fitted_on_validation=refits, motion_shares=shares
     )
@@ -145,7 +153,8 @@ def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, s
         left_out = np.hstack(
             [np.full((len(x), 1), np.nan) if part.left_out is None else part.left_out for part in parts]
         )
-        fit = Fit(weight, bias, np.sum([part.losses for part in parts], 0), left_out)
+        are_constant = tuple(all(part.are_constant) for part in parts)
+        fit = Fit(weight, bias, np.sum([part.losses for part in parts], 0), left_out, are_constant)
     else:
         fit = fit_simplest(x, width, truth, graded=truth.link == "sigmoid")
     reads = "mean features and their changes" if fit.weight[:, width:].any() else "mean features"
@@ -164,13 +173,13 @@ def _fit_one(x: Floats, width: int, truth: Truth) -> Fit:
     known = ~np.isnan(truth.values[:, 0])
     if len(set(truth.patients[known])) < 2:
         constant = fit_scales(np.zeros((len(x), 1, 1)), truth, intercept=True)
-        return Fit(np.zeros((1, x.shape[1])), constant.intercept, constant.losses)
+        return Fit(np.zeros((1, x.shape[1])), constant.intercept, constant.losses, are_constant=(True,))
     own = Truth(truth.values[known], truth.patients[known], truth.weights[known], truth.link)
     fit, losses = fit_simplest(x[known], width, own), np.zeros(len(x))
     losses[known] = fit.losses
     left_out = np.full((len(x), 1), np.nan)
     left_out[known] = fit.left_out
-    return Fit(fit.weight, fit.bias, losses, left_out)
+    return Fit(fit.weight, fit.bias, losses, left_out, fit.are_constant)
 
 
 def _add_network(output: OutputSpec, fit: Fit, judges: Sequence[Seen], is_trained: bool) -> tuple[float, float, str]:

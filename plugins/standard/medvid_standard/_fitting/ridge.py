@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from medvid_core.arrays import Floats
-from medvid_standard._fitting.scales import Patients, Truth, fit_scales
+from medvid_standard._fitting.scales import LEAST, Patients, Truth, fit_scales
 
 STRENGTHS = np.logspace(2, -4, 13)
 """The penalties that are tried, per standardised feature: from hardly any fit to hardly any penalty."""
@@ -28,12 +28,14 @@ class Fit:
         bias: [K].
         losses: of each case while its patient was left out, [N].
         left_out: the answers that gave these losses, [N,K]; None if they were not kept.
+        are_constant: for each part that was fitted by itself, whether those patients gave its features no weight.
     """
 
     weight: Floats
     bias: Floats
     losses: Floats
     left_out: Floats | None = None
+    are_constant: tuple[bool, ...] = (False,)
 
 
 def ridge_path(x: Floats, y: Floats, weights: Floats, patients: Patients) -> Iterator[tuple[Floats, Floats, Floats]]:
@@ -83,7 +85,8 @@ def fit_ridge(x: Floats, truth: Truth, graded: bool = False) -> Fit:
             factor, shift = float(scales.factors[0]), scales.intercept
         weight = np.broadcast_to(factor * coefficients.T / spread, (len(shift), x.shape[1]))
         losses = truth.errors(factor * left_out + shift)[0]
-        fits.append(Fit(weight, factor * intercept + shift - weight @ centre, losses, factor * left_out + shift))
+        bias = factor * intercept + shift - weight @ centre
+        fits.append(Fit(weight, bias, losses, factor * left_out + shift, are_constant=(factor <= LEAST,)))
     return min(fits, key=lambda fit: float(fit.losses.sum()))
 
 

@@ -1,4 +1,7 @@
-"""Metrics of the alarms that a prediction raises. They are undefined for a model without a threshold."""
+"""Metrics of the alarms that a prediction raises. They are undefined for a model without a threshold.
+
+A video without a frame rate adds nothing to those in hours or seconds.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation import find_normal_time
+from medvid.evaluation import find_normal_time, is_timed
 from medvid.prediction import AlarmRule
 from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase
@@ -42,6 +45,8 @@ def _count_alarms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | None =
         "false-alarm-time": (normal_s[is_on].sum(), normal_s.sum()),
         "alarm-delay": (sum(delays_s), len(delays_s)),
     }
+    if not is_timed(case, output.name):
+        fractions |= {"false-alarms": (0, 0), "alarm-delay": (0, 0)}
     return np.array([fractions[ratio] for ratio in _RATIOS])
 
 
@@ -54,7 +59,8 @@ def trace_alarms(cases: Sequence[ScoredCase], output: OutputSpec) -> Floats:
     for threshold in np.quantile(scores, 1 - np.geomspace(1 / len(scores), 0.9, 60)):
         rule = AlarmRule(float(f"{threshold:.4g}"), np.nan, np.nan)  # as a user would type it
         counts = np.sum([_count_alarms(case, output, rule) for case in cases], axis=0)[:3]
-        if counts[:, 1].all() and (ratios := counts[:, 0] / counts[:, 1])[0] > (points[-1][1] if points else 0):
+        ratios = counts[:, 0] / np.where(counts[:, 1], counts[:, 1], np.nan)
+        if counts[2, 1] and ratios[0] > (points[-1][1] if points else 0):
             points.append(np.append(rule.threshold, ratios))
     return np.reshape(points, (-1, 4))
 

@@ -179,11 +179,10 @@ def _show_alarms(output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
         return ""
     own_rate, own_found = (metric((output,)).of_output(cases, output)[""] for metric in (FalseAlarms, EventsFound))
     rates = np.maximum.accumulate(points[:, 2])  # at low thresholds, false alarms merge and so seem fewer
-    curve = figures.plot_froc(
-        rates, points[:, 1], (own_rate, own_found), ("false alarms an hour", "share of events found")
-    )
+    units = ("false alarms an hour", "share of events found")
+    curve = figures.plot_froc(rates, points[:, 1], (own_rate, own_found), units) if np.isfinite(own_rate) else ""
     rows = [
-        [f"{threshold:g}", f"{found:.0%}", f"{rate:.1f}", f"{time:.1%}"]
+        [f"{threshold:g}", f"{found:.0%}", number(rate, 1), f"{time:.1%}"]
         for threshold, found, rate, time in points[figures.few(len(points), 10)]
     ]
     table = text_table(["threshold", "events found", "false alarms an hour", "normal time under alarm"], rows)

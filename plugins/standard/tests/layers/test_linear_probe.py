@@ -55,6 +55,15 @@ def test_features_that_only_tell_patients_apart_give_no_confidence():
     assert np.abs(new - 0.5).mean() < 0.1
 
 
+@pytest.mark.parametrize(("signal", "is_constant"), [(0, True), (5, False)])
+def test_a_fit_knows_when_only_its_bias_answers(signal, is_constant):
+    labels = np.arange(20) % 2
+    x = (np.arange(20) // 2 + signal * 10 * labels)[:, None].astype(float)
+    fit = fit_ridge(x, Truth.of(LABEL, labels, np.arange(20).astype(str), balanced=True))
+    assert fit.are_constant == (is_constant,)
+    assert (np.ptp(x @ fit.weight.T, axis=0).max() < 0.01) == is_constant
+
+
 @pytest.mark.parametrize("task", ["classification", "ordinal", "multilabel", "regression"])
 @pytest.mark.parametrize("column", [0, 9])
 def test_every_task_is_learnt_and_further_features_only_if_they_help(task, column):

@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from medvid.prediction import Predictor, note_adapted, unlike_training
+from medvid.prediction import Predictor, find_constants, name_answers, note_adapted, unlike_training
 from medvid.settings import check_words
 from medvid_core.data import Adaptation, Case, collate, resize_affine, to_device
 from medvid_core.errors import ConfigError, did_you_mean, quoted
@@ -128,6 +128,9 @@ def explain(
     predictor = _one_model(model_or_run)
     info, progress = predictor.info, predictor.progress
     chosen = explained_output(info, output)
+    constants = find_constants(predictor.model)
+    if constants.keys() >= set(name_answers(chosen)):
+        raise ConfigError(f"{chosen.name} has no answer to explain, because {constants[name_answers(chosen)[0]]}.")
     if wanted == "" and chosen.task == "regression" and len(chosen.classes) > 1:
         raise ConfigError(
             f"Output {chosen.name!r} has several numbers: say which with --class ({', '.join(chosen.classes)})."
