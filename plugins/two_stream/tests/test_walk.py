@@ -1,6 +1,7 @@
 """Steps and measurements from the joints of a phantom, whose true values are known."""
 
 import importlib.util
+import re
 from pathlib import Path
 
 import numpy as np
@@ -199,11 +200,11 @@ def test_a_freeze_after_the_first_step_or_before_the_last_is_a_stop(start_s):
     assert np.ravel(analyse(joints, times_s).stops_s) == pytest.approx([start_s, start_s + 5], abs=0.3)
 
 
-def step_to(times_s, passing, swing):
-    """Return the joints of 75 steps a minute, whose right foot lands only ``passing`` heights beyond the left."""
+def step_to(times_s, passing, swing, cadence=75):
+    """Return the joints of a walker whose right foot lands only ``passing`` heights beyond the left."""
     joints = walkers.stand(len(times_s))
     joints[:, 9::2, :2] = joints[:, 10::2, :2]
-    cycles, phases = np.divmod(times_s[:, None] / 1.6 - [0, 0.5], 1)
+    cycles, phases = np.divmod(times_s[:, None] * cadence / 120 - [0, 0.5], 1)
     swung = np.clip(phases / swing, 0, 1)
     ahead = 0.25 * (cycles + (1 - np.cos(np.pi * swung)) / 2) + [0, passing]
     ahead -= ahead.mean(1, keepdims=True)
@@ -213,23 +214,56 @@ def step_to(times_s, passing, swing):
     return joints
 
 
-@pytest.mark.parametrize("heading_deg", [90, -70, 45])
 @pytest.mark.parametrize("swing", [0.3, 0.45])
 @pytest.mark.parametrize("passing", [-0.06, 0, 0.04, 0.07, 0.1, 0.125])
-def test_a_step_to_gait_is_counted_rightly_or_gets_a_caution(passing, swing, heading_deg):
-    joints = walkers.film(step_to(TIMES_S, passing, swing), heading_deg)
-    found = measure(analyse(joints + np.random.default_rng(0).normal(0, 1, joints.shape)))
+@pytest.mark.parametrize(("true_cadence", "heading_deg"), [(50, 90), (50, 45), (75, -70), (75, 45), (115, 90)])
+def test_a_step_to_gait_gets_its_cadence_or_none(passing, swing, heading_deg, true_cadence):
+    times_s = np.arange(0, 12, 1 / 30)
+    joints = walkers.film(step_to(times_s, passing, swing, true_cadence), heading_deg)
+    walk = analyse(joints + np.random.default_rng(0).normal(0, 1, joints.shape), times_s)
+    found = measure(walk)
     steps, cadence = found.values[:2]
-    is_right = cadence.value == pytest.approx(75, rel=0.05)
-    assert steps.caution == cadence.caution
-    assert ("step-to gait" in cadence.caution) != is_right
-    assert sum("step-to gait" in sentence for sentence in found.sentences) != is_right
+    assert not explain_no_walk(walk)  # the gait still gets its class
+    if cadence.withheld:
+        assert passing < 0.125 or heading_deg == 45  # seen obliquely, even steps are so short that some are missed
+        assert "step-to gait" in cadence.withheld
+        assert steps.withheld == cadence.withheld
+        assert not [column for column in found.columns if column.startswith(("step", "cadence"))]
+    else:
+        assert cadence.value == pytest.approx(true_cadence, rel=0.05)
+    assert all(step.duration_s < 0.9 * 120 / true_cadence for step in found.events)
+
+
+def test_legs_that_the_network_names_by_their_place_keep_their_cadence():
+    joints = walkers.film(walkers.stride(TIMES_S))
+    is_behind = joints[:, 11, 0] < joints[:, 12, 0]
+    joints[is_behind, 9::2], joints[is_behind, 10::2] = joints[is_behind, 10::2], joints[is_behind, 9::2]
+    cadence = measure(analyse(joints)).values[1]
+    assert (cadence.value, cadence.caution) == (pytest.approx(120 / 1.1, rel=0.02), "")
+
+
+def test_one_merged_step_of_many_is_left_out():
+    times_s = np.arange(0, 15, 1 / 30)
+    joints = walkers.film(walkers.stride(times_s))
+    hidden = (joints[:, 11, 0] < joints[:, 12, 0]) & (abs(times_s - 7.45) < 0.55)
+    joints[hidden, 9::2] = joints[hidden, 10::2] = (joints[hidden, 9::2] + joints[hidden, 10::2]) / 2
+    found = measure(analyse(joints, times_s))
+    assert found.columns["cadence_steps_min"] == pytest.approx(120 / 1.1, rel=0.01)
+    assert {step.bout for step in found.events} == {1, 2}
+    assert [step.duration_s for step in found.events] == pytest.approx([0.55] * len(found.events), abs=0.05)
+
+
+def test_without_a_frame_rate_a_stop_is_given_in_frames():
+    times_s, joints, _ = retime([0.6] * 9, (3, 4))
+    (finding,) = measure_walk(analyse(joints, times_s), range(len(times_s)), is_timed=False).findings
+    start, end = re.fullmatch(r"The person stops from frame (\d+) to (\d+)\.", finding).groups()
+    assert (int(start), int(end)) == pytest.approx((90, 210), abs=9)
 
 
 def test_steps_that_are_hidden_are_said():
     joints = walkers.film(walkers.stride(TIMES_S))
     joints[abs(TIMES_S - 4) < 0.25] = np.nan
-    assert sum("the person is hidden" in finding for finding in measure(analyse(joints)).findings) == 1
+    assert sum("The person is hidden" in finding for finding in measure(analyse(joints)).findings) == 1
 
 
 @pytest.mark.parametrize("heading_deg", [90, -90])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
@@ -36,10 +36,13 @@ _BLANKS = {
 COLUMNS = tuple(value.column for value in _BLANKS.values())
 """The columns that every table has."""
 
+_TIMES = tuple(name for name in _BLANKS if name.startswith(("cadence", "step_time")))
 _CLEAR = 0.85  # the mean visibility of a knee; below it, networks draw the far leg too much like the near one
 _FEWEST_FOR_VARIATION = 4  # steps of a side
 
 _NO_STEP = "no whole step is seen"
+_NO_RATE = "the frame rate is unknown"
+_MERGED = "one foot seems only to catch up with the other (a step-to gait), so two steps are taken for one"
 _NO_SIDE_VIEW = "the walk is not seen from the side"
 _NO_SIDES = "the legs cannot be told apart"
 _UNPROVEN = "No angle of this method has been compared with a real reference, such as motion capture."
@@ -71,46 +74,62 @@ def explain_no_walk(walk: Walk) -> str:
     return f"Too few steps: {FEWEST_STEPS} whole ones in straight walking are needed, and it shows {walk.steps}."
 
 
+@dataclass(frozen=True)
+class Clock:
+    """The times of the analysed frames, and their numbers. Unless it ``is_timed``, the frame rate is only assumed."""
+
+    times_s: Array
+    frames: Sequence[int]
+    is_timed: bool
+
+    def find_frames(self, times_s: Iterable[float]) -> list[int]:
+        """Return the frames of the recording that are nearest to these times."""
+        return [round(float(np.interp(time_s, self.times_s, self.frames))) for time_s in times_s]
+
+    def describe(self, span_s: Iterable[float]) -> str:
+        """Return a start and an end in words: in seconds if the recording states them, and else in frames."""
+        if self.is_timed:
+            return "from {:.1f} to {:.1f} s".format(*span_s)
+        return "from frame {} to {}".format(*self.find_frames(span_s))
+
+
 def measure_walk(walk: Walk, frames: Sequence[int], is_timed: bool = True) -> Measurements:
     """Measure a walk in these frames of its recording. Unless it ``is_timed``, the frame rate is only assumed."""
     count = replace(_BLANKS["steps"], value=walk.steps)
     if not walk.steps:
         withheld = [_withhold(name, _NO_STEP) for name in _BLANKS if name != "steps"]
         return Measurements([count, *withheld], findings=[f"Nothing is measured, because {_NO_STEP}."])
-    caution = _warn_of_missed_steps(walk)
-    values = [replace(value, caution=caution) for value in (count, *_measure_times(walk, is_timed))]
+    if any(bout.is_merged.any() for bout in walk.bouts):
+        values = [_withhold(name, _MERGED) for name in ("steps", *_TIMES)]
+    elif is_timed:
+        values = [count, *_measure_times(walk)]
+    else:
+        values = [count, *(_withhold(name, _NO_RATE) for name in _TIMES)]
     values += [*_measure_trunk(walk), *_measure_knees(walk), Value("stops", len(walk.stops_s))]
-    findings = [f"The person stops from {start_s:.1f} to {end_s:.1f} s." for start_s, end_s in walk.stops_s]
+    clock = Clock(walk.times_s, frames, is_timed)
+    findings = [f"The person stops {clock.describe(stop_s)}." for stop_s in walk.stops_s]
     for before, after in itertools.pairwise(walk.bouts):
         between_s = before.strikes_s[-1], after.strikes_s[0]
         if Activity.UNSEEN in itertools.compress(walk.activities, select_frames(walk, between_s)):
-            findings.append("From {:.1f} to {:.1f} s, the person is hidden, and no step counts.".format(*between_s))
-    if not all(bout.knows_sides for bout in walk.bouts):
+            findings.append(f"The person is hidden {clock.describe(between_s)}, and no step counts there.")
+    if not all(bout.knows_sides or bout.is_merged.any() for bout in walk.bouts):
         findings.append("Where the legs cannot be told apart, no step counts for a side.")
-    return Measurements(values, list(_list_steps(walk, frames, is_timed)), findings)
+    return Measurements(values, list(_list_steps(walk, clock)), findings)
 
 
-def _warn_of_missed_steps(walk: Walk) -> str:
-    if not (doubtful := sum(bout.doubtful_steps for bout in walk.bouts)):
-        return ""
-    return (
-        f"In {doubtful} of {counted(walk.steps, 'step')}, the same foot seems to lead again. If the other foot only "
-        "catches up with it (a step-to gait), two steps are taken for one, and the cadence is too low. Check the video."
-    )
-
-
-def _list_steps(walk: Walk, frames: Sequence[int], is_timed: bool) -> Iterator[Step]:
+def _list_steps(walk: Walk, clock: Clock) -> Iterator[Step]:
     for number, bout in enumerate(walk.bouts, 1):
-        for side, strikes_s in zip(bout.sides[1:], itertools.pairwise(bout.strikes_s.round(3).tolist()), strict=True):
-            start_frame, end_frame = np.interp(strikes_s, walk.times_s, frames).round().astype(int).tolist()
+        steps = zip(bout.sides[1:], itertools.pairwise(bout.strikes_s.round(3).tolist()), strict=True)
+        for side, strikes_s in itertools.compress(steps, ~bout.is_merged):
+            start_frame, end_frame = clock.find_frames(strikes_s)
             yield Step(
                 label=SIDES[side] if bout.knows_sides else "unknown",
                 start_frame=start_frame,
                 end_frame=end_frame,
                 bout=number,
-                start_s=strikes_s[0] if is_timed else None,
-                end_s=strikes_s[1] if is_timed else None,
-                duration_s=round(strikes_s[1] - strikes_s[0], 3) if is_timed else None,
+                start_s=strikes_s[0] if clock.is_timed else None,
+                end_s=strikes_s[1] if clock.is_timed else None,
+                duration_s=round(strikes_s[1] - strikes_s[0], 3) if clock.is_timed else None,
             )
 
 
@@ -133,11 +152,7 @@ def _add_spread(mean: Value, samples: Sequence[float], noun: str) -> list[Value]
     return [replace(mean, remark=f"({', '.join(filter(None, parts))})"), *more]
 
 
-def _measure_times(walk: Walk, is_timed: bool) -> Iterator[Value]:
-    if not is_timed:
-        names = (name for name in _BLANKS if name.startswith(("cadence", "step_time")))
-        yield from (_withhold(name, "the frame rate is unknown") for name in names)
-        return
+def _measure_times(walk: Walk) -> Iterator[Value]:
     yield from _measure_cadence(walk)
     bouts = [bout for bout in walk.bouts if bout.knows_sides]
     times_s = {

@@ -30,6 +30,8 @@ _LATERAL_DEG = 65  # from this heading on, perspective reduces an angle by less 
 _LEAST_AGREEMENT = 0.7  # the share of the time in which the pose network must name the legs as `Bout.sides` does
 _LONGEST_GAP_S = 0.3
 _SHORTEST_STEP_S = 0.25  # quicker steps do not pass the filter against jitter
+_SHORTEST_PAIR_S = 0.85  # of two steps in a step-to gait; single steps of healthy people take up to 0.7 s
+_FEW_MERGED = 0.1  # so small a share of the steps is a slip of the network, and says nothing about the gait
 _SLIP_S = 0.15  # by how much a heel strike of a small or blurred person may be misplaced
 _MARGIN_S = 0.06  # nearer to the first or the last pose, a peak may be cut off
 _LEAST_SWING = 0.06  # of the height: how far the ankles must part in a step
@@ -58,8 +60,8 @@ class Bout:
         sides: 0 for each strike of the left heel, and 1 for the right one.
         cadence: steps a minute.
         knows_sides: whether the left leg can be told from the right one.
-        doubtful_steps: in how many steps the same foot is ahead at both ends. Either the other foot has only caught up,
-            and its step is missing, or the network has exchanged the legs. The joints look alike in both cases.
+        is_merged: for each step, whether it is probably two. The same foot is ahead at both of its ends, so the other
+            one has only caught up. In a step that is too short to hold two, the network has exchanged the legs instead.
         heading_deg: 90 if the person faces the right of the picture, -90 the left, and 0 the camera or away from it.
         slope_deg: by how much the path is turned clockwise in the picture; None if it does not show that.
     """
@@ -68,7 +70,7 @@ class Bout:
     sides: Array
     cadence: float
     knows_sides: bool
-    doubtful_steps: int
+    is_merged: Array
     heading_deg: float
     slope_deg: float | None
 
@@ -176,7 +178,7 @@ class _Body:
         return smooth(self.times_s, values, self.grid_s)
 
     def find_bouts(self) -> Iterator[Bout]:
-        """Yield the bouts of each stretch without a turn. Only a stop ends one before that, however long a step is."""
+        """Yield the bouts of each stretch without a turn. A stop or a lost heel strike ends one, but no long step."""
         for (stretch,) in ndimage.find_objects(ndimage.label(~self.is_turning & ~self.is_sitting)[0]):
             heading_deg = float(np.median(self.heading_deg[stretch]))
             lead = self._measure_lead(heading_deg)
@@ -184,7 +186,11 @@ class _Body:
             peaks = peaks[(stretch.start <= peaks) & (peaks < stretch.stop)]
             middles = [(rest.start + rest.stop) // 2 for rest in self.rests]
             strikes = self._place_strikes(peaks, lead, heading_deg)
-            for some in np.split(strikes, np.searchsorted(strikes, middles)):
+            is_merged = self._find_merged_steps(strikes, lead)
+            cuts = np.searchsorted(strikes, middles).tolist()
+            if is_merged.sum() <= _FEW_MERGED * len(is_merged):
+                cuts += (np.flatnonzero(is_merged) + 1).tolist()
+            for some in np.split(strikes, sorted(cuts)):
                 if len(some) > 1:
                     yield self._make_bout(some, lead, heading_deg)
 
@@ -211,6 +217,11 @@ class _Body:
                 strikes.append(start + _find_top(ahead[start : stop + 1], top - start))
         return np.array(strikes, int)
 
+    def _find_merged_steps(self, strikes: Array, lead: Array) -> Array:
+        """Return `Bout.is_merged`."""
+        has_same_leader = np.diff(np.sign(self._average(lead, 0.1)[strikes])) == 0
+        return np.asarray(has_same_leader & (np.diff(self.grid_s[strikes]) >= _SHORTEST_PAIR_S))
+
     def _make_bout(self, strikes: Array, lead: Array, heading_deg: float) -> Bout:
         votes = self._expect_lead(self.grid_s[strikes], lead) * lead
         agreement = float(votes[votes > 0].sum() / abs(votes).sum())
@@ -219,9 +230,9 @@ class _Body:
         is_inside = (strikes_s[0] <= self.times_s) & (self.times_s <= strikes_s[-1])
         slope_deg = _measure_slope(*(each[is_inside] for each in self.path))
         cadence = _fit_cadence(self.times_s, abs(lead), strikes_s)
-        knows_sides = max(agreement, 1 - agreement) >= _LEAST_AGREEMENT
-        doubtful_steps = int((np.diff(np.sign(self._average(lead, 0.1)[strikes])) == 0).sum())
-        return Bout(strikes_s, sides, cadence, knows_sides, doubtful_steps, heading_deg, slope_deg)
+        is_merged = self._find_merged_steps(strikes, lead)
+        knows_sides = max(agreement, 1 - agreement) >= _LEAST_AGREEMENT and not is_merged.any()
+        return Bout(strikes_s, sides, cadence, knows_sides, is_merged, heading_deg, slope_deg)
 
     def _expect_lead(self, strikes_s: Array, lead: Array) -> Array:
         """Return a wave that is 1 at the first heel strike, -1 at the second and so on, and 0 outside the bout.

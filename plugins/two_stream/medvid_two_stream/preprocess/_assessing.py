@@ -14,7 +14,7 @@ from medvid_core.arrays import Array
 from medvid_core.errors import counted
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream._walk.body import ANKLES, SIDES, measure_height
-from medvid_two_stream._walk.measures import COLUMNS, FEWEST_STEPS, explain_no_walk, measure_walk, trace_angles
+from medvid_two_stream._walk.measures import COLUMNS, FEWEST_STEPS, Clock, explain_no_walk, measure_walk, trace_angles
 from medvid_two_stream._walk.steps import Activity, Walk, find_steps
 from medvid_two_stream.config import JOINTS
 from medvid_two_stream.preprocess._following import follow_people
@@ -142,13 +142,14 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
         return Made(measurements=dict.fromkeys(COLUMNS), refusal="No walk is shown: nobody is in view.")
     patient = others.pop(pick_patient([(each.score, each.height, each.feet) for each in others], config.who))
     measured = measure_walk(patient.walk, poses["frames"], is_timed(work))
+    clock = Clock(patient.walk.times_s, poses["frames"], is_timed(work))
     no_walk = explain_no_walk(patient.walk)
     return Made(
         details={**patient.found, "frames": np.take(poses["frames"], patient.found["places"]).tolist()},
         measurements=dict.fromkeys(COLUMNS),
         measured=measured,
-        findings=[*_describe_following(patient, others), *_describe_timing(work)],
-        cautions=[*filter(None, ["" if config.needs_walk else no_walk]), *_warn_of_others(patient, others)],
+        findings=[*_describe_following(patient, others, clock), *_describe_timing(work)],
+        cautions=[*filter(None, ["" if config.needs_walk else no_walk]), *_warn_of_others(patient, others, clock)],
         refusal=no_walk if config.needs_walk else "",
         display={
             "frames": poses["frames"],
@@ -167,10 +168,9 @@ def assess_walk(config: GaitConfig, work: Work) -> Made:
     )
 
 
-def _describe_following(patient: _Person, others: Sequence[_Person]) -> Iterator[str]:
-    (start_s, end_s), times_s = patient.span_s, patient.walk.times_s
-    if end_s - start_s < np.ptp(times_s) - 0.2:
-        yield f"The person is followed from {start_s:.1f} to {end_s:.1f} s, and the rest of the video is left out."
+def _describe_following(patient: _Person, others: Sequence[_Person], clock: Clock) -> Iterator[str]:
+    if np.ptp(patient.span_s) < np.ptp(clock.times_s) - 0.2:
+        yield f"The person is followed {clock.describe(patient.span_s)}, and the rest of the video is left out."
     if others:
         yield f"Left out: {counted(len(others), 'sighting')} of other people."
 
@@ -180,17 +180,18 @@ def _describe_timing(work: Work) -> Iterator[str]:
         yield f"The file is tagged as slow motion or time lapse. Times count {work.case.fps:.4g} frames a second."
 
 
-def _warn_of_others(patient: _Person, others: Sequence[_Person]) -> Iterator[str]:
+def _warn_of_others(patient: _Person, others: Sequence[_Person], clock: Clock) -> Iterator[str]:
     """Yield a caution for each other person who may be the patient, such as one who has left and come back."""
     advice = "Check on the page that the skeleton lies on the patient."
     for other in others:
         start_s, end_s = other.span_s
+        when = clock.describe(other.span_s)
         if other.walk.steps >= FEWEST_STEPS and start_s < patient.span_s[1] and patient.span_s[0] < end_s:
-            yield f"Several people walk: another one from {start_s:.1f} to {end_s:.1f} s. {advice}"
+            yield f"Several people walk: another one {when}. {advice}"
         elif other.walk.steps >= FEWEST_STEPS:
-            yield f"The walk from {start_s:.1f} to {end_s:.1f} s may be another person's, and is left out. {advice}"
+            yield f"The walk {when} may be another person's, and is left out. {advice}"
         elif other.score * other.height > 0.3 * patient.score * patient.height:
-            yield f"Another person from {start_s:.1f} to {end_s:.1f} s may be the patient. {advice}"
+            yield f"Another person {when} may be the patient. {advice}"
 
 
 def _list_strikes(walk: Walk, frames: Sequence[int]) -> Iterator[tuple[str, int, float]]:

@@ -104,7 +104,7 @@ def _list_assessing_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[
             requires=("video",),
             run=partial(assess_walk, config),
             settings={"who": config.who, "needs_walk": config.needs_walk},
-            version="5",
+            version="6",
             details_of=("poses",),
         ),
     )
