@@ -47,7 +47,7 @@ class Classification(Task):
     def list_findings(self, output: OutputSpec) -> tuple[str, ...]:
         """Of two classes, leave out the healthy one, if their names tell which that is."""
         labels = self.labels(output)
-        if len(labels) != 2 or rate_health(labels[0]) == rate_health(labels[1]):
+        if labels != output.classes or len(labels) != 2 or rate_health(labels[0]) == rate_health(labels[1]):
             return labels
         return (labels[1 - find_normal(labels)],)
 
