@@ -242,11 +242,14 @@ class AnnotatedFolder:
 
         ids = {case.case_id for case in cases}
         by_id = {video["case_id"]: name for name, video in self.videos.items()}
-        by_content = {video["recording"]: name for name, video in self.videos.items() if video["case_id"] not in ids}
+        by_content: dict[str, list[str]] = {}
+        for name, video in self.videos.items():
+            if video["recording"] and video["case_id"] not in ids:
+                by_content.setdefault(video["recording"], []).append(name)
         taken, placed = {name.casefold() for name in self.videos}, {}
         for case, free in zip(cases, safe_names([case.case_id for case in cases]), strict=True):
             recording = video_fingerprint(case)
-            name = by_id.get(case.case_id) or (recording and by_content.pop(recording, ""))
+            name = by_id.get(case.case_id) or (by_content.get(recording) or [""]).pop(0)
             while not name and free.casefold() in taken:
                 free += "+"
             name = name or free

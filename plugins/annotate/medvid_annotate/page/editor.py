@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from medvid.media import hide_text
 from medvid.prediction import palette, to_hex
 from medvid_annotate.classes import delete_class, list_new_labels, rename_class
 from medvid_annotate.drawings import Drawing, Size
@@ -155,7 +156,7 @@ class Editor:
     def image(self, video: int, frame: int) -> bytes:
         """Return a frame as a PNG file."""
         case = self._video(video, frame).case
-        return self._pictures.png(video, case.streams["video"], frame, case.frames)
+        return self._pictures.png(video, hide_text(case).streams["video"], frame, case.frames)
 
     def frame(self, video: int, frame: int) -> Json:
         """Return the masks, clicks and boxes of a frame, by class. A ``pending`` mask waits for `segment`."""
