@@ -11,7 +11,7 @@ import pydicom
 import pytest
 from PIL import Image
 
-import medvid_core
+import medvid
 from medvid.cli.main import main
 from medvid_annotate import tracking
 from medvid_annotate.drawings import Drawing, Mark
@@ -64,7 +64,7 @@ def annotate(data, *words):
 
 
 def masks(out, name="a"):
-    case = next(case for case in medvid_core.open_dataset(out).cases if case.case_id == name)
+    case = next(case for case in medvid.open_dataset(out).cases if case.case_id == name)
     return case, read_masks(case.streams["mask"], range(case.frames))
 
 
@@ -81,14 +81,14 @@ def test_sparse_masks_become_a_data_set_that_moves_with_its_videos(data, stand_i
     case, found = masks(out)
     assert np.array_equal(found, [truth(frame) for frame in range(FRAMES)])
     assert (case.group_id, case.split, case.drop_model_labels().labelled) == ("patient-a", "train", (4,))
-    assert medvid_core.open_dataset(out).outputs[0].classes == ("background", "cyst", "vein")
+    assert medvid.open_dataset(out).outputs[0].classes == ("background", "cyst", "vein")
     stand_in.seen.clear()
     main(["annotate", str(out)])
     assert stand_in.seen == []
     shutil.move(out, tmp_path / "apart")
     with pytest.raises(DataError, match=r"dataset\.videos=PATH"):
-        medvid_core.open_dataset(tmp_path / "apart")
-    assert len(medvid_core.open_dataset(tmp_path / "apart", videos=str(tmp_path / "elsewhere" / "data")).cases) == 3
+        medvid.open_dataset(tmp_path / "apart")
+    assert len(medvid.open_dataset(tmp_path / "apart", videos=str(tmp_path / "elsewhere" / "data")).cases) == 3
 
 
 @pytest.mark.parametrize("mode", ["P", "RGB"])
@@ -137,7 +137,7 @@ def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkey
         with pytest.raises(ZeroDivisionError):
             project.spread("a")
     with pytest.raises(DataError, match="not finished"):
-        medvid_core.open_dataset(tmp_path / "out")
+        medvid.open_dataset(tmp_path / "out")
     stand_in.seen.clear()
     assert Project(tmp_path / "out").spread("a")
     assert stand_in.seen == []
@@ -394,7 +394,7 @@ def test_a_folder_of_a_later_version_is_refused(data, stand_in):
     head = annotate(data, *SETTINGS) / "annotated.json"
     head.write_text(json.dumps(json.loads(head.read_text("utf-8")) | {"format": 99}))
     with pytest.raises(DataError, match="later version of medvid: its format is 99"):
-        medvid_core.open_dataset(head.parent)
+        medvid.open_dataset(head.parent)
 
 
 def test_only_the_table_of_paths_names_the_patient_of_a_cine(stand_in, tmp_path):
