@@ -16,6 +16,7 @@ from medvid_core.errors import ConfigError, DataError, counted, did_you_mean, fe
 from medvid_core.evaluation import CaseRow, build_metrics, metric_names
 from medvid_core.inference import INTERVAL
 from medvid_core.plugins import registry
+from medvid_core.metrics import WEIGHTED
 from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import task_of
 from medvid_standard.mapping.kinds import TRUTH, Masks, Numbers, comparable, kind_of, renumbered
@@ -201,7 +202,7 @@ class Matched:
         """Return predictions in the common classes; of a study, also the answers and weights of its videos."""
         pairs, found = {pair.own.name: pair for pair in self.pairs}, {}
         for name, value in predicted.items():
-            pair = pairs.get(name) or pairs.get(name.rpartition(":")[0])
+            pair = pairs.get(name) or pairs.get(name.rpartition(":")[0].removesuffix(WEIGHTED))
             if pair and name.endswith(INTERVAL):
                 found[name] = value
             elif pair:
