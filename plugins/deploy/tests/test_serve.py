@@ -150,21 +150,22 @@ def test_nor_after_an_error_in_its_reader(answer, held, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("widths", "milliseconds", "given", "warned"),
+    ("widths", "milliseconds", "reason"),
     [
-        ((16, 15, 14, 13), 40, False, False),
-        ((16, 15, 14, 13, 12, 11), 40, False, False),
-        ((16, 16, 15, 15, 14, 14, 13, 13, 12, 12), 18, True, True),  # as the shortest of CAMUS
-        ((14, 15, 16, 14, 12, 13, 14, 15), None, True, False),
+        ((16, 15, 14, 13), 40, "too short to hold a whole beat"),
+        ((16, 15, 14, 13, 12, 11), 40, "only part of a beat"),
+        ((16, 16, 16, 15, 14, 13, 12, 11, 11, 11), 25, ""),  # from end diastole to end systole, as in CAMUS
+        ((14, 15, 16, 15, 13, 12, 13, 14), None, ""),
+        ((14, 15, 16, 14, 12, 13, 14, 15), None, "does not change as it does in a heartbeat"),
     ],
 )
-def test_an_ejection_fraction_needs_a_beat(answer, tmp_path_factory, monkeypatch, widths, milliseconds, given, warned):
+def test_an_ejection_fraction_needs_a_beat(answer, tmp_path_factory, monkeypatch, widths, milliseconds, reason):
     monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
     timing = {"FrameTime": milliseconds} if milliseconds else {}
     file = write_dicom(tmp_path_factory.mktemp("beat") / "cine", cine(widths), Modality="US", **timing)
     text = words(answer(finder(), Clip("clip", file.read_bytes())))
-    assert " beat" in text
-    assert ("% ejection fraction" in text, "may hold only part of a beat" in text) == (given, warned)
+    assert reason in text
+    assert ("% ejection fraction" in text) == (not reason)
 
 
 def test_what_unpacks_to_much_is_refused_before_it_is_read(answer, tmp_path, monkeypatch):

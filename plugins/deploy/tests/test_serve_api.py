@@ -243,14 +243,14 @@ def test_a_predicted_number_passes_the_gate(served, raw, value, withheld):
 
 
 def test_a_ventricle_is_measured_in_units_or_withheld(served, tmp_path):
-    api, widths = served(made.finder()), (*made.WIDTHS, 15, 16)
-    tags = {"FrameTime": 170, "PixelSpacing": [1.5, 1.0], "PatientName": "DOE^JO", "PatientID": "DOE1"}
+    api, widths = served(made.finder()), (16, 16, 15, 13, 12, 14, 15)
+    tags = {"FrameTime": 100, "PixelSpacing": [1.5, 1.0], "PatientName": "DOE^JO", "PatientID": "DOE1"}
     answer = api(made.as_dicom(tmp_path, widths, **tags)).json
     ef, edv, esv = answer["measurements"][:3]
     assert (ef["value"], ef["unit"]) == (pytest.approx(100 * (1 - (12 / 16) ** 2), abs=3), "%")
     assert (edv["value"], edv["unit"]) == (pytest.approx(4 / 3 * np.pi * 16**2 * 42 / 1000, rel=0.06), "ml")
-    assert (ef["frames"], esv["frames"], answer["clip"]["spacing_mm"]) == ([0, 2], [2], [1.5, 1.0])
-    assert "only part of a beat" in ef["caveats"][0]
+    assert (ef["frames"], esv["frames"], answer["clip"]["spacing_mm"]) == ([0, 4], [4], [1.5, 1.0])
+    assert "method of discs" in ef["caveats"][0]
     unchecked = [each["caveats"][-1].partition("so possibly biased: ")[2] for each in (ef, esv, answer["areas"])]
     assert unchecked == ["ejection fraction.", "end-systolic volume.", "area of lv."]
     assert answer["areas"]["values"]["lv"] == pytest.approx([made.ellipse(each).sum() * 0.015 for each in widths])

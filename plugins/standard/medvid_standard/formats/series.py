@@ -147,12 +147,24 @@ def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     infos = [dicom.probe(path) for path in dict.fromkeys(map(str, paths))]
     frames = _chosen(list(map(str, paths)), stored or (0,) * len(paths))
     info = replace(infos[0], frames=len(frames), notes=tuple(dict.fromkeys(n for each in infos for n in each.notes)))
-    scales = [each.spacing for each in infos if each.spacing]
-    if not all(is_same_scale(scales[0], scale) for scale in scales):  # the depth was changed while recording
-        return replace(refined(info, frames), spacing=None, regions=(), notes=(*info.notes, _SPACINGS))
+    scales = [own for each in infos if (own := _list_scales(each))]
+    further = [scale for own in scales for scale in own if not any(is_same_scale(scale, first) for first in scales[0])]
+    if further:  # the depth was changed while recording
+        return _mark_changing_scale(refined(info, frames), frames[0], [*scales[0], *further])
     if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:  # they are those of all stored frames
         info = replace(info, fps=None, times_s=())
     return refined(info, frames)
+
+
+def _list_scales(info: CineInfo) -> list[tuple[float, float]]:
+    return [info.spacing] if info.spacing else [region[4:] for region in info.regions if region[4]]
+
+
+def _mark_changing_scale(info: CineInfo, frame: Frame, scales: Sequence[Sequence[float]]) -> CineInfo:
+    """Let each scale cover the whole picture. No place then has one scale, so nothing is measured across frames."""
+    height, width = dicom.size(frame.path)
+    regions = tuple(dict.fromkeys((0, 0, height, width, row, column) for row, column in scales))
+    return replace(info, spacing=None, regions=regions, notes=tuple(dict.fromkeys((*info.notes, _SPACINGS))))
 
 
 def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
@@ -166,7 +178,7 @@ def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     if not all(frame.spacing and min(frame.spacing) > 0 for frame in frames):
         return info
     if any(not math.isclose(a, b, rel_tol=1e-3) for frame in frames for a, b in zip(first, frame.spacing, strict=True)):
-        return replace(info, spacing=None, notes=(*info.notes, _SPACINGS))
+        return _mark_changing_scale(info, frames[0], [frame.spacing for frame in frames])
     is_default = info.modality == "US" and tuple(first) == (1, 1)
     if info.spacing == dicom.layout(frames[0].path)[0].spacing and not is_default:  # else regions have given it
         return replace(info, spacing=(first[0], first[1]), pixel_aspect=first[1] / first[0])

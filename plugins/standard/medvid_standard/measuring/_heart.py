@@ -100,9 +100,8 @@ def measure_ventricle(masks: PredictedMasks) -> Measurements:
     beats = _list_beats(masks, cavity, measured)
     frames = [int(frame) for frame in measured.beat.frames]
     caveats = measured.list_caveats(case)
-    caution = gate.PART_OF_A_BEAT if gate.PART_OF_A_BEAT in caveats else measured.function.caution
     values = [
-        replace(value, frames=shown, caution=caution, caveats=caveats)
+        replace(value, frames=shown, caution=measured.function.caution, caveats=caveats)
         for value, shown in ((ef, frames), (edv, frames[:1]), (esv, frames[1:]))
     ]
     values += [Value("end_diastole_frame", frames[0]), Value("end_systole_frame", frames[1])]

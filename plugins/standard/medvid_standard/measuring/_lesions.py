@@ -23,8 +23,6 @@ from medvid_standard.measuring import gate
 _SIDES = np.array([(-0.5, 0), (0.5, 0), (0, -0.5), (0, 0.5)])
 """An outline runs through the middles of its pixels' sides. Their corners would make every disc too large."""
 
-_CHANGED = "the picture has changed, so the pixel spacing may no longer hold"
-
 
 def measure_lesions(masks: PredictedMasks) -> Measurements:
     """List the lesions, and give their number with the size of the surest."""
@@ -50,16 +48,19 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
     quality = masks.quality
     adaptation = masks.adaptation or Adaptation()
     clock = FrameClock.from_case(masks.case)
+    changes = [cut for estimate in (quality.classes if quality else ()) for cut in gate.list_changes(estimate)]
+    unscaled = replace(masks.case, spacing=None, regions=(), pixel_aspect=masks.case.shown_aspect)
     lesions: list[Lesion] = []
     for track in tracks:
         stretch = next((each for each in adaptation.stretches if track.best in each.frames), adaptation)
-        lesion = measure_lesion(len(lesions) + 1, track, masks.read(track.best), output, masks.case, stretch.outline)
+        mask = masks.read(track.best)
+        case = unscaled if any(cut <= track.best for cut in changes) else masks.case
+        lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, stretch.outline)
         if lesion is None:
             continue
         if quality and quality.classes:
             estimate = quality.classes[output.mask_classes.index(lesion.label) - 1]
-            has_changed = lesion.unit == "mm" and any(cut <= track.best for cut in gate.list_changes(estimate))
-            lesion = replace(lesion, doubt=_CHANGED if has_changed else estimate.doubts[track.best])
+            lesion = replace(lesion, doubt=estimate.doubts[track.best])
         elif quality:
             lesion = replace(lesion, doubt=quality.doubt)
         segment = clock.make_segment(lesion.label, slice(track.first, track.last + 1))

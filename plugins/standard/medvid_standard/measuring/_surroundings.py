@@ -1,8 +1,10 @@
-"""What lies around the left ventricle: atrium and wall tell where its base is, and the sector may cut it off."""
+"""What lies around the left ventricle: where its base is, and where the sector may cut it off."""
 
 from __future__ import annotations
 
+import functools
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import cv2
@@ -13,7 +15,7 @@ from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data import Case, read_images
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring._sector import find_picture
-from medvid_standard.measuring.ventricle import UNKNOWN, Surroundings, largest_piece
+from medvid_standard.measuring.ventricle import MOST_ASKEW, UNKNOWN, Surroundings, largest_piece
 from medvid_standard.vocabulary import term
 
 _SIDE = 192
@@ -21,6 +23,31 @@ _SIDE = 192
 
 _NARROWEST_VALVE = 0.35
 """A shorter opening, relative to the square root of the cavity's area, does not show the mitral plane's direction."""
+
+_VOTERS = 15
+"""At most so many frames, spread evenly, decide where the base of a cine lies."""
+
+_REACH = 3
+"""The atrium touches a cavity from so many pixels away, and the wall from one less."""
+
+_ANGLES = np.radians(np.arange(0, 360, 5))
+_DIRECTIONS = np.column_stack([np.cos(_ANGLES), np.sin(_ANGLES)])
+"""The candidates for the direction of the base, as rows and columns of square pixels."""
+
+
+@dataclass(frozen=True)
+class _Clues:
+    """What one frame says about the base. Lengths are relative to the square root of the cavity's area.
+
+    Attributes:
+        scores: how much speaks for each of `_DIRECTIONS`.
+        opening: where the outline meets the atrium, or else lacks a wall, from the cavity's centre, [N,2].
+        sector_edge: see `Surroundings`.
+    """
+
+    scores: Floats
+    opening: Floats
+    sector_edge: Bools | None
 
 
 @dataclass(frozen=True)
@@ -61,28 +88,79 @@ def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
     return Sector(int(np.count_nonzero(~outside)), edge, np.array([math.cos(angle), math.sin(angle)]))
 
 
-def survey_frame(classes: Array, output: OutputSpec, sector: Sector | None) -> Surroundings:
-    """Find the base in the classes [H,W] of a frame: at the atrium, where the wall is open, or far from the probe."""
+def survey_frame(classes: Array, output: OutputSpec, sector: Sector | None, aspect: float = 1.0) -> Surroundings:
+    """Find the base in the classes [H,W] of a frame that stands alone; see `survey_cine`."""
+    return survey_cine(lambda frame: classes, range(1), output, sector, aspect)(0)
+
+
+def survey_cine(
+    read_mask: Callable[[int], Array], frames: range, output: OutputSpec, sector: Sector | None, aspect: float
+) -> Callable[[int], Surroundings]:
+    """Return a function that finds what lies around the cavity in one of some frames, which show the same view.
+
+    The frames decide together in which direction the base lies. An opening in a single frame only sets the tilt of the
+    mitral plane, and only if it faces that way. ``aspect`` is the width of a pixel over its height.
+    """
+    pixel = np.array([1.0, aspect])
+
+    @functools.lru_cache(2 * _VOTERS)
+    def read_clues(frame: int) -> _Clues | None:
+        return _find_clues(read_mask(frame), output, sector, pixel)
+
+    @functools.cache
+    def collect_scores() -> list[Floats]:
+        voters = frames[:: math.ceil(len(frames) / _VOTERS)]
+        return [clues.scores for clues in map(read_clues, voters) if clues]
+
+    def survey(frame: int) -> Surroundings:
+        clues = read_clues(frame)
+        if clues is None:
+            return UNKNOWN
+        axis = _DIRECTIONS[np.median(collect_scores() or [clues.scores], axis=0).argmax()]
+        plane = _fit_plane(clues.opening, axis)
+        return Surroundings(axis / pixel, None if plane is None else plane / pixel, clues.sector_edge)
+
+    return survey
+
+
+def _find_clues(classes: Array, output: OutputSpec, sector: Sector | None, pixel: Floats) -> _Clues | None:
+    """Return what the classes [H,W] of a frame say about the base; None without a cavity."""
     cavity = largest_piece(classes == find_class(output, "lv"))
     if not cavity.any():
-        return UNKNOWN
-    around = UNKNOWN
-    if sector and sector.area >= 1.5 * cavity.sum():  # a lone bright shape is no sector
-        around = Surroundings(towards_base=sector.direction, sector_edge=sector.edge)
-    rim = cavity & ~ndimage.binary_erosion(ndimage.binary_fill_holes(cavity))
-    atrium = largest_piece(classes == find_class(output, "la"))
-    opening = rim & ndimage.binary_dilation(atrium, iterations=3)
-    if not opening.any() and (wall := classes == find_class(output, "myo")).any():
-        opening = rim & ~ndimage.binary_dilation(wall, iterations=2)
-    if not opening.any():
-        return around
-    points = np.argwhere(opening)
-    return Surroundings(points.mean(0) - np.argwhere(cavity).mean(0), _fit_plane(points, cavity), around.sector_edge)
+        return None
+    left, top, width, height = cv2.boundingRect(cavity.view(np.uint8))
+    box = np.s_[max(0, top - _REACH) : top + height + _REACH, max(0, left - _REACH) : left + width + _REACH]
+    cavity = ndimage.binary_fill_holes(cavity[box])
+    rim = cavity & ~ndimage.binary_erosion(cavity)
+    inside = np.argwhere(cavity) * pixel
+    side = math.sqrt(len(inside))
+    at_wall = ndimage.binary_dilation(classes[box] == find_class(output, "myo"), iterations=_REACH - 1)[rim]
+    is_open = ~at_wall & at_wall.any()
+    at_atrium = ndimage.binary_dilation(classes[box] == find_class(output, "la"), iterations=_REACH)[rim]
+    at_atrium &= at_atrium.sum() > _NARROWEST_VALVE * side  # a speck is no atrium
+    sector = sector if sector and sector.area >= 1.5 * len(inside) else None  # a lone bright shape is no sector
+
+    points = (np.argwhere(rim) * pixel - inside.mean(0)) / (side * math.sqrt(pixel.prod()))
+    heights = _DIRECTIONS @ points.T
+    depths = heights.max(1, keepdims=True) - heights
+    is_at_end = depths < 0.2
+    clues = np.array([is_at_end & at_atrium, depths < 0.04, is_at_end & is_open])
+    atrium, straightness, gap = np.minimum(clues.sum(2) / side, 1)
+    covariance = np.cov(inside.T, bias=True) + np.diag(pixel**2) / 12
+    length = np.log(((_DIRECTIONS @ covariance) * _DIRECTIONS).sum(1)) / 2
+    away_from_probe = _DIRECTIONS @ sector.direction if sector else 0
+    # A wall often drops out, so a gap weighs least: it tells the two ends apart, but cannot turn the axis sideways.
+    scores = 8 * atrium + 6 * length + 3 * straightness + 2 * away_from_probe + 1.5 * gap
+    opening = points[at_atrium if at_atrium.any() else is_open]
+    return _Clues(scores - scores.mean(), opening, sector.edge if sector else None)
 
 
-def _fit_plane(opening: Array, cavity: Bools) -> Floats | None:
-    """Return the direction of the pixels [N,2] at which a cavity opens; None unless they form a long, straight line."""
-    variances, axes = np.linalg.eigh(np.cov(opening.T, bias=True))
+def _fit_plane(opening: Floats, axis: Floats) -> Floats | None:
+    """Return the direction of an opening [N,2] at the basal end; None unless it is a long line across the axis."""
+    basal = opening[opening @ axis > 0.6 * np.linalg.norm(opening, axis=1)]
+    if not len(basal):
+        return None
+    variances, axes = np.linalg.eigh(np.cov(basal.T, bias=True))
     thickness, length = np.sqrt(12 * variances.clip(min=0))
-    is_plane = length > max(3 * thickness, _NARROWEST_VALVE * math.sqrt(cavity.sum()))
+    is_plane = length > max(3 * thickness, _NARROWEST_VALVE) and abs(axes[:, 1] @ axis) < math.sin(MOST_ASKEW)
     return axes[:, 1] if is_plane else None

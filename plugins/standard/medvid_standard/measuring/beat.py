@@ -21,6 +21,7 @@ from medvid_standard.measuring.ventricle import (
     average_discs,
     discs,
     ejected,
+    is_contradicted,
     largest_piece,
     summed_discs,
 )
@@ -30,7 +31,7 @@ _JUMP, _FASTEST = 0.5, 8.0
 _FAILED, _GAP_S = 0.1, 0.07
 """Frames whose mask has failed are left out, up to this share of a clip and this long in a row."""
 _MOST_FAILED, _MARGIN = 0.5, 2
-"""With more, up to this share, only those beats count that keep this many frames away from them, and from any cut."""
+"""With more, up to this share, only those beats count that keep this many frames away from them."""
 _SYSTOLE_LIMITS_S = (0.13, 1.5)
 """The shortest and the longest time from the largest to the smallest volume. A slower change may be breathing."""
 _LONGEST_BEAT_S = 4.0
@@ -47,12 +48,18 @@ _IN_ONE_PIECE = 0.75
 """Only the largest piece of a mask is measured: it must hold this share of the area."""
 _CUT = 0.4
 """A mask is cut off if it lies along a border for this share of the square root of its area."""
-_SYSTOLE_S, _FEWEST_FRAMES, _BEAT_S = 0.15, 5, 0.8
-"""No systole is shorter, or is seen in fewer frames; and the length of a beat at rest."""
+_SYSTOLE_S, FEWEST_FRAMES = 0.15, 5
+"""No systole is shorter, and no cine has fewer frames."""
+FEWEST_STEPS = 3
+"""In a cine, end systole is at least so many frames away from end diastole."""
+_STEEPEST = 0.75
+"""A mask that loses this share of the stroke volume from one frame to the next has collapsed."""
 _NOISE = 0.1
 """Volumes that differ by less than this share of the stroke volume count as equal."""
-_LEVEL = 0.65
-"""The volume levels off where it changes by less than this share of its fastest change."""
+_LEVEL_FULL = 0.6
+_LEVEL_EMPTY = 0.4
+"""The volume levels off where it changes by less than this share of its fastest change, at end diastole and at end
+systole. What a clip may then lack of either costs about 3 points of the ejection fraction."""
 
 _Ends = tuple[int, int]
 
@@ -123,12 +130,12 @@ def find_beat(
     faults = [doubt or fault for (_, fault), doubt in itertools.zip_longest(outlines, doubts)]
     interval, found = (seconds or 0) / max(1, len(volumes) - 1), []
     for start, stop in itertools.pairwise([0, *cuts, len(volumes)]):
-        beats, seen, obstacle = _list_beats(volumes[start:stop], faults[start:stop], interval, is_cut=bool(cuts))
+        beats, seen, obstacle = _list_beats(volumes[start:stop], faults[start:stop], interval)
         found.append((len(beats), stop - start, np.add(beats, start), seen, obstacle))
     *_, ends, _, obstacle = max(found, key=lambda stretch: stretch[:2])
     if obstacle:
         return Beat((), measured[:0], obstacle)
-    reasons = [faults[large] or faults[small] for large, small in ends]
+    reasons = [faults[large] or faults[small] or judge_areas(measured[[large, small]]) for large, small in ends]
     if all(reasons):
         return Beat((), measured[:0], statistics.mode(reasons))
     ends = ends[[not reason for reason in reasons]]
@@ -142,10 +149,15 @@ def find_beat(
     )
 
 
-def _list_beats(volumes: Floats, faults: Sequence[str], interval: float, is_cut: bool) -> tuple[list[_Ends], int, str]:
+def judge_areas(ends: Floats) -> str:
+    """Say why the discs [2,DISCS+1] at end diastole and end systole cannot both be right; empty if they can."""
+    return Reason.AREAS if is_contradicted(ends) else ""
+
+
+def _list_beats(volumes: Floats, faults: Sequence[str], interval: float) -> tuple[list[_Ends], int, str]:
     """Return both ends of each usable beat in a stretch, how many beats it shows, and why none is usable.
 
-    A clip of a single beat may begin and end anywhere in it. Beside a cut or a gap, an extreme may be hidden.
+    At the ends of the stretch, and beside a gap, an extreme may be hidden.
     """
     reasons = [fault for fault in faults if fault not in ("", Reason.CUT)]
     failed, reason = np.isin(faults, reasons), statistics.mode(reasons or [Reason.JUMPS])
@@ -154,17 +166,16 @@ def _list_beats(volumes: Floats, faults: Sequence[str], interval: float, is_cut:
     failed |= _spikes(_bridged(volumes, failed), interval)
     sound, has_gaps = np.flatnonzero(~failed), not _can_be_left_out(failed, interval)
     curve = _bridged(volumes, failed)[sound[0] : sound[-1] + 1]
-    if obstacle := beat_obstacle(curve, interval * np.ptp(sound) or None):
+    obstacle = beat_obstacle(curve, interval * np.ptp(sound) or None)
+    if obstacle not in ("", Reason.PARTIAL):
         return [], 0, reason if has_gaps else obstacle
     beats = [(int(sound[large]), int(sound[small])) for large, small in _find_contractions(volumes[sound], interval)]
+    beats = [(large, small) for large, small in beats if not obstacle or large > sound[1]]
     seen = len(beats)
-    if is_cut or has_gaps:
-        is_hidden = np.pad(failed & has_gaps, _MARGIN, constant_values=True)
+    if has_gaps:
+        is_hidden = np.pad(failed, _MARGIN)
         beats = [(large, small) for large, small in beats if not is_hidden[large : small + 2 * _MARGIN + 1].any()]
-        is_one_beat = not (beats or has_gaps or beat_obstacle(curve, None))  # its curve must level off at the cut
-    else:
-        is_one_beat = len(beats) < 2
-    if is_one_beat:
+    elif len(beats) < 2 and not obstacle:
         beats = [(int(sound[volumes[sound].argmax()]), int(sound[volumes[sound].argmin()]))]
     if not beats:
         return [], 0, reason if has_gaps else Reason.PARTIAL
@@ -177,14 +188,15 @@ def _is_heartbeat(curve: Floats, large: int, small: int, interval: float) -> boo
     """Whether the volume goes steadily from one of these frames to the other, in a time that a heart could take."""
     first, last = sorted((large, small))
     stroke = curve[large] - curve[small]
-    is_long_enough = (last - first) * interval >= _SYSTOLE_LIMITS_S[0] if interval else last - first > 1
+    is_long_enough = last - first >= FEWEST_STEPS and not 0 < (last - first) * interval < _SYSTOLE_LIMITS_S[0]
     # A slow heart rests for long when it is full, so only the way from there counts.
     way = curve[first : last + 1] if large < small else curve[first : last + 1][::-1]
     way = way[np.flatnonzero(way >= curve[large] - _NOISE * stroke).max(initial=0) :]
     longest_s = _SYSTOLE_LIMITS_S[1] if large < small else _LONGEST_BEAT_S - _SYSTOLE_LIMITS_S[1]
     is_timely = is_long_enough and (len(way) - 1) * interval <= longest_s
     most_noise = _MOST_NOISE + (interval / _SYSTOLE_S) ** 2 / 2  # between distant frames, a true beat bends sharply
-    is_steady = np.abs(np.diff(way)).sum() < _DETOUR * stroke
+    steps = np.abs(np.diff(way))
+    is_steady = steps.sum() < _DETOUR * stroke and steps.max(initial=0) < _STEEPEST * stroke
     return bool(is_timely and is_steady and _measure_noise(curve) < most_noise * stroke)
 
 
@@ -240,7 +252,7 @@ def _find_falls(volumes: Floats, smooth: Floats, least: float) -> list[_Ends]:
     """Return each peak of the volumes [T] with the trough that follows it, of at least this prominence when smooth."""
     from scipy.signal import find_peaks  # slow to import
 
-    is_full = volumes[:2].max() >= volumes.max() - 2 * _NOISE * np.ptp(volumes)  # a clip may begin at end diastole
+    is_full = volumes[:2].max() >= volumes.max() - _NOISE * np.ptp(volumes)  # a clip may begin at end diastole
     peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), prominence=least)[0]
     troughs = find_peaks(-smooth, prominence=least)[0]
     return [
@@ -258,7 +270,7 @@ def _nearby(curve: Floats, frame: int) -> int:
 
 def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
     """Say why the volumes [T] of all frames of a clip do not show end diastole and end systole; empty if they do."""
-    if len(volumes) < _FEWEST_FRAMES or (seconds is not None and seconds < _SYSTOLE_S):
+    if len(volumes) < FEWEST_FRAMES or (seconds is not None and seconds < _SYSTOLE_S):
         return Reason.SHORT
     steps, interval = np.diff(volumes), (seconds or 0) / (len(volumes) - 1)
     if np.abs(steps).max() > max(_JUMP, _FASTEST * interval) * volumes.max():
@@ -268,33 +280,29 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
     if 0 < interval <= _DENSE_S and len(volumes) >= 15 and np.mean(steps**2) > _ROUGH * 2 * volumes.var():
         return Reason.JUMPS
     filled = (volumes - volumes.min()) / np.ptp(volumes)
-    turns = [_turns(filled), _turns(1 - filled)]
-    if any(turns) and seconds is not None and seconds >= _BEAT_S:  # such as a loop from one R wave to the next
-        return ""
-    whole = all(turn or _levels_off(curve) for turn, curve in zip(turns, (filled, 1 - filled), strict=True))
-    return "" if whole else Reason.PARTIAL
+    margin = float(np.clip(WOBBLE / 100 * volumes.max() / np.ptp(volumes), _NOISE, 0.5))
+    # Filling pauses before the atrium contracts. So a level proves an end of the beat only if a contraction adjoins it.
+    has_diastole = _turns(filled, margin) or _starts_level(filled, _LEVEL_FULL)
+    has_systole = _turns(1 - filled, margin) or _starts_level(1 - filled[::-1], _LEVEL_EMPTY)
+    return "" if has_diastole and has_systole else Reason.PARTIAL
 
 
-def _turns(curve: Floats) -> bool:
-    """Whether a curve [T] from 0 to 1 is near its top in some frame, and clearly lower both before and after."""
+def _turns(curve: Floats, margin: float) -> bool:
+    """Whether a curve [T] from 0 to 1 is near its top in some frame, and lower by a margin both before and after."""
     before, after = np.minimum.accumulate(curve), np.minimum.accumulate(curve[::-1])[::-1]
-    return bool(((curve >= 1 - _NOISE) & (curve - np.maximum(before, after) > _NOISE)).any())
+    return bool(((curve >= 1 - _NOISE) & (curve - np.maximum(before, after) > margin)).any())
 
 
-def _levels_off(curve: Floats) -> bool:
-    """Whether a curve [T] from 0 to 1 flattens as it reaches its top at the start or the end."""
-    for side in (curve, curve[::-1]):
-        step = max(1, round(0.15 * int(side.argmin())))
-        limb = side[: side.argmin() + 1]
-        if len(limb) >= 10:  # noise would hide its slope
-            times = np.linspace(-1, 1, len(limb))
-            limb = np.asarray(np.polyval(np.polyfit(times, limb, 3), times), np.float64)
-            near_top, changes = limb[0] >= limb.max() - 2 * _NOISE and limb[0] >= 1 - 3 * _NOISE, -np.diff(limb)
-        else:
-            near_top, changes = side[: step + 1].max() >= 1 - _NOISE, side[:-step] - side[step:]
-        if near_top and changes[0] < _LEVEL * changes.max():
-            return True
-    return False
+def _starts_level(curve: Floats, level: float) -> bool:
+    """Whether a curve [T] from 0 to 1 starts at its top, with less than this share of its steepest slope."""
+    limb = curve[: np.argmax(curve <= _NOISE) + 1]
+    if curve[:2].max() < 1 - _NOISE or len(limb) < FEWEST_STEPS:
+        return False
+    if len(limb) >= 8:  # noise would hide its slope
+        times = np.linspace(-1, 1, len(limb))
+        limb = np.asarray(np.polyval(np.polyfit(times, limb, 3), times), np.float64)
+    changes = -np.diff(limb)
+    return bool(changes[0] < level * changes.max())
 
 
 def duration(case: Case) -> float | None:

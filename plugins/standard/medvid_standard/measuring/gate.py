@@ -7,6 +7,8 @@ scale at the place of the mask, a whole beat (`medvid_standard.measuring.beat`),
 
 from __future__ import annotations
 
+import bisect
+import itertools
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
@@ -22,8 +24,18 @@ from medvid_core.errors import counted
 from medvid_core.inference import Estimate, Quality
 from medvid_core.specs import OutputSpec
 from medvid_standard.formats.ultrasound import MODES
-from medvid_standard.measuring._surroundings import find_sector, survey_frame
-from medvid_standard.measuring.beat import WOBBLE, Beat, duration, find_beat, named_frames, outline
+from medvid_standard.measuring._surroundings import find_sector, survey_cine
+from medvid_standard.measuring.beat import (
+    FEWEST_FRAMES,
+    FEWEST_STEPS,
+    WOBBLE,
+    Beat,
+    duration,
+    find_beat,
+    judge_areas,
+    named_frames,
+    outline,
+)
 from medvid_standard.measuring.reasons import Reason
 from medvid_standard.measuring.ventricle import UNKNOWN, Surroundings, ejected, elongation, largest_piece, summed_discs
 from medvid_standard.quantities import QUANTITIES, quantity, split_unit
@@ -56,10 +68,6 @@ _NOT_APICAL = re.compile(
 )
 """Words of views to which the method of discs does not apply; one focused on the right ventricle cuts the left."""
 
-PART_OF_A_BEAT = (
-    "The clip may hold only part of a beat: the ventricle is largest or smallest at its very start or end. Unless it "
-    "runs exactly between end diastole and end systole, the value is too low."
-)
 UNUSUAL = "Few hearts have such an ejection fraction, and a wrong outline can give it too. Check both outlines."
 
 
@@ -170,12 +178,6 @@ class Ventricle:
     pixel: tuple[float, float] = (1.0, 1.0)
     survey: Callable[[int], Surroundings] = field(default=_survey_nothing, compare=False, repr=False)
 
-    def may_be_partial(self, case: Case) -> bool:
-        """Whether a single beat, which the data do not name, touches an end of its video to within a frame."""
-        if named_frames(case) or len(self.beat.fractions) > 1:
-            return False
-        return min(self.beat.frames) <= 1 or max(self.beat.frames) >= case.frames - 2
-
     def list_caveats(self, case: Case) -> list[str]:
         """Return what a reader must know about the ejection fraction."""
         fractions = self.beat.fractions
@@ -186,9 +188,7 @@ class Ventricle:
             if self.beat.left_out
             else "",
             self.function.caution,
-            PART_OF_A_BEAT if self.may_be_partial(case) else "",
-            "Single-plane method of discs. Valid only for a whole beat in an apical view, and if both outlines are "
-            "right: check them.",
+            "Single-plane method of discs. Valid only in an apical view, and if both outlines are right: check them.",
             "" if view_of(case) else "The file does not name its view.",
             f"No volumes: {self.function.edv.reason}." if self.function.edv.reason else "",
             "" if self.in_mm or case.spacing or case.shown_aspect != 1 else "Pixels are taken as square.",
@@ -228,8 +228,10 @@ def ventricle(
         order = Reason.REVERSED if summed_discs(small, small) > summed_discs(large, large) else ""
         doubt = next(filter(None, (doubts[frame] for frame in named if doubts)), "")
         apart = Reason.APART if any(min(named) < cut <= max(named) for cut in cuts) else ""
+        brief = Reason.BRIEF if case.frames >= FEWEST_FRAMES and np.ptp(named) < FEWEST_STEPS else ""
         both = np.stack([large, small])
-        beat = Beat(named, both, doubt or apart or fault or other or order, each=[(named, both)])
+        obstacle = doubt or apart or brief or fault or other or order or judge_areas(both)
+        beat = Beat(named, both, obstacle, each=[(named, both)])
     else:
         beat = find_beat(map(mask, range(case.frames)), pixel, duration(case), doubts, cuts, survey)
     if reason := beat.obstacle or ("" if view else shape_obstacle(elongation(mask(n), pixel) for n in beat.frames)):
@@ -253,13 +255,15 @@ def list_changes(estimate: Estimate) -> list[int]:
 
 
 def _make_survey(
-    case: Case, read_mask: Callable[[int], Array], output: OutputSpec | None
+    case: Case, read_mask: Callable[[int], Array], output: OutputSpec | None, cuts: Sequence[int]
 ) -> Callable[[int], Surroundings]:
-    """Return a function that finds what lies around the cavity in a frame."""
+    """Return a function that finds what lies around the cavity in a frame, with the evidence of its whole stretch."""
     if output is None:
         return _survey_nothing
     sector = None if view_obstacle(case) else find_sector(case, read_mask(0).shape)
-    return lambda frame: survey_frame(read_mask(frame), output, sector)
+    stretches = itertools.starmap(range, itertools.pairwise([0, *cuts, case.frames]))
+    surveys = [survey_cine(read_mask, frames, output, sector, case.shown_aspect) for frames in stretches]
+    return lambda frame: surveys[bisect.bisect(cuts, frame)](frame)
 
 
 def measure_cavity(
@@ -278,7 +282,7 @@ def measure_cavity(
     """
     estimate = quality.classes[label - 1] if quality and quality.classes else None
     unlike = False if quality and estimate and quality.doubt else unlike
-    survey = _make_survey(case, read_mask, output)
+    survey = _make_survey(case, read_mask, output, estimate.cuts if estimate else ())
     return ventricle(case, lambda frame: read_mask(frame) == label, unlike, coded, estimate, survey)
 
 

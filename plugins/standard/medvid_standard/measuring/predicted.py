@@ -18,12 +18,12 @@ from medvid_standard.measuring.reasons import Reason
 
 def _measure_scale(masks: PredictedMasks) -> Measurements:
     spacing, unscaled = gate.scale_of(masks.case, (masks.read(frame) > 0 for frame in range(masks.case.frames)))
-    if spacing is None:
-        findings = [f"Areas are in pixels: {unscaled}."] if unscaled == Reason.REGIONS else []
+    if spacing and masks.quality and any(map(gate.list_changes, masks.quality.classes)):
+        unscaled = Reason.CHANGED
+    if spacing is None or unscaled:
+        findings = [] if unscaled == Reason.NO_SCALE else [f"Areas are in pixels: {unscaled}."]
         return Measurements([Value("pixel", unit="mm²", withheld=unscaled)], findings=findings)
-    has_changed = masks.quality and any(map(gate.list_changes, masks.quality.classes))
-    findings = ["The picture changes, so the pixel spacing may not hold for the later areas."] if has_changed else []
-    return Measurements([Value("pixel", spacing[0] * spacing[1], "mm²")], findings=findings)
+    return Measurements([Value("pixel", spacing[0] * spacing[1], "mm²")])
 
 
 _MEASURES = (_measure_scale, measure_lesions, measure_ventricle)

@@ -33,6 +33,10 @@ from medvid_standard.vocabulary import term
 
 DISCS = 20
 _SIDEWAYS = 0.5
+MOST_ASKEW = math.radians(25)
+"""By this angle, the axis in one frame may differ from the known direction of the base."""
+_AREA_SLACK = 6
+"""By so many points, changes of shape can take an ejection fraction beyond what the areas allow."""
 _Volume = TypeVar("_Volume", float, Floats)
 
 
@@ -124,6 +128,17 @@ def ejected(edv: _Volume, esv: _Volume) -> _Volume:
     return 100 * (edv - esv) / edv
 
 
+def is_contradicted(ends: Floats) -> bool:
+    """Whether the volumes of the discs [2,DISCS+1] at end diastole and end systole do not fit their areas.
+
+    The volume falls like the area if a ventricle only shortens, and like its square if it only narrows.
+    """
+    large, small = ends[:, :DISCS].sum(1) * ends[:, DISCS]
+    fraction = ejected(*(summed_discs(each, each) for each in ends))
+    limits = sorted([ejected(large, small), ejected(large**2, small**2)])
+    return bool(fraction < limits[0] - _AREA_SLACK or fraction > limits[1] + _AREA_SLACK)
+
+
 def elongation(mask: npt.NDArray[np.bool_], spacing: tuple[float, float]) -> float:
     """Return the ratio of the principal axes of a cavity [H,W]: 1 for a disc, NaN if the mask is empty."""
     points = np.argwhere(largest_piece(mask)) * np.array(spacing, np.float64)
@@ -148,12 +163,12 @@ def find_landmarks(piece: Bools, spacing: tuple[float, float], around: Surroundi
     else:
         along = around.along_base * spacing
         up = np.array([-along[1], along[0]]) / np.hypot(*along)
+    known = None if around.towards_base is None else around.towards_base * spacing
+    if known is not None and abs(up @ known) < math.cos(MOST_ASKEW) * np.hypot(*known):
+        up = known / np.hypot(*known)  # the principal axis of a round cavity may point anywhere
     height = centred @ up
     width = centred @ np.array([-up[1], up[0]])
-    if around.towards_base is None:
-        is_turned = _count_flat(height, width) < _count_flat(-height, width)
-    else:
-        is_turned = float(up @ (around.towards_base * spacing)) < 0
+    is_turned = _count_flat(height, width) < _count_flat(-height, width) if known is None else up @ known < 0
     height = -height if is_turned else height
     corners = points[[(height + _SIDEWAYS * width).argmax(), (height - _SIDEWAYS * width).argmax()]]
     return corners, points[((points - corners.mean(0)) ** 2).sum(1).argmax()]

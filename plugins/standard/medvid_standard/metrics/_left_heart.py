@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from medvid_core.arrays import Array, Floats
+from medvid_core.data import Case
 from medvid_core.metrics import ScoredFrames
 from medvid_standard.measuring import gate
 from medvid_standard.measuring._chambers import measure_atrium, measure_wall
-from medvid_standard.measuring.beat import outline
+from medvid_standard.measuring.reasons import WITHHELD
 from medvid_standard.measuring.ventricle import Surroundings
-from medvid_standard.metrics.ejection_fraction import VentricleMetric, ends_of_beat, find_pixel, phases_of, survey_sides
+from medvid_standard.metrics.ejection_fraction import VentricleMetric, find_pixel, phases_of, survey_sides
 from medvid_standard.stats.agreement import agreement, list_pairs
 
 
@@ -31,22 +33,29 @@ class _AtEnds(VentricleMetric):
         raise NotImplementedError
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the phase, the drawn cavity's area, and the measurement in annotation and prediction, [T,4]."""
-        found = np.full((len(frames.mask_array), 4), math.nan)
-        found[:, 0] = phases_of(frames)
+        """Add the measurement in annotation and prediction, [T,2]."""
+        found = np.full((len(frames.mask_array), 2), math.nan)
         if not (frames.case and gate.view_obstacle(frames.case)):
-            for place in np.flatnonzero(found[:, 0]).tolist():
-                found[place, 1] = np.count_nonzero(frames.mask_array[place] == self.number) or math.nan
+            for place in np.flatnonzero(phases_of(frames)).tolist():
                 sides = survey_sides(frames, place, self.outputs[0])
-                found[place, 2:] = [self.measure(classes, frames, around) for classes, around in sides]
-        return {self.name: torch.from_numpy(found)}
+                found[place] = [self.measure(classes, frames, around) for classes, around in sides]
+        return {**super().per_frame(frames), self.name: torch.from_numpy(found)}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
-        """Return the error, and the ``true`` and the ``predicted`` number."""
-        found = values.get(self.name, np.zeros((0, 4)))
-        ends = ends_of_beat(found[:, 0], found[:, 1])
-        true, predicted = self.combine(*found[list(ends), 2:]).tolist() if ends else (math.nan, math.nan)
+        """Return the error, and the ``true`` and the ``predicted`` number. They need a beat that can be measured."""
+        true = predicted = math.nan
+        ends, faults = self.find_ends(values) if values else ([], [])
+        if ends:
+            true, predicted = np.where(
+                list(map(bool, faults)), math.nan, self.combine(*values[self.name][ends])
+            ).tolist()
         return {self.name: abs(predicted - true), f"{self.name}/true": true, f"{self.name}/predicted": predicted}
+
+    def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
+        """Say which predictions were withheld, so that they are counted."""
+        for row, (true, predicted) in zip(rows, list_pairs(self.name, rows), strict=True):
+            if math.isnan(predicted) and not math.isnan(true):
+                row[WITHHELD + self.name] = "predicted value: the masks cannot be measured"
 
     def summarise(self, rows: Sequence[Mapping[str, float]]) -> dict[str, float]:
         """Return the agreement over all cases."""
@@ -58,9 +67,7 @@ class LongitudinalStrain(_AtEnds):
 
     def measure(self, classes: Array, frames: ScoredFrames, around: Surroundings) -> float:
         """Return the length of the wall."""
-        cavity = classes == self.number
-        _, fault = outline(cavity, find_pixel(frames), around)
-        return math.nan if fault else measure_wall(cavity, find_pixel(frames), around)
+        return measure_wall(classes == self.number, find_pixel(frames), around)
 
     def combine(self, relaxed: Floats, contracted: Floats) -> Floats:
         """Return the strain in percent."""

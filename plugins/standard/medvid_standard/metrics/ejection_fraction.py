@@ -34,7 +34,7 @@ from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
 from medvid_standard.measuring import gate
 from medvid_standard.measuring._surroundings import Sector, find_sector, survey_frame
-from medvid_standard.measuring.beat import beat_obstacle, duration, named_frames, outline
+from medvid_standard.measuring.beat import beat_obstacle, duration, judge_areas, named_frames, outline
 from medvid_standard.measuring.reasons import SWAPPED, WITHHELD, Reason
 from medvid_standard.measuring.ventricle import DISCS, Surroundings, elongation, largest_piece, left_ventricle
 from medvid_standard.measuring.ventricle import ejected as ejected
@@ -65,28 +65,12 @@ class VentricleMetric(Metric):
         super().__init__(outputs)
         self.number = left_ventricle(next(output for output in outputs if output.task == "segmentation"))
 
-    def criterion(self, summary: Mapping[str, float]) -> float:
-        """Return the mean error, in which a case without a predicted value counts as wrong by 100."""
-        missed = summary.get(f"{self.name}/undefined", 0.0)
-        return (1 - missed) * super().criterion(summary) + 100 * missed
-
-
-class EjectionFraction(VentricleMetric):
-    """Absolute error of the EF by summation of discs, in percentage points.
-
-    Columns of a case: the error, ``true`` and ``predicted``, also for ``edv`` and ``esv`` (ml); with the prefix
-    ``biplane/``, the same for the two views of a study together, in the row of its first case. Over cases: mean
-    absolute error, ``bias`` (mean of predicted - true), ``lower`` and ``upper`` limits of agreement (bias ∓ 1.96 SD,
-    n - 1), ``rmse``, ``correlation`` (Pearson's), ``slope`` of predicted on true, for each of these; ``undefined``:
-    share of the cases with a true but no predicted EF, because the ventricle is missing or the value is withheld.
-    """
-
-    def volume_ml(self, one: Floats, other: Floats) -> float:
-        """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
-        return summed_discs(one, other)
-
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the discs [T,2,DISCS+1] and faults [T,2] of annotation and prediction, and all else for the gate."""
+        found = remembered(frames, ("ventricle", self.number), lambda: self._outline_frames(frames))
+        return {f"{self.name}/{part}": torch.from_numpy(values) for part, values in found.items()}
+
+    def _outline_frames(self, frames: ScoredFrames) -> dict[str, Floats]:
         phases, case, count = phases_of(frames), frames.case, len(frames.mask)
         window = frames.window or Box(0, 0, *frames.mask.shape[1:])
         zoom = window.height / frames.mask.shape[1], window.width / frames.mask.shape[2]
@@ -107,7 +91,7 @@ class EjectionFraction(VentricleMetric):
             if case and not gate.view_of(case):
                 shapes[number] = elongation(frames.mask_array[number] == self.number, pixel)
         clip = [_REASONS.index(gate.view_obstacle(case)), case.frames, duration(case) or math.nan] if case else [0] * 3
-        found = {
+        return {
             "discs": measured,
             "faults": faults,
             "elongation": shapes,
@@ -115,7 +99,45 @@ class EjectionFraction(VentricleMetric):
             "mm": np.full(count, float(frames.spacing is not None)),
             "clip": np.tile(np.array(clip, np.float64), (count, 1)),
         }
-        return {f"{self.name}/{part}": torch.from_numpy(values) for part, values in found.items()}
+
+    def find_ends(self, values: Mapping[str, Floats]) -> tuple[list[int], list[str]]:
+        """Return the places of end diastole and end systole, and why annotation and prediction give no values."""
+        own = {name.rpartition("/")[2]: each for name, each in values.items()}
+        of_view, frames, seconds = own["clip"][0]
+        annotated = np.array([summed_discs(each[0], each[0]) for each in own["discs"]])
+        chosen = list(ends_of_beat(own["phase"], annotated) or ())
+        if of_view or not chosen:
+            return [], [_REASONS[int(of_view)] or Reason.ONE_FRAME] * 2
+        true, predicted = (
+            _REASONS[int(of_ed or of_es)] or judge_areas(own["discs"][chosen, side])
+            for side, (of_ed, of_es) in enumerate(own["faults"][chosen].T)
+        )
+        true = true or gate.shape_obstacle(own["elongation"][chosen])
+        # a few annotated frames were picked by a person; if all are annotated, nobody has said that they hold a beat
+        picked = own["phase"][0] != _UNKNOWN or len(annotated) < frames or np.isnan(annotated).any()
+        if not (true or picked) and frames > 2 and not (math.isnan(seconds) and frames < _KEY_FRAMES):
+            true = beat_obstacle(annotated, None if math.isnan(seconds) else seconds)
+        return chosen, [true, true or predicted]
+
+    def criterion(self, summary: Mapping[str, float]) -> float:
+        """Return the mean error, in which a case without a predicted value counts as wrong by 100."""
+        missed = summary.get(f"{self.name}/undefined", 0.0)
+        return (1 - missed) * super().criterion(summary) + 100 * missed
+
+
+class EjectionFraction(VentricleMetric):
+    """Absolute error of the EF by summation of discs, in percentage points.
+
+    Columns of a case: the error, ``true`` and ``predicted``, also for ``edv`` and ``esv`` (ml); with the prefix
+    ``biplane/``, the same for the two views of a study together, in the row of its first case. Over cases: mean
+    absolute error, ``bias`` (mean of predicted - true), ``lower`` and ``upper`` limits of agreement (bias ∓ 1.96 SD,
+    n - 1), ``rmse``, ``correlation`` (Pearson's), ``slope`` of predicted on true, for each of these; ``undefined``:
+    share of the cases with a true but no predicted EF, because the ventricle is missing or the value is withheld.
+    """
+
+    def volume_ml(self, one: Floats, other: Floats) -> float:
+        """Return the volume from the discs [DISCS+1] of two views in mm; without a unit if measured in pixels."""
+        return summed_discs(one, other)
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         """Return the columns of a case, and arrays for `across`.
@@ -127,24 +149,16 @@ class EjectionFraction(VentricleMetric):
         if not values:
             return {}
         own = {name.rpartition("/")[2]: each for name, each in values.items()}
-        measured, in_mm, (of_view, frames, seconds) = own["discs"], bool(own["mm"][0]), own["clip"][0]
-        annotated = np.array([self.volume_ml(each[0], each[0]) for each in measured])
-        chosen, obstacle = list(ends_of_beat(own["phase"], annotated) or ()), _REASONS[int(of_view)]
-        if obstacle or not chosen:
-            return self._with_reasons([gate.withheld(obstacle or Reason.ONE_FRAME)] * 2)
-        faults = [_REASONS[int(of_ed or of_es)] for of_ed, of_es in own["faults"][chosen].T]
-        obstacle = faults[0] or gate.shape_obstacle(own["elongation"][chosen])
-        # a few annotated frames were picked by a person; if all are annotated, nobody has said that they hold a beat
-        picked = own["phase"][0] != _UNKNOWN or len(annotated) < frames or np.isnan(annotated).any()
-        if not (obstacle or picked) and frames > 2 and not (math.isnan(seconds) and frames < _KEY_FRAMES):
-            obstacle = beat_obstacle(annotated, None if math.isnan(seconds) else seconds)
-        beat = measured[chosen]
+        chosen, faults = self.find_ends(values)
+        if not chosen:
+            return self._with_reasons([gate.withheld(faults[0])] * 2)
+        in_mm = bool(own["mm"][0])
+        beat = own["discs"][chosen]
         true, predicted = self._functions(beat, beat, in_mm)
-        if obstacle := obstacle or true.ef.reason:
+        if obstacle := faults[0] or true.ef.reason:
             true = predicted = gate.withheld(obstacle)
         elif faults[1]:
             predicted = gate.withheld(faults[1])
-        if faults[1]:
             beat[:, 1] = math.nan
         kept = {f"{self.name}/discs": beat} if in_mm and not obstacle else {}
         if own["phase"][chosen[0]] == _ES and not obstacle:
@@ -254,7 +268,8 @@ def survey_sides(frames: ScoredFrames, place: int, output: OutputSpec) -> list[t
     drawn = frames.mask_array[place]
     predicted = frames.predicted_array[place] * (drawn != UNLABELLED)
     sector = remembered(frames, "sector", lambda: _find_sector(frames))
-    return [(classes, survey_frame(classes, output, sector)) for classes in (drawn, predicted)]
+    height, width = find_pixel(frames)
+    return [(classes, survey_frame(classes, output, sector, width / height)) for classes in (drawn, predicted)]
 
 
 def _find_sector(frames: ScoredFrames) -> Sector | None:
