@@ -13,6 +13,7 @@ from scipy import special
 from sklearn.linear_model import Ridge
 
 from medvid.cli.main import main
+from medvid.prediction import Predictor
 from medvid.prediction._ensemble import Ensemble
 from medvid_core import OutputSpec, load_model
 from medvid_core.training import loop
@@ -141,6 +142,9 @@ def test_the_baseline_without_time_cannot_tell_the_order_of_frames(fading, tmp_p
     probe = load_model(tmp_path / "run").linear
     assert not probe.lines[0].weight[:, 2 * probe.width :].any()
     assert results(tmp_path / "run")[0].mean() < 0.6
+    found = Predictor.load(tmp_path / "run")(fading / "v1")
+    assert found.labels == {}
+    assert "learnt nothing" in found.withheld["label"]
 
 
 @pytest.mark.slow
