@@ -65,7 +65,19 @@ PLANNED_GAIT = (
     "--model two-stream --data data/walks --weights random model.inputs=[skeleton] clip.size=[32,32] "
     "train.max_steps=2 train.measure=false train.workers=0 evaluate.overlays=0 cache=cache"
 )
+METHOD = (
+    "--model vivim train.method=paper --data data/masks --weights random model.depths=[1,1,1,1] model.widths=[4,4,8,8] "
+    "model.heads=[1,1,2,2] model.decoder_width=8 model.mamba_depths=[1,1,1,1] clip.size=[32,32] train.batch_size=2 "
+    "metrics=[dice,mae] train.max_steps=4 train.save_every_s=0 train.measure=false train.workers=0 evaluate.overlays=0 "
+    "evaluate.changed_cases=0 evaluate.frames_alone=0"
+)
+FINDINGS = (
+    f"--model cnn-mamba --data data/findings.csv {TINY} model.encoder=none model.motion_size=16 model.motion_width=8 "
+    "loss=by-task loss.class_weights=[3,1] optimizer.lr=3e-3 train.max_steps=4 train.save_every_s=0"
+)
 CONTINUED = (
+    "method-interrupted",
+    "findings-interrupted",
     "interrupted",
     "cv",
     "comparison",
@@ -241,6 +253,28 @@ def write_gait() -> dict[str, str]:
     }
 
 
+def write_method() -> dict[str, str]:
+    """Write a stopped run that follows a paper."""
+    stopped(f"{METHOD} --out method-interrupted", "method-interrupted")
+    return {"method-interrupted": "train --data data/masks --resume method-interrupted"}
+
+
+def write_findings() -> dict[str, str]:
+    """Write a model with class weights and a stopped run, on a table that names its patients in its own way."""
+    rows = ["file,label,patient_id"]
+    for number in range(8):
+        way, label = (("down", "abnormal"), ("up", "normal"))[number % 2]
+        rows.append(f"classes/{way}/clip{number},{label},P{number // 2}")
+    Path("data/findings.csv").write_text("\n".join(rows) + "\n")
+    medvid(f"{FINDINGS} --out scratch/findings")
+    shutil.copy("scratch/findings/model.safetensors", "models/findings.safetensors")
+    stopped(f"{FINDINGS} --out findings-interrupted", "findings-interrupted")
+    return {
+        "findings-prediction": "predict models/findings.safetensors data/findings.csv --no-video",
+        "findings-interrupted": "train --data data/findings.csv --resume findings-interrupted",
+    }
+
+
 def write_model_labelled():
     """Write a folder of ``predict`` and one of ``annotate``. Both are data sets of model-labelled masks."""
     medvid("predict models/unet.safetensors data/masks --no-video --out predictions")
@@ -281,7 +315,7 @@ def write_things():
     checks["pushed"] = checks["unet"].replace("models/unet.safetensors", "pushed")
     medvid("export scratch/unet --out onnx")
     checks |= write_plans() | write_unlike_video() | write_model_labelled() | write_temporal_stage() | write_phases()
-    checks |= write_lesions() | write_gait()
+    checks |= write_lesions() | write_gait() | write_method() | write_findings()
     write_plugin()
     checks["plugin"] = f"--model pulse {TINY} train.max_steps=4 --strict-plugins"  # its data, loss and metric too
     return checks

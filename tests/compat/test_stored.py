@@ -28,6 +28,8 @@ TRAINED = (
     "planned-interrupted",
     "planned-cv",
     "phases-cv",
+    "method-interrupted",
+    "findings-interrupted",
 )
 """Answers that come from further training, which magnifies rounding."""
 ESTIMATED = ("estimated_dice", "doubtful", "lesion_confidence")
@@ -136,6 +138,9 @@ def assert_same_answers(name, folder):
         "lesions-prediction",
         "lesions-stream",
         "lesions-report",
+        slow("method-interrupted"),
+        "findings-prediction",
+        "findings-interrupted",
     ],
 )
 def test_the_answers_are_the_same(name, checks, medvid):
