@@ -11,6 +11,7 @@ from medvid_core.data import Case
 from medvid_core.errors import ConfigError, few
 from medvid_core.inference import Predicted, Request
 from medvid_standard.annotations.writing import mask_classes, masks_in
+from medvid_standard.datasets._masks.written_masks import NIFTI_MARK, checksum_frames
 from medvid_standard.formats.nifti import SLICE_READER
 
 FILE = "masks.nii.gz"
@@ -43,7 +44,9 @@ class NiftiWriter:
             if code:
                 write(affine @ to_slice, code)
         masks.header.set_intent("label")
-        masks.header["descrip"] = "model-labelled masks"
+        masks.header["descrip"] = NIFTI_MARK
+        checksums = checksum_frames(masks.dataobj, predicted.case.frames)
+        masks.header.extensions.append(nibabel.nifti1.Nifti1Extension("comment", b" ".join([NIFTI_MARK, *checksums])))
         nibabel.save(masks, predicted.folder / FILE)
 
     def finish(self) -> None:

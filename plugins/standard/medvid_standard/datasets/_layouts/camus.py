@@ -30,6 +30,7 @@ from medvid_core.arrays import Array
 from medvid_core.data import Case, Index, Source, format_spec
 from medvid_core.errors import ConfigError, DataError, did_you_mean
 from medvid_core.specs import OutputSpec
+from medvid_standard.datasets._masks.written_masks import mark_nifti_predictions
 from medvid_standard.datasets.folders import list_folders, make_index, require_folder
 from medvid_standard.datasets.tables import number_in
 from medvid_standard.formats import nifti
@@ -84,7 +85,7 @@ def index(root: Path | None, config: CAMUSConfig) -> Index:
     def read(folder: Path, view: str) -> Case:
         if splits and folder.name not in splits:
             raise DataError(f"the patient is in none of the lists {', '.join(map(_list, _SPLITS))}")
-        return _case(folder, view, splits.get(folder.name))
+        return mark_nifti_predictions(_case(folder, view, splits.get(folder.name)))
 
     views = [(folder, view) for folder in _patients(root) for view in config.views]
     cases, skipped = _read(((f, v) for f, v in views if any(f.glob(f"{f.name}_{v}_*"))), read)

@@ -23,8 +23,9 @@ from medvid_core.data.readers.frames import class_colours, read_raw_mask
 from medvid_core.data.readers.masks import fit, to_classes
 from medvid_core.errors import DataError
 from medvid_core.io import parse_json, read_json
-from medvid_standard.datasets._masks.joined_masks import is_declared_healthy
+from medvid_standard.datasets._masks.joined_masks import Layers, is_declared_healthy
 from medvid_standard.datasets._masks.masks import MaskConfig, MaskPlan, plan
+from medvid_standard.datasets._masks.written_masks import ANNOTATE_MARK, is_propagated, mark_nifti_predictions
 
 READER = f"{__name__}:read_corrected"
 
@@ -70,6 +71,8 @@ def _head(path: str | Path) -> Classes | None:
             return tuple(map(str, parse_json(file.read(min(length, 2**20))))) or None
         if kind == b"PLTE" and file.read(len(_COLOURS)) == _COLOURS:
             return ()
+        if kind == b"tEXt" and file.read(len(ANNOTATE_MARK)) == ANNOTATE_MARK.encode():
+            return ()
     return None
 
 
@@ -97,7 +100,8 @@ def _origin(case: Case) -> _Origin | None:
     listed, checksums = record.get("classes"), record.get("crc32")
     found = {head for head in heads.values() if head} | ({tuple(listed)} if isinstance(listed, list) else set())
     if not found:
-        return _Origin((), ()) if () in heads.values() else None
+        unnamed = [frame for frame, head in heads.items() if head == ()]
+        return _Origin((), tuple(frame for frame in unnamed if is_propagated(source.paths[frame]))) if unnamed else None
     if len(found) > 1:
         one, other, *_ = map(list, sorted(found))
         raise DataError(
@@ -140,16 +144,28 @@ def with_model_masks(
     if predicted and not config.classes:
         alone = len(predicted) == sum("mask" in case.streams and not is_declared_healthy(case) for case in cases)
         masks = _named(masks, [origins[number].classes for number in sorted(predicted)], config, alone)
-    found = list(cases)
+    found = list(map(_mark_other_files, cases))
     for number, origin in origins.items():
         case = cases[number]
         if origin.classes:
             source = _source(case, origin, masks, bool(config.mask_values))
             found[number] = replace(case, streams={**case.streams, "mask": source}, model_labelled=origin.frames)
-        elif masks.values == (0, 255) and not config.mask_values:
+            continue
+        if masks.values == (0, 255) and not config.mask_values:
             source = replace(case.streams["mask"], values=(0, 1))
-            found[number] = replace(case, streams={**case.streams, "mask": source}, notes=(*case.notes, _UNMARKED))
+            notes = case.notes if origin.frames else (*case.notes, _UNMARKED)
+            case = replace(case, streams={**case.streams, "mask": source}, notes=notes)
+        found[number] = replace(case, model_labelled=origin.frames)
     return found, masks, predicted
+
+
+def _mark_other_files(case: Case) -> Case:
+    """Record a model's frames in NIfTI files, and in masks that are joined from several files."""
+    source = case.streams.get("mask")
+    if source is None or not isinstance(source.options, Layers):
+        return mark_nifti_predictions(case)
+    files = zip(source.paths, source.options.files, strict=True)
+    return replace(case, model_labelled=tuple(sorted({frame for path, (frame, _) in files if _head(path)})))
 
 
 def _objects(classes: Classes) -> Classes:
