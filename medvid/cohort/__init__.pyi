@@ -13,9 +13,8 @@ from .contents import warn_of_empty_masks as warn_of_empty_masks
 from .fingerprints import fingerprint as fingerprint
 from .folds import Folds as Folds
 from .identity import MOST_SPELLINGS as MOST_SPELLINGS
-from .identity import PATIENT_COLUMNS as PATIENT_COLUMNS
 from .identity import identify as identify
-from .identity import patient_notes as patient_notes
+from .identity import names_patients as names_patients
 from .identity import video_fingerprint as video_fingerprint
 from .index import check_processes_have_same_data as check_processes_have_same_data
 from .index import find_damaged_masks as find_damaged_masks

@@ -120,10 +120,13 @@ class Lineage:
                     return cls.of_weights(file)
         return cls(is_complete=begun["file"] not in _MODEL_FILES or begun.get("source") not in (None, "encoder"))
 
-    def write(self, run: StoredRun) -> None:
-        """Keep a copy in the folder of a run that starts from these weights, or beside their masks."""
+    def write(self, run: StoredRun, with_sketches: bool = False) -> None:
+        """Keep a copy in the folder of a run that starts from these weights, or beside their masks.
+
+        Masks are often passed on, so the thumbnails of the training videos are kept only in a run.
+        """
         memories = {
-            name: [{**memory.to_dict(), "place": place} for memory, place in each]
+            name: [{**memory.to_dict(with_sketches), "place": place} for memory, place in each]
             for name, each in (("ancestors", self.ancestors), ("unlabelled", self.unlabelled))
         }
         with whole(run / run.INHERITED, private=True) as temporary:

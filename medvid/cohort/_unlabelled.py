@@ -88,7 +88,7 @@ def add_unlabelled(composed: ResolvedConfig, data: Data) -> Data:
     held_out = [case for case in found.cases if case.case_id not in trained and case.case_id not in data.index.skipped]
     held_out += [case for case in found.unlabelled if case.split not in (None, "train")]
     videos = [case for case in found.cases if case.case_id in trained and not any(map(case.has_target, outputs))]
-    videos = list(map(_drop_labels, exclude_held_out([*videos, *found.unlabelled], held_out, data.splits["train"])))
+    videos = list(map(_drop_labels, exclude_held_out([*videos, *found.unlabelled], held_out)))
     notes = [*data.notes, *found.notes, *_warn_of_hidden_patients(videos, held_out)]
     if not videos:
         notes.append("no unlabelled video is learnt from: none was found, apart from any of held-out patients")

@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from medvid.cohort.contents import Content
-from medvid.cohort.identity import is_keyed
+from medvid.cohort.identity import is_keyed, restore_listed_groups
 from medvid.system._hashes import hash_of_texts, text_of, texts_of
 from medvid_core.data.cases import Case, Index, Source, drop_masks
 from medvid_core.data.parts import Data
@@ -32,8 +32,9 @@ def fingerprint(index: Index) -> str:
     Paths and the recordings themselves (see `recordings`) do not count: if a recording is damaged between two runs, the
     data remain the same. Of files beside the videos, the sizes count.
     """
-    first = {case.group_id: case.case_id for case in reversed(index.cases) if is_keyed(case)}  # whatever the key
-    blocks = (index.cases[start : start + _AT_ONCE] for start in range(0, len(index.cases), _AT_ONCE))
+    cases = restore_listed_groups(index.cases)
+    first = {case.group_id: case.case_id for case in reversed(cases) if is_keyed(case)}  # whatever the key
+    blocks = (cases[start : start + _AT_ONCE] for start in range(0, len(cases), _AT_ONCE))
     return hash_of_texts(text for block in blocks for text in _known(block, first))
 
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from medvid.cohort.strata import groups_of, kinship
+from medvid.cohort.strata import separate_patients
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, did_you_mean, raise_if_unavailable
@@ -105,22 +105,18 @@ class Folds:
             training_only=tuple(training_only),
         )
 
-    def check(self, cases: Sequence[Case], config: SplitConfig, where: str) -> None:
-        """Refuse folds that do not divide these cases, whole patients at a time; those of `unused` are ignored.
+    def check(self, cases: Sequence[Case], where: str) -> None:
+        """Refuse folds that do not divide these cases; those of `unused` are ignored.
 
         Args:
             cases: all cases of the data.
-            config: whether patients stay together.
             where: the file, for the error.
 
         Raises:
-            DataError: a case that the data do not hold, or that is in no fold or in two; a patient in two folds, or on
-                both sides of one.
+            DataError: a case that the data do not hold, or that is in no fold or in two.
         """
         unused = self.unused
-        cases = [case for case in cases if case.case_id not in unused]
-        by_id = {case.case_id: case for case in cases}
-        known = dict(zip(by_id, groups_of(cases, config), strict=True))
+        known = dict.fromkeys(case.case_id for case in cases if case.case_id not in unused)
         owner: dict[str, str] = {}
         places = [(f"the test part of fold {number}", names) for number, names in enumerate(self.test)]
         places += [("held_out", self.held_out), ("training_only", self.training_only)]
@@ -137,19 +133,6 @@ class Folds:
                 f"{where}: case {missing[0]!r} of the data is in no fold ({len(missing)} such). Put it into the test "
                 "part of one fold, or into held_out; or have new folds made (medvid-run cv with another --out)."
             )
-        homes: dict[str, str] = {}
-        for name, place in owner.items():
-            first = homes.setdefault(known[name], name)
-            if owner[first] != place:
-                if shared := kinship(by_id[first], by_id[name]):
-                    raise DataError(
-                        f"{where}: case {first!r} in {owner[first]} and case {name!r} in {place} are {shared}: the "
-                        "result would be too optimistic. Put both into one fold."
-                    )
-                raise DataError(
-                    f"{where}: patient {known[name]!r} is in {owner[first]} (case {first!r}) and in {place} (case "
-                    f"{name!r}): the result would be too optimistic. Put all cases of a patient into one fold."
-                )
         for number, (test, val) in enumerate(zip(self.test, self.val, strict=True)):
             if not test:
                 raise DataError(f"{where}: fold {number} has no test case. Move some to it, or take the fold out.")
@@ -161,39 +144,31 @@ def _is_ids(value: object) -> bool:
 
 
 def _check_validation(
-    number: int, test: set[str], val: set[str], held_out: set[str], known: Mapping[str, str], where: str
+    number: int, test: set[str], val: set[str], held_out: set[str], known: Collection[str], where: str
 ) -> None:
-    """Refuse a validation part whose cases are unknown, tested, held out, or of patients who are trained on."""
+    """Refuse a validation part whose cases are unknown, tested, held out, or all that could be trained on."""
     for name in sorted(val):
         _check_known(name, known, f"the validation part of fold {number}", where)
         if name in test or name in held_out:
             raise DataError(f"{where}: case {name!r} is in the validation part of fold {number} and is tested there.")
-    apart = val | test | held_out
-    train = {group: name for name, group in known.items() if name not in apart}
-    for name in sorted(val):
-        if known[name] in train:
-            raise DataError(
-                f"{where}: in fold {number} patient {known[name]!r} is validated on (case {name!r}) and trained on "
-                f"(case {train[known[name]]!r}). Put all cases of a patient on one side."
-            )
-    if not train:
+    if (val | test | held_out).issuperset(known):
         raise DataError(f"{where}: fold {number} has no case left to train on.")
 
 
-def _check_known(name: str, known: Mapping[str, str], place: str, where: str) -> None:
+def _check_known(name: str, known: Collection[str], place: str, where: str) -> None:
     if name not in known:
         raise DataError(f"{where}: {place} names case {name!r}, which the data do not hold.{did_you_mean(name, known)}")
 
 
 def split_by_file(cases: Sequence[Case], config: SplitConfig) -> dict[str, list[Case]]:
-    """Return the parts that ``split.file`` and ``split.fold`` name.
+    """Return the parts that ``split.file`` and ``split.fold`` name, with each patient in one of them.
 
     Raises:
         DataError: the file does not divide these cases. ConfigError: it has no such fold.
     """
     assert config.file is not None
     folds = Folds.read(Path(config.file))
-    folds.check(cases, config, config.file)
+    folds.check(cases, config.file)
     if config.fold is not None and config.fold >= len(folds.test):
         raise ConfigError(f"split.fold={config.fold}: {config.file} holds the folds 0 to {len(folds.test) - 1}.")
-    return folds.parts(cases, config.fold)
+    return separate_patients(folds.parts(cases, config.fold), config, folds.parts(cases, None)["test"])

@@ -1,7 +1,7 @@
 """Whose recordings are these? Decided by the content of files, not by their names.
 
-Copies of a recording have one fingerprint, whatever their names, titles and headers say. Cases that share a recording
-or a DICOM study belong to one patient, however the patient's id is spelt.
+Exact copies of a recording have one fingerprint, whatever their names, titles and headers say. Cases belong to one
+patient if they share a recording or a near copy of it, a DICOM study, or an identifier in a header or a column.
 """
 
 from __future__ import annotations
@@ -11,10 +11,12 @@ import functools
 import hashlib
 import operator
 import os
+import re
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from medvid.cohort.copies import find_copies, sketch_cases
 from medvid.cohort.known_files import recall
 from medvid.cohort.notes import Remark
 from medvid.cohort.pseudonyms import is_pseudonym
@@ -23,7 +25,7 @@ from medvid_core.data.cases import Array, Case, Index, replace_fields
 from medvid_core.data.readers import read_images
 from medvid_core.data.readers.formats import format_named, formats
 from medvid_core.data.readers.info import CineInfo, spread
-from medvid_core.errors import DataError, quoted
+from medvid_core.errors import DataError
 
 MOST_SPELLINGS = 3
 """More patient ids in one study are not spellings of one id: an anonymiser has written the same study everywhere."""
@@ -35,16 +37,32 @@ _BY_STUDY = (
     "on both sides of a split. Name the patients in the column group_id of a manifest"
 )
 
-PATIENT_COLUMNS = (
-    *(
-        f"{who}{what}"
-        for who in ("patient", "subject", "participant", "person", "pat", "subj", "animal", "paciente", "patienten")
-        for what in ("", "id", "no", "nr", "num", "number", "nummer", "code", "name", "key", "identifier")
-    ),
-    *("mrn", "medicalrecordnumber", "hospitalnumber", "nhsnumber", "pid", "ptid", "usubjid", "recordid", "idpatient"),
-    *("pseudonym", "patientmrn", "empi", "eid"),
+_PATIENT_COLUMN = re.compile(
+    r"(patient|subject|participant|person|pat|subj|animal|paciente|patienten)(id|no|nr|num|number|nummer|code|name|key"
+    r"|identifier)?|(medicalrecord|hospital|nhs|chart)number|pid|ptid|usubjid|recordid|idpatient|pseudonym|empi|eid"
+    r"|.*(patient|subject|participant|proband|volunteer|donor|mouse|individual)(anon|study|unique|hashed)?"
+    r"(id|uid|no|nr|num|number|code|hash|pseudonym|initials)|.*mrn|proband|volunteer|pt|anonid"
+    r"|(anon|anonymi[sz]ed|pseudo)(patient|subject)"
 )
-"""Names, ignoring case and separators, of a column that identifies the patient."""
+_NOBODY = re.compile(
+    r"(anon(ym(ous|i[sz]ed)?)?|deidentified|unknown|unk|removed|redacted|missing|none|null|nan?|nd|tbd|pending|dummy"
+    r"|not(available|applicable|known|recorded)|yes|no|true|false|ref|value|x{3,})?(patient)?(id)?"
+)
+"""What people, spreadsheets and anonymisers write in place of an identifier."""
+
+
+def names_patients(column: str) -> bool:
+    """Whether a column is named like one of patients: ``MRN``, ``Patient ID``, ``anon_subject_no``."""
+    return bool(_PATIENT_COLUMN.fullmatch(_keep_letters(column)))
+
+
+def names_its_patient(case: Case) -> bool:
+    """Whether the group of a case is a patient's id, and neither the case's own name nor a placeholder."""
+    return case.group_id != case.case_id and CineInfo.PLACEHOLDER not in case.notes
+
+
+def _keep_letters(text: str) -> str:
+    return "".join(filter(str.isalnum, text.casefold()))
 
 
 def identify(index: Index) -> Index:
@@ -66,7 +84,25 @@ def identify(index: Index) -> Index:
         recording = "" if key in doubtful and (not doubtful[key] or is_blank(case)) else key
         cases.append(case if case.recording == recording else replace_fields(case, recording=recording))
     index = dataclasses.replace(index, cases=tuple(cases), notes=notes)
-    return _joined(_without_false_patients(_without_false_studies(index)), doubtful)
+    index = _add_aliases(_without_false_patients(_without_false_studies(index)))
+    exact_copies = _pairs([case for case in index.cases if case.recording in doubtful], "recording")
+    index = _join(index, exact_copies, "are the same recording")
+    index = _join(index, _pairs(index.cases, "study_uid"), "are of the same study")
+    listed = index.cases
+    index = _join(index, _pair_aliases(listed), "have the same patient identifier")
+    index = _join_near_copies(index)
+    if index.cases is listed:
+        return index
+    cases = [
+        now if now.group_id == then.group_id else replace_fields(now, listed_group=then.listed_group or then.group_id)
+        for now, then in zip(index.cases, listed, strict=True)
+    ]
+    return dataclasses.replace(index, cases=tuple(cases))
+
+
+def restore_listed_groups(cases: Iterable[Case]) -> tuple[Case, ...]:
+    """Return cases with the groups by which releases up to 0.8.0 know them: not joined by aliases or near copies."""
+    return tuple(replace_fields(case, group_id=case.listed_group) if case.listed_group else case for case in cases)
 
 
 def video_fingerprint(case: Case) -> str:
@@ -180,31 +216,89 @@ def _without_false_patients(index: Index) -> Index:
     return dataclasses.replace(index, cases=tuple(cases))
 
 
-def _joined(index: Index, copied: Container[str]) -> Index:
-    """Give cases that share a study, or one of the ``copied`` recordings, the group of the first of them."""
+def _add_aliases(index: Index) -> Index:
+    """Add the cells of patient columns to the aliases, and drop the aliases that an anonymiser has given to most.
+
+    The data set's own name for a patient is an alias too, so that a run recognises it in a column of other data.
+    """
+    columns = sorted(filter(names_patients, set[str]().union(*(case.metadata for case in index.cases))))
+    is_named = any(case.group_id != case.case_id for case in index.cases)
+    aliases = [_list_aliases(case, columns, is_named) for case in index.cases]
+    groups: dict[str, set[str]] = {}
+    for case, own in zip(index.cases, aliases, strict=True):
+        for alias in own:
+            if is_named or alias in case.aliases:
+                groups.setdefault(alias, set()).add(case.group_id)
+    patients = len({case.group_id for case in index.cases})
+    most = max(1, min(patients - 1, max(MOST_SPELLINGS, patients // 2)))
+    false = {alias for alias, own in groups.items() if len(own) > most}
+    cases = tuple(
+        replace_fields(case, aliases=tuple(sorted(own - false))) if own else case
+        for case, own in zip(index.cases, aliases, strict=True)
+    )
+    note = Remark("most patients have the same identifier in a header or column, which is not taken for one patient")
+    return dataclasses.replace(index, cases=cases, notes=(*index.notes, note) if false else index.notes)
+
+
+def _list_aliases(case: Case, columns: Sequence[str], is_named: bool) -> set[str]:
+    """Return the identifiers of a case's patient. ``P-01``, ``p1`` and ``P 1.0`` in one column are the same."""
+    aliases = set(case.aliases)
+    if case.streams["video"].paths and not case.aliases and names_its_patient(case):
+        aliases.add(f"patient={case.group_id}")
+    for column in columns:
+        cell = case.metadata.get(column, "")
+        if not _NOBODY.fullmatch(_keep_letters(cell)):
+            words = re.findall(r"\d+|[^\W\d_]+", re.sub(r"\.0+$", "", cell.casefold()))
+            aliases.add(f"{_keep_letters(column)}:{' '.join(word.lstrip('0') for word in words)}")
+            if not is_named and column == columns[0]:
+                aliases.add(f"patient={cell}")
+    return aliases
+
+
+def _pair_aliases(cases: Sequence[Case]) -> Iterator[tuple[Case, Case]]:
+    """Yield pairs: the first case with an alias, and each later case that shares it."""
+    first: dict[str, Case] = {}
+    for case in cases:
+        for alias in case.aliases:
+            yield first.setdefault(alias, case), case
+
+
+def _join_near_copies(index: Index) -> Index:
+    """Sketch the videos, and join near copies. Packed data were joined before, and generated videos have no files."""
+    if index.synthetic or not any(case.streams["video"].paths for case in index.cases):
+        return index
+    sketches = sketch_cases(index.cases)
+    cases = tuple(replace_fields(case, sketch=sketch) for case, sketch in zip(index.cases, sketches, strict=True))
+    pairs = ((cases[one], cases[other]) for one, other in find_copies(sketches))
+    joined = _join(dataclasses.replace(index, cases=cases), pairs, "are near copies")
+    before, after = (len({case.group_id for case in each.cases}) for each in (index, joined))
+    if after < min(_FEWEST_PATIENTS, before) and 2 * after < before:  # as in data made up for trials
+        note = "nearly all cases look the same, so copies cannot be told: the result says nothing about other videos"
+        return dataclasses.replace(index, notes=(*index.notes, note))
+    return joined
+
+
+def _join(index: Index, pairs: Iterable[tuple[Case, Case]], reason: str) -> Index:
+    """Give the cases of each pair, and all others of their patients, the group of the first."""
     groups: dict[str, str] = {}  # group → the group that it is the same as
 
-    def of(group: str) -> str:
+    def find(group: str) -> str:
         while group in groups:
+            groups[group] = groups.get(groups[group], groups[group])  # keeps the chains short
             group = groups[group]
         return group
 
-    notes: list[str] = []
-    copies = _pairs([case for case in index.cases if case.recording in copied], "recording")
-    for what, pairs in (("the same recording", copies), ("of the same study", _pairs(index.cases, "study_uid"))):
-        joined = []
-        for first, case in pairs:
-            one, other = of(first.group_id), of(case.group_id)
-            if one != other:
-                groups[other] = one
-                joined.append(f"{first.case_id} and {case.case_id}")
-        if joined:
-            more = f" (and {len(joined) - 1} more such pairs)" if len(joined) > 1 else ""
-            notes.append(Remark(f"{joined[0]}{more} are {what}: they count as one patient"))
-    if not groups:
+    joined = []
+    for first, case in pairs:
+        if find(first.group_id) != find(case.group_id):
+            groups[find(case.group_id)] = find(first.group_id)
+            joined.append(f"{first.case_id} and {case.case_id}")
+    if not joined:
         return index
-    cases = tuple(replace_fields(case, group_id=of(case.group_id)) for case in index.cases)
-    return dataclasses.replace(index, cases=cases, notes=(*index.notes, *notes))
+    more = f" (and {len(joined) - 1} more such pairs)" if len(joined) > 1 else ""
+    note = Remark(f"{joined[0]}{more} {reason}: they count as one patient")
+    cases = tuple(replace_fields(case, group_id=find(case.group_id)) for case in index.cases)
+    return dataclasses.replace(index, cases=cases, notes=(*index.notes, note))
 
 
 def _pairs(cases: Sequence[Case], shared: str) -> Iterator[tuple[Case, Case]]:
@@ -213,24 +307,3 @@ def _pairs(cases: Sequence[Case], shared: str) -> Iterator[tuple[Case, Case]]:
     for case, value in zip(cases, map(operator.attrgetter(shared), cases), strict=True):
         if value and first.setdefault(value, case) is not case:
             yield first[value], case
-
-
-def patient_notes(cases: Sequence[Case], settable: bool) -> list[str]:
-    """Return a warning if every case is a group of its own, but the metadata name fewer patients.
-
-    Args:
-        cases: of the data set.
-        settable: whether it has the setting ``group_column``.
-    """
-    if len({case.group_id for case in cases}) < len(cases):
-        return []
-    for name in dict.fromkeys(name for case in cases for name in case.metadata):
-        if "".join(filter(str.isalnum, name.lower())) in PATIENT_COLUMNS:
-            people = {case.metadata[name] for case in cases if case.metadata.get(name)}
-            if len(people) < sum(bool(case.metadata.get(name)) for case in cases):
-                how = quoted(f"dataset.group_column={name}") if settable else "one group_id"
-                return [
-                    f"{name} names {len(people)} for {len(cases)} cases, which are divided one by one: the result may "
-                    f"be too optimistic. Keep the clips of each together with {how}"
-                ]
-    return []

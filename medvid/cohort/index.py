@@ -27,6 +27,9 @@ from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.reuse import reused
 from medvid.cohort.splits import (
     describe_missing_classes,
+    describe_shared,
+    drop_learnt_tests,
+    find_shared,
     fixes_parts,
     split_cases,
     split_usable_cases,
@@ -69,8 +72,7 @@ def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unl
         unlabelled: whether to also list the videos without annotation, if the data set can.
 
     Raises:
-        DataError: there is no usable case, a case id occurs twice, a target is invalid, the files are ambiguous, or
-            the data set puts one recording into two parts.
+        DataError: there is no usable case, a case id occurs twice, a target is invalid, or the files are ambiguous.
     """
     with remembering_files(root):
         return _list_cases(spec, root, settings, unlabelled)
@@ -185,6 +187,10 @@ def open_data(
 
     # 2. Split the cases. Validation and test are scored by the masks that people drew, if there are any.
     splits, unusable = split_usable_cases(composed, index, prepared, recorded, outputs, contents)
+    shared: tuple[str, ...] = ()
+    if not recorded:
+        splits = drop_learnt_tests(splits, composed, index.cases)
+        shared = find_shared([case for case in index.cases if case.case_id not in index.skipped], splits, config.split)
     usable = [case for cases in splits.values() for case in cases]
     if drawn_only := scores_drawn_only(usable, config.evaluate.model_labelled):
         splits = _drop_held_out_model_labels(splits)
@@ -192,6 +198,7 @@ def open_data(
     # 3. Refuse parts that are of no use, and say what the others lack.
     check_parts(splits, outputs, contents, learns=config.train.max_steps != 0)
     notes = describe_missing_classes(splits, outputs, contents, random_split) if contents else []
+    notes += describe_shared(shared)
     if predicts_masks:
         notes += _describe_unlabelled_frames(index.cases)
         notes += mask_notes(usable, drawn_only)
@@ -202,7 +209,7 @@ def open_data(
 
     # 4. Add the videos without annotation, which are indexed only if the loss learns from them.
     splits["train"] += _select_unlabelled(index, splits, prepared, recorded)
-    return Data(index, splits, unusable, tuple(notes), drawn_only=drawn_only)
+    return Data(index, splits, unusable, tuple(notes), drawn_only=drawn_only, shared=shared)
 
 
 def _choose_outputs_to_scan(index: Index, predicted: Sequence[OutputSpec], random_split: bool) -> Sequence[OutputSpec]:
@@ -278,7 +285,7 @@ def try_splitting(
     splits = split_cases(cases, SplitConfig(), outputs=outputs, contents=contents)
     drawn_only = scores_drawn_only(cases, model_labelled=False)
     check_parts(_drop_held_out_model_labels(splits) if drawn_only else splits, outputs, contents, learns=not sampled)
-    notes = mask_notes(cases, drawn_only)
+    notes = [*describe_shared(find_shared(cases, splits, SplitConfig())), *mask_notes(cases, drawn_only)]
     if not sampled:
         notes += describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
         notes += warn_of_partial_classes(contents, outputs)
@@ -293,7 +300,7 @@ def _select_unlabelled(
     trained = set(recorded.get("train", ()))
     return [
         case if prepared is None else prepared[case.case_id]
-        for case in exclude_held_out(index.unlabelled, [*splits["val"], *splits["test"]], splits["train"])
+        for case in exclude_held_out(index.unlabelled, [*splits["val"], *splits["test"]])
         if (prepared is None or case.case_id in prepared) and (not recorded or case.case_id in trained)
     ]
 

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from json.encoder import encode_basestring_ascii as quote
 from typing import Any
 
-from medvid.cohort.identity import is_blank, some_frames
+from medvid.cohort.copies import find_copies, keep_probes
+from medvid.cohort.identity import is_blank, names_its_patient, some_frames
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint, pseudonyms
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
@@ -34,6 +35,8 @@ class Remembered:
         study: of the DICOM study; empty if there is none.
         clips: how many clips an epoch has of it.
         public_name: see `Case`; it is no secret, so it is not hashed.
+        aliases: of each further identifier of the patient, separated by spaces.
+        sketch: no hash, but up to three thumbnails of 16 by 16 grey values, by which near copies are recognised.
     """
 
     recording: str
@@ -41,16 +44,12 @@ class Remembered:
     study: str = ""
     clips: int = 0
     public_name: str = ""
+    aliases: str = ""
+    sketch: str = ""
 
     def to_dict(self) -> dict[str, Any]:
         """Return plain data."""
-        return {
-            "recording": self.recording,
-            "patient": self.patient,
-            "study": self.study,
-            "clips": self.clips,
-            "public_name": self.public_name,
-        }
+        return dict(vars(self))
 
 
 _USUAL = tuple((name, type(value)) for name, value in Remembered("", "").to_dict().items())
@@ -86,10 +85,11 @@ class Memory:
         """Yield the JSON of the memory `of` some cases, in pieces: there may be millions."""
         memory, separator = cls._new(synthetic), ""
         yield f'{{"salt": "{memory.salt}", "cases": {{'
-        for name, recording, patient, study, count, public in memory._rows(cases, clips):
+        for name, recording, patient, study, count, public, aliases, sketch in memory._rows(cases, clips):
             yield (
                 f'{separator}{quote(str(name))}: {{"recording": "{recording}", "patient": "{patient}", '
-                f'"study": "{study}", "clips": {count}, "public_name": {quote(public or "")}}}'
+                f'"study": "{study}", "clips": {count}, "public_name": {quote(public or "")}, '
+                f'"aliases": "{aliases}", "sketch": "{sketch}"}}'
             )
             separator = ", "
         yield f'}}, "key": {json.dumps(memory.key)}}}'
@@ -106,9 +106,16 @@ class Memory:
             recordings = _salted(self.salt, [case.recording for case in some])
             patients = self._hidden("patient", [case.group_id for case in some])
             studies = self._hidden("study", [case.study_uid for case in some])
+            aliases = self._hide_aliases(some)
             for case, recording, hidden, study in zip(some, recordings, patients, studies, strict=True):
                 patient = hidden or f"#{numbers.setdefault(case.group_id, len(numbers))}"
-                yield case.case_id, recording, patient, study, clips.get(case.case_id, 0), case.public_name
+                further = case.public_name, " ".join(map(aliases.__getitem__, case.aliases)), keep_probes(case.sketch)
+                yield case.case_id, recording, patient, study, clips.get(case.case_id, 0), *further
+
+    def _hide_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
+        """Map each alias of some cases to how it is remembered."""
+        aliases = [alias for case in cases for alias in case.aliases]
+        return dict(zip(aliases, self._hidden("patient", aliases), strict=True))
 
     def hash_texts(self, texts: Iterable[str]) -> list[str]:
         """Return texts as this run remembers the fingerprints of recordings."""
@@ -143,9 +150,10 @@ class Memory:
             f"{what}. Set {KEY_FILE} to that key to compare patients too"
         ]
 
-    def to_dict(self) -> dict[str, Any]:
+    def to_dict(self, with_sketches: bool = True) -> dict[str, Any]:
         """Return plain data."""
-        return {**vars(self), "cases": {name: each.to_dict() for name, each in self.cases.items()}}
+        dropped = {} if with_sketches else {"sketch": ""}
+        return {**vars(self), "cases": {name: each.to_dict() | dropped for name, each in self.cases.items()}}
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Memory:
@@ -196,7 +204,7 @@ class Memory:
         }
 
     def same_patients(self, cases: Sequence[Case], learnt: Iterable[str], named: bool) -> set[str]:
-        """Return the ids of the cases whose patients the run has learnt from; none with another key.
+        """Return the ids of the cases whose patients the run has learnt from; with another key, only near copies.
 
         Args:
             cases: any.
@@ -204,23 +212,40 @@ class Memory:
             named: whether a case's name identifies its patient, as in the run's own data. In other data, ``patient01``
                 is somebody else: there, only the ids of patients and studies count.
         """
-        if self._locked:
-            return set()
         known = [self.cases[name] for name in learnt if name in self.cases]
+        copies = _find_near_copies(cases, known)
+        if self._locked:
+            return copies
+        aliases = {alias for each in known for alias in each.aliases.split()}
+        their_aliases = self._hide_aliases(cases)
         patients, studies = {each.patient for each in known}, {each.study for each in known if each.study}
-        names = set() if named else {case.case_id for case in cases}
+        names = {case.case_id for case in cases}
         their_studies = self._hidden("study", [case.study_uid for case in cases])
         their_patients = self._hidden("patient", [case.group_id for case in cases])
-        return {
+        return copies | {
             case.case_id
             for case, study, patient in zip(cases, their_studies, their_patients, strict=True)
             if study in studies
+            or any(their_aliases[alias] in aliases for alias in case.aliases)
             or (
                 (named or case.streams["video"].paths or case.streams["video"].url)  # drawn patients do not exist
-                and case.group_id not in names
+                and (named or (case.group_id not in names and names_its_patient(case)))
                 and patient in patients
             )
         }
+
+
+def _find_near_copies(cases: Sequence[Case], known: Sequence[Remembered]) -> set[str]:
+    """Return the ids of the cases that are near copies of remembered ones, or of other such cases."""
+    theirs = [each.sketch for each in known if each.sketch]
+    ours = [case for case in cases if case.sketch]
+    if not (theirs and ours):
+        return set()
+    found = set(range(len(theirs)))
+    for one, other in find_copies([*theirs, *(case.sketch for case in ours)]):
+        if one in found:
+            found.add(other)
+    return {case.case_id for place, case in enumerate(ours, len(theirs)) if place in found}
 
 
 def _remembered(data: Any) -> Remembered:

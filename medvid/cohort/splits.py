@@ -18,7 +18,7 @@ from medvid.cohort._lineage import Lineage, find_earlier_test
 from medvid.cohort.contents import MOST_MASKS, Content, list_optional_classes
 from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
-from medvid.cohort.strata import Cohort, groups_of, kinship
+from medvid.cohort.strata import Cohort, groups_of, kinship, separate_patients
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, SplitConfig
 from medvid_core.data.cases import Case, Index
@@ -43,8 +43,10 @@ def split_cases(
 ) -> Splits:
     """Return the cases of each part: a pure function of the cases, whatever their order, and of the configuration.
 
-    If the data set fixes the parts, these are used; if it fixes no validation part, one is taken from the training
-    patients at random. Otherwise, `Cohort` chooses first the test part and then the validation part: if possible, every
+    If the data set fixes the parts, these are used, without the cases that `separate_patients` takes out; if it fixes
+    no validation part, one is taken from the training patients at random.
+
+    Otherwise, `Cohort` chooses first the test part and then the validation part: if possible, every
     class is in the training part, then in the test part, then in the validation part. With ``config.file`` the parts
     are those of a fold (`medvid.cohort.folds`), whatever the data set says.
 
@@ -60,15 +62,18 @@ def split_cases(
         tested: ids of an earlier run's test cases. Those that can still be tested replace a random test part.
 
     Raises:
-        DataError: a group in two parts, an unknown part, some cases with a part and some without, no training case, or
+        DataError: an unknown part, some cases with a part and some without, no training case, or
             no group that can be held out for the test.
     """
     if config.file:
         return split_by_file(cases, config)
+    if fixed := fixes_parts(cases):
+        given = separate_patients({part: [case for case in cases if case.split == part] for part in PARTS}, config)
+        staying_ids = {case.case_id for members in given.values() for case in members}
+        cases = [case for case in cases if case.case_id in staying_ids]
     order = sorted(range(len(cases)), key=[case.case_id for case in cases].__getitem__)
     ordered = [cases[number] for number in order]
     known = [contents[case.case_id] if contents else Content(find_classes(case, outputs)) for case in ordered]
-    fixed = fixes_parts(cases)
     parts = np.array([PARTS.index(case.split or "train") for case in ordered] if fixed else [0] * len(ordered), np.int8)
     fractions = {"test": config.test, "val": config.val / (1 - config.test)}
     if fixed:
@@ -92,7 +97,8 @@ def split_cases(
         raise _explain_missing_test(ordered, known, config)
     parts[order] = parts.copy()
     splits = {part: list(itertools.compress(cases, (parts == number).tolist())) for number, part in enumerate(PARTS)}
-    _check_splits(splits, config, training)
+    if training and not splits["train"]:
+        raise DataError("There is no training case: every case is in val or test.")
     return splits
 
 
@@ -205,33 +211,47 @@ def restore_splits(cases: Sequence[Case], recorded: Mapping[str, Sequence[str]])
 
 
 def straddles(splits: Splits) -> bool:
-    """Whether a patient is in two parts, as ``split.group=none`` allows."""
+    """Whether a patient is in two parts, as ``split.group=none`` and ``split.keep_shared`` allow."""
     groups = [{case.group_id for case in cases} for cases in splits.values()]
     return len(set().union(*groups)) < sum(map(len, groups))
 
 
-def _check_splits(splits: Splits, config: SplitConfig, training: bool) -> None:
-    """Refuse a division in which a patient is in two parts, or (``training``) that leaves nothing to train on."""
-    owner: dict[str, str] = {}
-    for part, cases in splits.items():
-        for case, group in zip(cases, groups_of(cases, config), strict=True):
-            if owner.setdefault(group, part) != part:
-                raise _explain_straddling(case, part, splits[owner[group]], owner[group])
-    if training and not splits["train"]:
-        raise DataError("There is no training case: every case is in val or test.")
+def drop_learnt_tests(splits: Splits, composed: ResolvedConfig, cases: Sequence[Case]) -> Splits:
+    """Return the parts without the test patients whom the initial weights, or the model behind the masks, have learnt.
 
-
-def _explain_straddling(case: Case, part: str, others: Sequence[Case], other_part: str) -> DataError:
-    """Say why a case cannot be in a different part than others."""
-    if twin := next((other for other in others if kinship(other, case)), None):
-        return DataError(
-            f"The cases {twin.case_id!r} ({other_part}) and {case.case_id!r} ({part}) are {kinship(twin, case)}: the "
-            "result would be too optimistic. Give both the same split, or leave one out."
-        )
-    return DataError(
-        f"Group {case.group_id!r} (case {case.case_id!r}) is in both {other_part} and {part}: the result would be "
-        "too optimistic. Give all cases of a patient the same split."
+    Raises:
+        DataError: no test case is left.
+    """
+    root = composed.config.data_root
+    if not splits["test"] or composed.config.split.allows_shared:
+        return splits
+    learnt = Lineage.of_start(composed.weights_file, root).find_patients(cases, root)
+    if tested := [case for case in splits["test"] if case.case_id not in learnt]:
+        return {**splits, "test": tested}
+    raise DataError(
+        f"Nobody can be tested: --weights, or the model that made the masks, has learnt from the patients of all "
+        f"{len(splits['test'])} test case(s), or from others with their ids. Add new patients, hold none out "
+        "(split.test=0), or test on these anyway (split.keep_shared=true), which makes the result optimistic."
     )
+
+
+def find_shared(cases: Sequence[Case], splits: Splits, config: SplitConfig) -> tuple[str, ...]:
+    """Return the ids of those of the usable cases that have lost their place in a part."""
+    placed = {case.case_id for members in splits.values() for case in members}
+    ids = [case.case_id for case in cases if case.case_id not in placed]
+    if ids and config.file:
+        given = set[str]().union(*Folds.read(Path(config.file)).ids(config.fold).values())
+        ids = [name for name in ids if name in given]
+    return tuple(ids)
+
+
+def describe_shared(ids: Sequence[str]) -> list[str]:
+    """Return a note that counts the cases of `find_shared`, if there are any."""
+    note = (
+        f"{len(ids)} case(s) are left out, so that no patient is both learnt from and scored: {few(ids)}. To repeat a "
+        "published split as it is, set split.keep_shared=true"
+    )
+    return [note] if ids else []
 
 
 @dataclass(frozen=True)

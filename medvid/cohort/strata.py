@@ -15,6 +15,8 @@ from medvid.cohort.identity import stable_groups
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
+from medvid_core.data.parts import Splits
+from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -225,6 +227,30 @@ def _even(words: Sequence[tuple[str, ...]], contents: Sequence[Content]) -> Floa
         columns += [numbers == number for number in range(len(distinct))]
     presence = np.array([content.presence for content in contents], np.float64).T
     return np.array([*columns, *presence], np.float64).reshape(-1, len(words)).T
+
+
+def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Case] = ()) -> Splits:
+    """Return given parts with each patient in one: test patients leave the others, validation patients leave training.
+
+    Patients who are ``held_out`` for a later test count as test patients. With ``split.keep_shared``, all stay.
+
+    Raises:
+        DataError: no training case is left.
+    """
+    if config.keep_shared:
+        return splits
+    separated = dict(splits)
+    taken = set(groups_of([*splits["test"], *held_out], config))
+    for part in ("val", "train"):
+        groups = groups_of(splits[part], config)
+        separated[part] = [case for case, group in zip(splits[part], groups, strict=True) if group not in taken]
+        taken.update(groups)
+    if splits["train"] and not separated["train"]:
+        raise DataError(
+            f"The patients of all {len(splits['train'])} training cases are also validated or tested on. Give each "
+            "patient one part, or keep the split as it is (split.keep_shared=true), which makes the result optimistic."
+        )
+    return separated
 
 
 def kinship(one: Case, other: Case) -> str:

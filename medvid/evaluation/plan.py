@@ -186,7 +186,7 @@ def _index_any(composed: ResolvedConfig) -> Index:
 def _describe_unscored(index: Index, chosen: Selection, outputs: Sequence[OutputSpec]) -> Iterator[str]:
     """Yield notes on the videos and frames of new data that the result does not cover."""
     yield from (f"left out {name}: {reason}" for name, reason in index.skipped.items())
-    scored = {case.case_id for case in chosen.cases}
+    scored = {*chosen.left_out, *(case.case_id for case in chosen.cases)}
     if others := [case.case_id for case in index.cases if case.case_id not in scored]:
         remedy = "" if chosen.part == "all" else f"; only the {chosen.part} cases count without --split all"
         yield f"{counted(len(others), 'video')} left out: {few(others, 20)}{remedy}"

@@ -1,4 +1,4 @@
-"""Choose the cases that an evaluation scores, and say which of them the model has learnt from."""
+"""Choose the cases that an evaluation scores, and leave out those that the model has learnt from."""
 
 from __future__ import annotations
 
@@ -41,6 +41,7 @@ class Selection:
         learnt: ids of the cases that the run trained or validated on, or whose patients it saw in other cases.
         notes: what a reader of the result should know.
         own: whether these are the data that the model was trained with, wherever they lie.
+        left_out: ids of the cases that are not scored, because the model has learnt from their patients.
     """
 
     part: str
@@ -49,6 +50,7 @@ class Selection:
     learnt: Sequence[str] = ()
     notes: Sequence[str] = ()
     own: bool = False
+    left_out: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -93,26 +95,23 @@ class _Known:
         learnt = {each.cases[name].public_name for each in self.memories for name in self.trained if name in each.cases}
         return [c.case_id for c in cases if c.public_name and c.public_name in learnt and c.case_id not in self.names]
 
-    def learnt(self, cases: Sequence[Case], every: Sequence[Case]) -> tuple[list[str], list[str]]:
-        """Return the cases whose recordings the model has learnt from, and the others of the same patients.
-
-        ``every`` case of the data set is asked for its patient, which the run may not have known.
-        """
-        parts, trained = self.parts, self.trained
-        same = {name for memory in self.memories for name in memory.same_patients(cases, trained, self.at_home)}
-        patients = {case.group_id for case in every if parts.get(case.case_id) in ("train", "val")}
-        same |= {case.case_id for case in cases if case.group_id in patients}
-        same |= self.lineage.find_patients(every, self.root)
-        earlier = self.lineage.find_recordings(cases)
-        seen = [c.case_id for c in cases if c.case_id in earlier or parts.get(c.case_id) in ("train", "val")]
-        same.difference_update(seen)
-        return seen, [case.case_id for case in cases if case.case_id in same]
+    def find_learnt(self, cases: Sequence[Case]) -> set[str]:
+        """Return the ids of all cases, of a whole data set, whose patients the model has learnt from."""
+        found = {name for name, part in self.parts.items() if part != "test"}
+        found.update(self.republished(cases), self.lineage.find_patients(cases, self.root))
+        for memory in self.memories:
+            found |= memory.same_patients(cases, self.trained, self.at_home)
+        patients = {case.group_id for case in cases if case.case_id in found}
+        return {case.case_id for case in cases if case.group_id in patients}
 
 
 def select_cases(
     composed: ResolvedConfig, loaded: Loaded, index: Index, split: str | None, settings: Sequence[str]
 ) -> Selection:
     """Choose the cases to score: of the run's own data the test part; of other data all, or their test cases.
+
+    Cases whose patients the model has learnt from are left out. They stay, and mark the result, with
+    ``split.keep_shared``, or if the user asks for ``train``, ``val`` or ``all`` of the run's own data.
 
     Args:
         composed: the configuration of the evaluation.
@@ -128,42 +127,57 @@ def select_cases(
     known = _known(composed, loaded, cases)
     notes = [f"the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}"] if loaded.runs else []
     notes += known.notes
+    given = parse_overrides(settings)
+    keeps_learnt = "split.keep_shared" in given and composed.config.split.keep_shared
     if known.own:
-        if any(key.startswith("split.") for key in parse_overrides(settings)):
+        if any(key.startswith("split.") and key != "split.keep_shared" for key in given):
             raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
         part, found = _of_the_run(known, cases, split, notes)
+        keeps_learnt = composed.config.split.allows_shared or part != "test"
+        if not found and split is None:  # nothing of the run's test is there, but new patients may be
+            part = "all"
+            found = list(cases)
+            keeps_learnt = False
     else:
         part, found = _of_others(composed, index, split, settings)
-    if shared := known.republished(found):
-        left_out = set(shared)
-        found = [case for case in found if case.case_id not in left_out]
-        notes.append(f"{len(shared)} case(s) left out, which the model learnt from in another data set: {few(shared)}")
-    if not found and part == "test" and "train" in known.parts.values():
-        elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
-        raise DataError(
-            f"{loaded.home} was trained or validated on every one of these recordings that it recognises: the result "
-            f"would be too optimistic.{elsewhere} Score other data (--data), or these anyway (--split all)."
+    of_learnt_patients = known.find_learnt(cases)
+    learnt = [case.case_id for case in found if case.case_id in of_learnt_patients]
+    left_out = [] if keeps_learnt else learnt
+    if left_out:
+        if len(left_out) == len(found):
+            raise _explain_nothing_left(loaded, known.own)
+        found = [case for case in found if case.case_id not in of_learnt_patients]
+        notes.append(
+            f"{len(left_out)} case(s) are left out, as the model has learnt from them, from copies of them, or from "
+            f"patients with their ids: {few(left_out)}. To score them too, set split.keep_shared=true"
         )
     if not found:
         raise DataError("\n".join([f"The data set has no {part} cases. Choose another --split.", *notes]))
     if masks_of(describe(loaded.model).outputs) is not None:
         found = _to_score(found, scores_drawn_only(cases, composed.config.evaluate.model_labelled), notes)
-    seen, related = known.learnt(found, cases)
-    if seen:
-        notes.append(f"the model was trained or validated on {len(seen)} of these recordings: {few(seen)}")
-    if related:
-        notes.append(
-            f"the model was trained or validated on other recordings of the patients of {len(related)} case(s), by "
-            f"their ids: {few(related)}. The result is too optimistic, unless another hospital gave the same ids"
+    if learnt := [case.case_id for case in found if case.case_id in of_learnt_patients]:
+        note = (
+            f"the model was trained or validated on {len(learnt)} of these cases, on copies of them, or on patients "
+            f"with their ids: {few(learnt)}. The result is too optimistic"
         )
-    glimpsed = known.unlabelled.find_patients(cases, known.root).difference(seen, related)
+        notes.append(Flaw.LEARNT_BEFORE.mark(note))
+    glimpsed = known.unlabelled.find_patients(cases, known.root) - of_learnt_patients
     if unlabelled := [case.case_id for case in found if case.case_id in glimpsed]:
         note = (
             f"the model has seen the patients of {len(unlabelled)} case(s) in training, but without labels: "
             f"{few(unlabelled)}. The result holds for these videos, and may be too optimistic for new patients"
         )
         notes.append(Flaw.SEEN_UNLABELLED.mark(note))
-    return Selection(part, found, known.parts, [*seen, *related], notes, known.own)
+    return Selection(part, found, known.parts, learnt, notes, known.own, left_out)
+
+
+def _explain_nothing_left(loaded: Loaded, is_own: bool) -> DataError:
+    elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
+    return DataError(
+        f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on patients "
+        f"with their ids: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
+        f"({'--split all' if is_own else 'split.keep_shared=true'})."
+    )
 
 
 def _to_score(cases: list[Case], drawn_only: bool, notes: list[str]) -> list[Case]:
@@ -190,6 +204,9 @@ def _known(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _
     names: dict[str, str] = {}
     for memory in memories:
         names |= memory.same_recordings([case for case in cases if case.case_id not in names])
+    for name in run.training_record.get("dataset", {}).get("shared", ()):  # may be exact copies of test cases
+        if names.get(name) != name and names.get(name) in names:
+            del names[name]
     own, notes = {name for names in recorded.values() for name in names}, []
     if without_masks := {name for each in runs for name in each.unlabelled}:  # those with other labels are in train
         recorded = {**recorded, "train": [name for name in recorded["train"] if name not in without_masks]}

@@ -35,6 +35,7 @@ def write_first_record(session: Session, is_new: bool) -> None:
     run.begin(format_config(config), parts | others, _list_identities(session), is_new)
     parameters = list(session.network.parameters())
     by_model, masks = count_masks(data.splits["train"])
+    shared = run.record.get("dataset", {}).get("shared", list(data.shared))
     method = run.record.get("method") or describe_method(session.composed)
     variant = summarise_method(method) if method else session.info.variant
     run.update(
@@ -67,6 +68,7 @@ def write_first_record(session: Session, is_new: bool) -> None:
             "outputs": [output.to_dict() for output in session.info.outputs],
             # a resumed run does not look at masks again
             "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
+            **({"shared": shared} if shared else {}),
             "fingerprint": data.fingerprint or fingerprint(data.index),
             "recordings": recordings(data.index),
             "test_fingerprint": run.record.get("dataset", {}).get("test_fingerprint")

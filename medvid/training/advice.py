@@ -13,7 +13,6 @@ from medvid.cohort._answers import require_abnormal_cases
 from medvid.cohort._lineage import Lineage, find_earlier_test
 from medvid.cohort._partial import warn_of_missing_background, warn_of_scribbles
 from medvid.cohort.folds import Folds
-from medvid.cohort.identity import patient_notes
 from medvid.cohort.notes import UnlabelledRemark, case_notes
 from medvid.cohort.splits import fixes_parts, straddles
 from medvid.own.specs import is_own
@@ -94,9 +93,8 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[str]:
         notes.append(Flaw.SEEN_UNLABELLED.mark(note))
     held, patients = (len({case.group_id for case in each}) for each in (tested, cases))
     if seen := [case.case_id for case in tested if case.case_id in learnt]:
-        remedy = "Nobody else can be tested: add new patients" if is_random else "Test on other patients"
         notes.append(Flaw.LEARNT_BEFORE.mark(StoredRun.LEARNT_BEFORE))
-        notes.append(f"{who} has learnt from {len(seen)} test case(s): {few(seen)}. {remedy}")
+        notes.append(f"{who} has learnt from {len(seen)} test case(s): {few(seen)}")
     elif is_random and not find_earlier_test(session.composed, cases).isdisjoint(case.case_id for case in tested):
         session.progress.say("split    the test patients are those of --weights; another split.seed draws them anew")
         if 2 * held < split.test * patients:
@@ -255,7 +253,6 @@ def on_data(session: Session) -> list[str]:
             f"{len(apart)} case(s) could not be used when the folds were made, are in none, and are left out: "
             f"{few(apart)}"
         )
-    notes += patient_notes(session.data.index.cases, hasattr(composed.config.dataset.config, "group_column"))
     if composed.origins["train.unlabelled"].startswith("plan"):  # it has said why it leaves these videos out
         skipped = {case: reason for case, reason in skipped.items() if not isinstance(reason, UnlabelledRemark)}
     notes += [Flaw.SKIPPED_CASES.mark(f"left out {case}: {reason}") for case, reason in list(skipped.items())[:5]]

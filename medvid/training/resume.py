@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from medvid.cohort.fingerprints import fingerprint
+from medvid.cohort.identity import restore_listed_groups
 from medvid.cohort.memory import SYNTHETIC, Memory
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid_core._moved import released_names
@@ -39,7 +40,7 @@ class ResumeState:
     Attributes:
         directory: the folder of the run.
         parts: the case ids of the training, validation and test parts.
-        left_out: ids of cases that could not be used when it began.
+        left_out: ids of cases that could not be used when it began, or whose patients were in another part.
         damaged: ids of cases that could not be read since.
         memory: what it remembers of its cases; None for runs older than such records.
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
@@ -68,7 +69,7 @@ class ResumeState:
         return cls(
             directory,
             run.splits,
-            frozenset(dataset.get("skipped", ())),
+            frozenset((*dataset.get("skipped", ()), *dataset.get("shared", ()))),
             frozenset(record.get("damaged", ())),
             Memory.from_dict(remembered) if remembered else None,
             dataset.get("fingerprint", ""),
@@ -114,9 +115,17 @@ class ResumeState:
         )
         return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
 
+    def _restore_groups(self, index: Index) -> Index:
+        """Undo joins of patients that the run began without, as the order of its clips may depend on them."""
+        known = self.memory.cases if self.memory else {}
+        pairs = {(case.group_id, known[case.case_id].patient) for case in index.cases if case.case_id in known}
+        if known and len(dict(pairs)) == len(pairs):
+            return index
+        return dataclasses.replace(index, cases=restore_listed_groups(index.cases))
+
     def restore_index(self, index: Index) -> Index:
         """Return the index with the run's case ids. Masks count as drawn by people if they did when the run began."""
-        index = self.restore_ids(index)
+        index = self._restore_groups(self.restore_ids(index))
         if not any(case.model_labelled for case in index.cases):
             return index
         cases = tuple(dataclasses.replace(case, model_labelled=()) for case in index.cases)

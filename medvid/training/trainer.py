@@ -143,7 +143,7 @@ def _record_outcome(session: Session, start: Start) -> Iterator[None]:
     if run.main and start.past is None:
         lineage = Lineage.of_start(start.weights, session.config.data_root)
         if start.weights is not None or lineage.ancestors:
-            lineage.write(run.stored)
+            lineage.write(run.stored, with_sketches=True)
     if start.weights is not None:
         run.update(begun_from=start_of(start.weights, start.source))
         session.save()  # a run killed before its first checkpoint restarts from these

@@ -30,6 +30,9 @@ evaluate:
   frames_alone: 0
   changed_cases: 0
 
+split:
+  keep_shared: true
+
 train:
   minutes: null
   calibrate: false

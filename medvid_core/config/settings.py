@@ -294,6 +294,8 @@ class SplitConfig:
             patients.
         file: folds to use, as ``cv`` writes them (``folds.json``); null: no such file is used.
         fold: the fold of ``file`` to test on; null: train on all of its cases.
+        keep_shared: whether patients stay on both sides of a given split, and are scored although the model has
+            learnt from them. This repeats a published split, and marks the score as too optimistic.
     """
 
     val: float = 0.15
@@ -304,6 +306,12 @@ class SplitConfig:
     attempts: int = 10
     file: str | None = None
     fold: int | None = None
+    keep_shared: bool = False
+
+    @property
+    def allows_shared(self) -> bool:
+        """Whether a patient may be both learnt from and scored."""
+        return self.keep_shared or self.group == "none"
 
     def __post_init__(self) -> None:
         require_choice("split.group", self.group, ("patient", "none"))

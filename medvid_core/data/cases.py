@@ -243,6 +243,10 @@ class Case:
         study_uid: the pseudonym of the video's DICOM study, which belongs to one patient; empty if unknown.
         recording: a fingerprint of the video's content. medvid computes it (`medvid.cohort.identity`); only a data set
             of copies sets it.
+        sketch: thumbnails of the video, by which near copies are recognised. medvid computes it.
+        aliases: further identifiers of the patient, such as the pseudonym in a DICOM header. Cases that share one
+            belong to one patient.
+        listed_group: the ``group_id`` before aliases or near copies joined it to another; empty if they did not.
         public_name: a name that is the same in all public data sets that hold this recording, in whatever files.
         clips: if the case stands for a whole study, the cases of its videos. Its own streams are those of the first.
         notes: what its files leave unknown or contradict, and what was done about it. Commands print each distinct text
@@ -279,6 +283,9 @@ class Case:
     source_frames: tuple[int, ...] = ()
     study_uid: str = ""
     recording: str = ""
+    sketch: str = field(default="", compare=False, repr=False)
+    aliases: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    listed_group: str = ""
     public_name: str = ""
     clips: tuple[Case, ...] = ()
     notes: tuple[str, ...] = ()

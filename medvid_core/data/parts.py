@@ -29,6 +29,7 @@ class Data:
             whose labels the model does not predict. None is of a validation or test patient.
         omitted: the ids of the cases that keep their place in a part, but are neither learnt from nor scored; see
             ``train.max_train_cases``.
+        shared: the ids of the cases that are in no part, because their patients would be on both sides of the split.
     """
 
     index: Index
@@ -40,6 +41,7 @@ class Data:
     drawn_only: bool = False
     unlabelled: Sequence[Case] = ()
     omitted: frozenset[str] = frozenset()
+    shared: tuple[str, ...] = ()
 
     def list_used(self, part: str) -> list[Case]:
         """Return the cases of a part without the omitted ones."""

@@ -44,8 +44,8 @@ class StoredRun:
 
     # The wording of some `notes`; of the last, only the beginning. To learn whether one applies, use `read_flaws`.
     STRADDLING = (
-        "clips of one patient are on both sides of the split (split.group=none): the result says nothing about other "
-        "patients"
+        "clips of one patient are on both sides of the split (split.group=none or split.keep_shared=true): the result "
+        "says nothing about other patients"
     )
     LEARNT_BEFORE = (
         "the run that made --weights was trained or validated on some of the test cases, or on patients with their "

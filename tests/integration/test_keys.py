@@ -1,6 +1,7 @@
 """Another key changes the pseudonyms, and nothing else."""
 
 import json
+import re
 from pathlib import Path
 
 import numpy as np
@@ -132,14 +133,13 @@ def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     manifest(numbers=range(12, 24), name="later.csv")
     text = said("evaluate", "mine", "--data", "later.csv", "--out", "without")
     assert "only recordings are compared" in text
-    assert "of these recordings" in text
-    assert "the patients of 4 case(s), by their ids: 20, 21, 22, 23." in text  # 12 to 15 give these away, not 16 to 19
+    without = int(re.search(r"(\d+) case\(s\) are left out, as the model has learnt", text)[1])
     medvid(*WORDS, "optimizer.lr=0.0123", "--out", "theirs")
     medvid("compare", "mine", "theirs", "--resamples", 100, "--out", "compared")
     medvid(*cv)
     change_key("aa")
     text = said("evaluate", "mine", "--data", "later.csv", "--out", "with")
-    assert "other recordings of the patients" in text
+    assert int(re.search(r"(\d+) case\(s\) are left out, as the model has learnt", text)[1]) > without
     assert "only recordings" not in text
 
 

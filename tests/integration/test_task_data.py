@@ -164,7 +164,6 @@ def test_lung_ultrasound_by_patient(medvid, tmp_path):
     parts = [{patients[case] for case in splits[part]} for part in ("train", "val", "test")]
     assert all(parts)
     assert sum(map(len, parts)) == len(set.union(*parts)) == len(set(patients.values()))
-    assert not [note for note in record_of(run)["notes"] if "divided one by one" in note]
     assert {row["true/label"] for row in rows(run)} <= {"covid", "pneumonia", "regular"}
     medvid("evaluate", run, "--out", tmp_path / "e")
     assert (tmp_path / "e" / "cases.csv").read_bytes() == (run / "cases.csv").read_bytes()
@@ -253,18 +252,14 @@ def test_one_training_case_is_enough_for_a_number(medvid, clips, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_column_that_names_patients_is_pointed_out(medvid, clips, tmp_path, capsys):
+def test_a_column_that_names_patients_keeps_them_in_one_part(medvid, clips, tmp_path):
     """Clips of one patient on both sides make a result too optimistic; the table knows better."""
     data = table(clips, "label,Patient ID", lambda n: f"{'ab'[n % 2]},{n // 2}")
     data.write_text("\n".join(line.replace("split", "part") for line in data.read_text("utf-8").splitlines()))
     medvid("--model", "cnn", "--data", data, *TINY, "--out", tmp_path / "run")
-    note = (
-        "Patient ID names 4 for 8 cases, which are divided one by one: the result may be too optimistic. Keep the "
-        'clips of each together with "dataset.group_column=Patient ID"'
-    )
-    assert note in record_of(tmp_path / "run")["notes"]
-    medvid("--model", "cnn", "--data", data, "dataset.group_column=Patient ID", *TINY, "--out", tmp_path / "by")
-    assert not [note for note in record_of(tmp_path / "by")["notes"] if "divided one by one" in note]
+    parts = json.loads((tmp_path / "run" / "splits.json").read_text("utf-8"))
+    assert [len(parts[part]) for part in ("train", "val", "test")] == [4, 2, 2]
+    assert any("(and 3 more such pairs) have the same patient" in note for note in record_of(tmp_path / "run")["notes"])
 
 
 @pytest.mark.slow

@@ -386,7 +386,7 @@ def test_evaluate_tells_patients_seen_without_labels_from_labelled_ones(medvid, 
     root = write_videos(tmp_path / "data", [taught.run.splits["train"][0], "u0a", "u1a", "n0a"])
     medvid("evaluate", taught.run, "--data", root, "--out", tmp_path / "out")
     summary = json.loads((tmp_path / "out" / "summary.json").read_text("utf-8"))
-    assert summary["dataset"]["learnt_by_the_run"] == taught.run.splits["train"][:1]
+    assert summary["dataset"]["cases"] == 3
     assert any("2 case(s) in training, but without labels: u0a, u1a" in note for note in summary["notes"])
     assert "seen_unlabelled" in summary["flaws"]
 

@@ -69,6 +69,7 @@ class CineInfo:
             "modality": self.modality,
             "shows": self.shows,
             "study_uid": self.study,
+            "aliases": (self.patient,) if self.patient and self.PLACEHOLDER not in self.notes else (),
         }
         settled = {name: fields.get(name) or value for name, value in declared.items()}
         notes = [note for note in self.notes if not (fields.get("spacing") and note.startswith(self.UNSCALED))]

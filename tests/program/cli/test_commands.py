@@ -159,16 +159,14 @@ def test_cases_of_the_run_are_known_wherever_they_lie(medvid, refused, table_run
     record = json.loads((folder / "summary.json").read_text("utf-8"))
     learnt = splits["train"] + splits["val"]
     assert sorted(record["dataset"]["learnt_by_the_run"]) == sorted(learnt)
-    assert f"note     the model was trained or validated on {len(learnt)} of these recordings: " in (
-        capsys.readouterr().err
-    )
+    assert f"note     the model was trained or validated on {len(learnt)} of these cases, " in (capsys.readouterr().err)
     assert refused("evaluate", run, "--data", copy, "split.seed=3") == (
         "split.* cannot be set here: the cases are divided as when the model was trained."
     )
 
 
 @pytest.mark.slow
-def test_test_cases_of_a_patient_the_run_trained_on_are_named(medvid, table_run, tmp_path):
+def test_test_cases_of_a_patient_the_run_trained_on_are_left_out(medvid, table_run, tmp_path):
     """Groups count as well as ids."""
     run, table, splits = table_run
     trained, tested = splits["train"][0], splits["test"][0]
@@ -176,7 +174,7 @@ def test_test_cases_of_a_patient_the_run_trained_on_are_named(medvid, table_run,
     lines = [f"{line},{trained if line.startswith(f'{tested},') else line[0]}" for line in lines]
     table.write_text("\n".join(["case_id,file,mask,group_id", *lines]))
     medvid("evaluate", run, "--out", tmp_path / "e")
-    assert json.loads((tmp_path / "e" / "summary.json").read_text("utf-8"))["dataset"]["learnt_by_the_run"] == [tested]
+    assert ids(tmp_path / "e") == splits["test"][1:]
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from sklearn.model_selection import StratifiedGroupKFold
 
 from medvid.cohort.contents import Content
 from medvid.cohort.folds import Folds
-from medvid.cohort.splits import split_cases
+from medvid.cohort.splits import split_cases, straddles
 from medvid.cohort.strata import imbalance_of, strata
 from medvid.testing.parity import read_values
 from medvid_core.config.settings import SplitConfig
@@ -88,7 +88,11 @@ def test_no_patient_straddles_and_every_case_is_tested_once(rows, count, seed, v
         return
     folds = divided(cases, count, seed=seed, val=val)
     assert sorted(name for test in folds.test for name in test) == [one.case_id for one in cases]
-    folds.check(cases, SplitConfig(), "here")
+    folds.check(cases, "here")
+    tested = [{one.group_id for one in cases if one.case_id in test} for test in folds.test]
+    assert sum(map(len, tested)) == len({one.group_id for one in cases})
+    for fold in range(count):
+        assert not straddles(folds.parts(cases, fold))
     assert folds == divided(cases, count, seed=seed, val=val)
     for fold, names in enumerate(folds.val):
         parts = folds.parts(cases, fold)
@@ -234,12 +238,6 @@ def write(path, folds, **more):
     ("folds", "more", "text"),
     [
         (
-            [(["a1", "b1"], []), (["a2", "c1", "d1"], [])],
-            {},
-            "patient 'a' is in the test part of fold 0 (case 'a1') and in the test part of fold 1 (case 'a2'): the "
-            "result would be too optimistic. Put all cases of a patient into one fold.",
-        ),
-        (
             [(["a1", "a2", "b1"], []), (["c1", "d11"], [])],
             {},
             "the test part of fold 1 names case 'd11', which the data do not hold. Did you mean 'd1'?",
@@ -259,12 +257,6 @@ def write(path, folds, **more):
             [(["a1", "a2", "b1"], []), (["c1"], [])],
             {"held_out": ["d1", "b1"]},
             "case 'b1' is in the test part of fold 0 and in held_out. Leave it in one of them.",
-        ),
-        (
-            [(["b1", "c1"], ["a1"]), (["a1", "a2", "d1"], [])],
-            {},
-            "in fold 0 patient 'a' is validated on (case 'a1') and trained on (case 'a2'). Put all cases of a patient "
-            "on one side.",
         ),
         (
             [(["a1", "a2", "b1"], ["b1"]), (["c1", "d1"], [])],

@@ -147,18 +147,14 @@ def test_videos_that_show_nothing_are_not_taken_for_copies(tmp_path):
 
 
 @pytest.mark.parametrize("shared", ["recording", "study"])
-def test_one_recording_or_study_on_two_sides_of_a_fixed_split_is_refused(tmp_path, shared):
+def test_one_recording_or_study_on_two_sides_of_a_fixed_split_leaves_training(tmp_path, shared):
     one = write_video(tmp_path / "a.mp4")
     other = write_video(tmp_path / "b.mp4", seed=1) if shared == "study" else shutil.copy(one, tmp_path / "b.mp4")
     pair = [case(one, split="train", study_uid="7"), case(Path(other), split="test", study_uid="7")]
-    what = "the same recording" if shared == "recording" else "of the same study"
-    cases = identify(index_of(*pair)).cases
-    with pytest.raises(
-        DataError, match=rf"'a' \(train\) and 'b' \(test\) are {what}: the result would be too optimistic"
-    ):
-        split_cases(cases, SplitConfig())
+    cases = identify(index_of(*pair, case(write_video(tmp_path / "c.mp4", seed=2), split="train"))).cases
+    assert split_cases(cases, SplitConfig()) == {"train": [cases[2]], "val": [], "test": [cases[1]]}
     if shared == "study":  # the clips of a patient may be divided by a user who knows what that means
-        assert split_cases(cases, SplitConfig(group="none"))["test"] == [cases[1]]
+        assert split_cases(cases, SplitConfig(group="none", val=0))["train"] == [cases[0], cases[2]]
 
 
 def test_patients_spelt_differently_are_joined_by_their_study(tmp_path):

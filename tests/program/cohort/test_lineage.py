@@ -13,6 +13,7 @@ from medvid.cohort._lineage import Lineage
 from medvid.cohort.splits import split_cases
 from medvid_core import Case, StoredRun
 from medvid_core.config import SplitConfig
+from medvid_core.errors import DataError
 from medvid_core.runs._flaws import collect_flaws
 
 QUICK = ["preset=tiny", "train.max_steps=1", "train.workers=0", "evaluate.overlays=0"]
@@ -65,8 +66,11 @@ def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tm
     assert len(list_numbers(third.splits["test"]) - learnt) == len(third.splits["test"]) == 4
 
     later = write_hospital(tmp_path / "later", [0, 1, 2, 103, 104, 105, 150], lambda number: number % 100)
-    named = medvid.evaluate(third, later, ["evaluate.overlays=0"]).record["dataset"]["learnt_by_the_run"]
-    assert {number % 100 for number in list_numbers(named)} == learnt & set(range(6))
+    scored = medvid.evaluate(third, later, ["evaluate.overlays=0"])
+    assert {number % 100 for number in list_numbers(row["case_id"] for row in scored.table())} == {
+        *range(6),
+        50,
+    } - learnt
 
     inherited = (third / third.INHERITED).read_text("utf-8")
     assert not any(word in inherited for word in ("north", "south", "person"))
@@ -81,24 +85,12 @@ def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tm
 def test_folds_test_only_strangers_and_their_mean_remembers(family, tmp_path):
     _, second, learnt = family
     data, strangers = write_hospital(tmp_path / "pooled", range(8, 20)), set(range(8, 20)) - learnt
-    many = StoredRun(tmp_path / "many")
-    main(
-        [
-            "cv",
-            "--model=cnn",
-            f"--data={data}",
-            f"--weights={second}",
-            f"--out={many}",
-            "--folds=10",
-            "--max-folds=1",
-            *QUICK,
-        ]
-    )
-    assert not json.loads(many.folds_file.read_text("utf-8")).get("training_only")  # too few strangers for ten folds
+    with pytest.raises(DataError, match=r"Fewer than 10 patients can be tested.*split.keep_shared=true"):
+        medvid.cross_validate("cnn", data, QUICK, weights=second, folds=10, out=tmp_path / "many")
     folds = medvid.cross_validate("cnn", data, QUICK, weights=second, folds=2, out=tmp_path / "cv")
     assert list_numbers(*(run.splits["test"] for run in folds.runs)) == strangers
     scored = medvid.evaluate(folds, write_hospital(tmp_path / "copy", range(8)), ["evaluate.overlays=0"])
-    assert list_numbers(scored.record["dataset"]["learnt_by_the_run"]) == learnt & set(range(8))
+    assert list_numbers(row["case_id"] for row in scored.table()) == set(range(8)) - learnt
 
 
 @pytest.mark.slow

@@ -82,7 +82,7 @@ def test_every_fold_trains_on_them(tmp_path):
     cases = cohort(2, 2)
     write_json(tmp_path / "folds.json", make_folds(cases, (MASK,), [CONTENT] * 4, 2, SplitConfig()).to_dict())
     folds = Folds.read(tmp_path / "folds.json")
-    folds.check(cases, SplitConfig(), "folds.json")
+    folds.check(cases, "folds.json")
     assert sorted(folds.test) == [("d0",), ("d1",)]
     assert all({"m0", "m1"} < folds.ids(fold)["train"] for fold in (0, 1, None))
     with pytest.raises(DataError, match="2 patients with drawn masks cannot be divided into 3 folds"):

@@ -103,8 +103,8 @@ def test_validation_cases_are_taken_from_training_where_the_data_set_fixes_none(
         ),
         (
             [case("a", "p", "train"), case("v", split="val"), case("b", "p", "test")],
-            "Group 'p' (case 'b') is in both train and test: the result would be too optimistic. "
-            "Give all cases of a patient the same split.",
+            "The patients of all 1 training cases are also validated or tested on. Give each patient one part, or keep "
+            "the split as it is (split.keep_shared=true), which makes the result optimistic.",
         ),
         ([case("a", split="test")], "There is no training case: every case is in val or test."),
     ],

@@ -73,30 +73,35 @@ def test_recordings_the_model_has_learnt_from_are_known_under_any_name(medvid, r
     shutil.copytree(trained / "data" / "masks" / splits["train"][0], other / "masks" / "z")
     write_table(other, {name: name for name in "abcz"})
     medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "e")
-    assert ids(tmp_path / "e") == ["a", "b", "c", "z"]
-    assert record(tmp_path / "e")["dataset"]["learnt_by_the_run"] == ["z"]
-    assert "note     the model was trained or validated on 1 of these recordings: z\n" in capsys.readouterr().err
+    assert ids(tmp_path / "e") == ["a", "b", "c"]
+    assert (record(tmp_path / "e")["dataset"]["learnt_by_the_run"], record(tmp_path / "e")["flaws"]) == ([], {})
+    assert "note     1 case(s) are left out, as the model has learnt from them" in capsys.readouterr().err
+    medvid("evaluate", trained / "run", "--data", other, "split.keep_shared=true", "--out", tmp_path / "kept")
+    assert ids(tmp_path / "kept") == ["a", "b", "c", "z"]
+    assert record(tmp_path / "kept")["dataset"]["learnt_by_the_run"] == ["z"]
+    assert list(record(tmp_path / "kept")["flaws"]) == ["learnt_before"]
     write_table(other, {"z": "z"})
     assert refused("evaluate", trained / "run", "--data", other, "--out", tmp_path / "f") == (
-        f"{trained / 'run'} was trained or validated on every one of these recordings that it recognises: the result "
-        "would be too optimistic. Score other data (--data), or these anyway (--split all)."
+        f"{trained / 'run'} was trained or validated on every one of these recordings, on copies of them, or on "
+        "patients with their ids: the result would be too optimistic. Score other data (--data), or these anyway "
+        "(--split all)."
     )
     medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "f", "--split", "all")
 
 
-def test_new_recordings_of_a_patient_the_model_has_learnt_from_are_named(medvid, trained, tmp_path, capsys):
+def test_new_recordings_of_a_patient_the_model_has_learnt_from_are_left_out(medvid, trained, tmp_path, capsys):
     """By the id of the patient; a result on them is better than one on strangers."""
     splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     groups = {name: f"id{(int(name[-1]) - 1) // 2}" for name in splits["train"]}
     other = hospital(tmp_path / "other", "pqr", 1, group_id={"p": groups[splits["train"][0]], "q": "new", "r": "r"})
     medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "e")
-    assert record(tmp_path / "e")["dataset"]["learnt_by_the_run"] == ["p"]
-    assert "other recordings of the patients of 1 case(s), by their ids: p. The result" in capsys.readouterr().err
+    assert ids(tmp_path / "e") == ["q", "r"]
+    assert "from patients with their ids: p. To score them too" in capsys.readouterr().err
 
 
 @pytest.mark.slow
 def test_data_that_hold_a_few_of_the_runs_recordings_are_others(medvid, trained, tmp_path, capsys):
-    """An archive that has grown since, and one new clip beside a copy: all are scored, and those learnt from named."""
+    """An archive that has grown since, and one new clip beside a copy: all are scored that were not learnt from."""
     splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     archive = hospital(tmp_path / "archive", [f"new{number}" for number in range(9)], 1)
     for kind in ("clips", "masks"):
@@ -104,12 +109,32 @@ def test_data_that_hold_a_few_of_the_runs_recordings_are_others(medvid, trained,
     own = [name for part in splits.values() for name in part]
     write_table(archive, {name: name for name in [*own, *(f"new{number}" for number in range(9))]})
     medvid("evaluate", trained / "run", "--data", archive, "--out", tmp_path / "e")
-    assert len(ids(tmp_path / "e")) == 17
-    assert sorted(record(tmp_path / "e")["dataset"]["learnt_by_the_run"]) == sorted(splits["train"] + splits["val"])
+    assert ids(tmp_path / "e") == [*splits["test"], *(f"new{number}" for number in range(9))]
     # the name of a trained case, on another recording, means nothing
     write_table(archive, {"x": splits["train"][0], splits["train"][1]: "new0"})
     medvid("evaluate", trained / "run", "--data", archive, "--out", tmp_path / "f")
-    assert record(tmp_path / "f")["dataset"]["learnt_by_the_run"] == ["x"]
+    assert ids(tmp_path / "f") == [splits["train"][1]]
+    # mostly training recordings, and none of the test
+    write_table(archive, {name: name for name in [*splits["train"], "new0"]})
+    medvid("evaluate", trained / "run", "--data", archive, "--out", tmp_path / "g")
+    assert ids(tmp_path / "g") == ["new0"]
+
+
+@pytest.mark.slow
+def test_fine_tuning_on_a_given_split_tests_only_new_patients(medvid, refused, trained, tmp_path):
+    learnt = json.loads((trained / "run" / "splits.json").read_text("utf-8"))["train"][0]
+    groups = {"a": "A", "b": "B", "c": "C", "again": "C", "old": f"id{(int(learnt[-1]) - 1) // 2}"}
+    parts = {"a": "train", "b": "val", "c": "test", "again": "train", "old": "test"}
+    data = hospital(tmp_path / "data", groups, 1, group_id=groups, split=parts)
+    words = (*QUICK, "--data", data, "--weights", trained / "run", "--out")
+    medvid(*words, tmp_path / "run")
+    run = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
+    assert (ids(tmp_path / "run"), run["dataset"]["shared"], run["flaws"]) == (["c"], ["again", "old"], {})
+    medvid(*words, tmp_path / "kept", "split.keep_shared=true")
+    flaws = json.loads((tmp_path / "kept" / "run.json").read_text("utf-8"))["flaws"]
+    assert (ids(tmp_path / "kept"), sorted(flaws)) == (["c", "old"], ["learnt_before", "straddling"])
+    write_table(data, {name: name for name in ("a", "b", "old")}, group_id=groups, split=parts)
+    assert refused(*words, tmp_path / "none").startswith("Nobody can be tested")
 
 
 def test_test_cases_are_found_under_new_names(medvid, trained, tmp_path):

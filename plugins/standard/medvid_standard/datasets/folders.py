@@ -253,13 +253,6 @@ def make_index(
             f"{root}: the case name {', '.join(map(repr, twice[:3]))} stands for more than one clip. "
             "Case names must be unique over the whole data set: rename the folders, files or case_id values."
         )
-    sides: dict[str, str] = {}
-    for case in cases:
-        if case.split and sides.setdefault(case.group_id, case.split) != case.split:
-            raise DataError(
-                f"{root}: the patient (group_id) {case.group_id!r} is in both {sides[case.group_id]} and {case.split}. "
-                "Put all clips of a patient on one side, or leave the split out and let medvid draw it."
-            )
     names: dict[str, list[str]] = {}
     for name, reason in (unwanted or {}).items():
         names.setdefault(reason, []).append(name)

@@ -132,7 +132,7 @@ def read_head(root: str) -> Head | None:
 def described(case: Case) -> dict[str, Any]:
     """Return all that is known of a case but its streams, as JSON holds it; fields at their default are left out."""
     undated = case.history or re.fullmatch(r"-?\d{1,4}(\.\d*)?", case.visit_time)  # a date may identify the patient
-    found: dict[str, Any] = plain(replace(case, streams={}, visit_time=case.visit_time if undated else ""))
+    found: dict[str, Any] = plain(replace(case, streams={}, aliases=(), visit_time=case.visit_time if undated else ""))
     del found["streams"]
     return {**found, "remarks": remarks} if (remarks := remarks_among(case.notes)) else found
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -171,7 +171,11 @@ def _plans(
     start = parse_overrides(rows[0].settings).get("seed", 0)
     plans: dict[str, dict[Path, ResolvedConfig]] = {}
     predicted: dict[str, tuple[OutputSpec, ...]] = {}
-    shared = _shared(compose(plugins, rows[0].model, data, rows[0].settings, plan=rows[0].settled.plan))
+    leading = compose(plugins, rows[0].model, data, rows[0].settings, plan=rows[0].settled.plan)
+    shared = _shared(leading)
+    # the shared words are not the user's, and an earlier release may have begun with other defaults
+    defaults = (key for key, origin in leading.origins.items() if origin == "default")
+    untyped = {key: "default" for key in defaults if key.startswith(("dataset.", "split."))}
     for row in rows:
         with_words = functools.partial(compose, plugins, row.model, weights=row.settled.listed, plan=row.settled.plan)
         info = check_data(with_words(overrides=[*row.settings, *shared]), plugins)
@@ -181,6 +185,7 @@ def _plans(
             runs_of(out, row.name) / f"seed{seed}": with_words(overrides=[*row.settings, *shared, f"seed={seed}"])
             for seed in range(start, start + seeds)
         }
+        asked = {place: replace(each, origins={**each.origins, **untyped}) for place, each in asked.items()}
         plans[row.name] = continued(asked, plugins, say)
         for directory, plan in plans[row.name].items():
             check_settings(directory, plan, PLACES, row.settled.begun_from())

@@ -513,10 +513,6 @@ def test_manifest_damaged_video_is_skipped(clips):
             r"column spacing_mm: '0' is not one or two numbers above 0",
         ),
         (("file,label,case_id", "a.avi,x,1", "b.avi,y,1"), r"the case name '1' stands for more than one clip"),
-        (
-            ("file,label,group_id,split", "a.avi,x,p,train", "b.avi,y,p,test"),
-            r"the patient \(group_id\) 'p' is in both train and test\. Put all clips of a patient on one side",
-        ),
         (("file,file,label", "a.avi,a.avi,x"), r"has the column 'file' more than once"),
         (("file,label",), r"has a header and no rows"),
         (("",), r"manifest\.csv is empty"),

@@ -314,7 +314,7 @@ def test_a_folder_called_healthy_can_be_predicted_on(tiny_run, data):
     assert [folder.name for folder in medvid.predict(tiny_run, data / "healthy", video=False)] == ["case0", "case1"]
 
 
-def test_near_copies_across_the_split_are_named(data):
+def test_near_copies_across_the_split_leave_training(data):
     save_stills(data)
     save(data / "again.jpg", (0.8 * draw_tissue(0)).astype(np.uint8).repeat(2, 0).repeat(2, 1))
     save_video(data, "whole/{}.png", "", 30, range(16))
@@ -322,7 +322,7 @@ def test_near_copies_across_the_split_are_named(data):
     rows = [f"images/{n}.png,masks/{n}.png,{'train' if n < 5 else 'val'}" for n in range(8)]
     rows += ["again.jpg,none,test", "whole,none,train", "trimmed,none,test"]
     (data / "manifest.csv").write_text("\n".join(["file,mask,split", *rows]))
-    assert ": images/0 (train) and again (test), whole (train) and trimmed (test). Give" in check(data)
+    assert "2 case(s) are left out, so that no patient is both learnt from and scored: images/0, whole." in check(data)
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import openpyxl
 import pytest
 from PIL import Image
 
+from medvid.cohort import identify
 from medvid.evaluation.selection import _Known, values_by
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
@@ -328,10 +329,8 @@ def test_classes_that_may_be_none_of_their_own(cells, note):
 @pytest.mark.parametrize(
     ("header", "cells", "patients", "note"),
     [
-        ("anon_patient_id", "1 1 2 2 3 3", 6, "group_column=anon_patient_id"),
         ("ID", "1 1 2 2 3 3", 6, "group_column=ID"),
         ("MRN;x", "1; ; 2; ; 3; ;", 6, "MRN is empty for some clips"),
-        ("group_id;MRN", "p;1 p;1 q;1 q;1 r;2 r;2", 3, "group_column=MRN"),
         ("group_id", "1001 1,001 2 2 3 3", 4, "are kept apart"),
         ("Group ID;Subject", "x;1 x;2 x;3 y;4 y;5 y;6", 6, "seems to name groups of patients"),
         ("Group ID;MRN", "p;1 p;1 q;2 q;2 r;3 r;3", 3, ""),
@@ -443,8 +442,8 @@ def test_one_file_in_two_rows():
 
 
 def test_columns_that_may_name_the_patient_or_the_clip():
-    found = indexed("label;study_id;MRN", "a;s;7", "b;s;7", "a;t;007")
-    assert found.notes[0].endswith("dataset.group_column=MRN")
+    found = identify(indexed("label;study_id;MRN", "a;s;7", "b;s;7", "a;t;007", "b;u;8"))
+    assert [case.group_id for case in found.cases] == ["s", "s", "s", "u"]
     assert len({c.group_id for c in indexed("label;Patient ID", "a;7", "b;7", group_column="patient_id").cases}) == 1
     found = indexed("label;Case ID;Study ID", "a;x;trial", "b;y;trial", "a;z;trial")
     assert [(case.case_id, case.group_id) for case in found.cases] == [("0", "0"), ("1", "1"), ("2", "2")]
@@ -454,7 +453,7 @@ def test_columns_that_may_name_the_patient_or_the_clip():
 def test_a_patient_whom_the_run_did_not_know_is_found_on_both_sides():
     cases = indexed("label;Group ID", "a;p", "b;p", "a;q", "b;r").cases
     known = _Known({"train": ["0", "3"], "test": ["1", "2"]}, {name: name for name in "0123"}, [], True, True, [])
-    assert known.learnt(cases[1:3], cases) == ([], ["1"])
+    assert known.find_learnt(cases) == {"0", "1", "3"}
 
 
 def test_rates_and_spacings():

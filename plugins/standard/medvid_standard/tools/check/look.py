@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import statistics
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -15,7 +14,6 @@ from medvid.cohort import (
     case_notes,
     find_loose_videos,
     index_dataset,
-    patient_notes,
     read_in_parallel,
     try_splitting,
     warn_of_empty_masks,
@@ -38,7 +36,6 @@ from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.formats.dicom_notes import name_notes, patient_id_notes, text_notes
 from medvid_standard.formats.placed_masks import NIFTI_FILES, SEGMENTS, SLICES
-from medvid_standard.tools.check._copies import describe_near_copies
 from medvid_standard.tools.check.reading import AT_ONCE as AT_ONCE
 from medvid_standard.tools.check.reading import Seen as Seen
 from medvid_standard.tools.check.reading import read_case
@@ -103,15 +100,12 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     seen, problems = _look_at(index, quick, progress)
     usable = [each for each in seen if not each.problem]
     doubts = [note for note in index.notes if not isinstance(note, Remark)]
-    doubts += patient_notes(index.cases, hasattr(config, "group_column"))
     doubts += _on_empty_masks(usable, config) if masks_of(index.outputs) and not quick else []
     doubts += [] if index.synthetic else [*_on_lookalikes(seen), *_on_odd_clips(usable)]
     doubts += [] if index.synthetic or quick else _on_shared_masks(usable)
     doubts += _describe_unused_masks(index.cases)
-    with suppress(DataError):  # data that cannot be split are reported below
-        doubts += describe_near_copies(usable, index.outputs) if usable and not index.synthetic else []
     notes = [*doubts, *(note for note in index.notes if isinstance(note, Remark)), *_on_privacy(seen)]
-    notes += ["at most three frames of each video were read"] if quick else []
+    notes += ["at most three frames of each video were checked"] if quick else []
     try:
         notes += _remarks(index, usable, quick)
     except DataError as error:

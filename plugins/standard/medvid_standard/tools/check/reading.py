@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from medvid.cohort import Content
 from medvid.media.video import list_keyframes
-from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, image_size, read_case_masks, read_images
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets._stills import shrink
 from medvid_standard.datasets.lookalikes import looks_like_mask
 from medvid_standard.formats.burned_in import Marks
 from medvid_standard.formats.dicom_notes import marks_of
@@ -20,7 +18,6 @@ from medvid_standard.formats.dicom_notes import marks_of
 AT_ONCE = 100_000_000
 """Bytes of decoded frames that one thread holds."""
 
-_MOST_THUMBNAILS = 128
 _BLACK = 4
 """No pixel of a black frame is brighter: lossy codecs leave a little noise."""
 _FEWEST_COPIES = 3
@@ -41,7 +38,6 @@ class Seen:
         black_frames: those of the frames read that are black.
         has_one_mask: whether all its masks show the very same objects, although their frames differ.
         shown: the frame to show; None for a middle one.
-        thumbnails: small grey copies of frames from all over the video.
     """
 
     case: Case
@@ -53,7 +49,6 @@ class Seen:
     black_frames: tuple[int, ...] = ()
     has_one_mask: bool = False
     shown: int | None = None
-    thumbnails: list[Array] = field(default_factory=list, repr=False, compare=False)
 
 
 def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> Seen:
@@ -66,7 +61,6 @@ def read_case(case: Case, outputs: Sequence[OutputSpec], quick: bool) -> Seen:
             images = read_images(case.streams["video"], frames)
             seen = replace(seen, size=(images.shape[1], images.shape[2]))
             black += [frame for frame, image in zip(frames, images, strict=True) if image.max() <= _BLACK]
-            seen.thumbnails.extend(map(shrink, images[:: 1 if quick else 1 + case.frames // _MOST_THUMBNAILS]))
             if frames[0] == 0:
                 some = (image for image in images[:: 1 + len(images) // 3] if image.any())
                 seen = replace(seen, like_masks={looks_like_mask(image) for image in some} == {True})

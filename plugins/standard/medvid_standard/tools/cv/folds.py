@@ -127,7 +127,7 @@ def _divided(
         # cases that were unusable when the folds were made are not in them; cases that are unusable now may be
         gone = {case.case_id for case in index.cases} - contents.keys()
         gone -= {name for names in (*folds.test, folds.held_out, folds.training_only) for name in names}
-        folds.check([case for case in index.cases if case.case_id not in gone], config.split, str(source))
+        folds.check([case for case in index.cases if case.case_id not in gone], str(source))
     else:
         _check_known(_held_out(cases)[1], outputs)
         contents = _contents(out, cases, outputs, progress)
@@ -247,8 +247,9 @@ def check_trained(directory: Path, divided: Divided, fold: int | None) -> None:
         return
     check_same_data(directory, divided.fingerprint, divided.cases)
     data, recorded = run.record.get("dataset") or {}, run.splits
+    left_out = {*(data.get("skipped") or ()), *data.get("shared", ())}
     for part, names in divided.folds.ids(fold).items():
-        if set(recorded.get(part, ())) != names - set(data.get("skipped") or ()):  # cases that cannot be prepared
+        if set(recorded.get(part, ())) != names - left_out:
             raise DataError(
                 f"{directory} was trained before the folds were changed: its {part} part was different. "
                 f"Restore {StoredRun(directory.parent).folds_file}, or remove this run to train it again."

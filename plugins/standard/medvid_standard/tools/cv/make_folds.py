@@ -90,8 +90,8 @@ def make_folds(
         held_out: ids of cases excluded from all folds.
         left_out: ids of cases that cannot be used.
         model_labelled: whether such masks are scored. If not, every fold trains on the groups that have nothing else.
-        learnt: ids of the cases whose patients the initial weights have learnt from. Every fold trains on them, unless
-            fewer other patients than folds are left.
+        learnt: ids of the cases whose patients the initial weights have learnt from. Every fold trains on them. If
+            fewer other patients than folds are left, ``split.keep_shared`` lets them be tested.
 
     Raises:
         ConfigError: fewer than two folds. DataError: fewer groups than folds.
@@ -102,6 +102,12 @@ def make_folds(
     unfit = staying | np.array([case.case_id in learnt for case in cases], bool)
     if learnt and len(set(compress(groups_of(cases, config), ~unfit))) >= count:
         staying = unfit
+    elif learnt and not config.allows_shared:
+        raise DataError(
+            f"Fewer than {count} patients can be tested: --weights, or the model that made the masks, has learnt from "
+            "the others. Add new patients, choose fewer --folds, or test on all anyway (split.keep_shared=true), which "
+            "makes the result optimistic."
+        )
     training_only = tuple(case.case_id for case in compress(cases, staying))
     cases, contents = list(compress(cases, ~staying)), list(compress(contents, ~staying))
     if not cases and training_only:

@@ -191,7 +191,7 @@ def _plan(cases: Sequence[Case], per_shard: int) -> list[Shard]:
     """Divide the cases into shards, in the order of the data set."""
     parts = {first: cases[first : first + per_shard] for first in range(0, len(cases), per_shard)}
     return [
-        Shard(number, first, some, _versions(some, lambda case: described(replace(case, notes=()))))
+        Shard(number, first, some, _versions(some, lambda case: described(replace(case, notes=(), sketch=""))))
         for number, (first, some) in enumerate(parts.items())
     ]
 

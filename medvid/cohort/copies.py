@@ -1,0 +1,159 @@
+"""Find near copies: pictures and videos that were recompressed, resized, brightened or trimmed.
+
+The sketch of a case is a text that holds grey thumbnails of its frames. One case is a copy of another if three frames
+from the middle of the one, its probes, are all among the frames of the other, and move in the same way there.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import math
+from collections.abc import Sequence
+
+import numpy as np
+from PIL import Image
+
+from medvid.cohort.contents import read_in_parallel, stat_file
+from medvid.cohort.known_files import recall
+from medvid_core.arrays import Array
+from medvid_core.data.cases import Case
+from medvid_core.data.readers import image_size, read_images
+from medvid_core.errors import DataError
+
+_SIDE = 16
+_MOST_FRAMES = 50_000
+_MOST_PIXELS = 2**24
+"""All frames are sketched only up to so many frames in a data set, and pixels in a video. Otherwise the probes are."""
+
+# Differences are in standard deviations of a thumbnail's grey values.
+_STRONG_DETAIL = 0.1
+"""Stronger details count no more than this, so that the border of a sector does not outweigh the tissue in it."""
+_FEWEST_DETAILS = 25
+"""Pictures with fewer strong details say too little about their origin, and their likeness is lowered."""
+_LEAST_LIKENESS = 0.7
+_MOST_DIFFERENCE = 0.7
+_MOST_LOCAL_DIFFERENCE = 0.4
+"""Calipers on a copy stay below this. A person before a fixed camera does not."""
+_LOCAL = 5
+"""A difference is local if its peak is so many times its root mean square."""
+_NOISE = 0.2
+
+_ROUNDS = 16
+_BLOCK = 512
+_BITS = 24
+
+
+def sketch_cases(cases: Sequence[Case]) -> list[str]:
+    """Return the sketch of each case; empty if it has no fingerprint, or its files cannot be read."""
+    is_small = sum(case.frames for case in cases) <= _MOST_FRAMES
+
+    def sketch(case: Case) -> str:
+        paths = case.streams["video"].paths
+        if case.sketch or not (case.recording and paths):
+            return case.sketch
+        file = (paths[0], *stat_file(paths[0]))
+        try:
+            return recall(f"sketch {case.recording} {is_small}", file, str, functools.partial(_draw, case, is_small))
+        except DataError:  # whoever uses the frames reports it
+            return ""
+
+    return list(read_in_parallel(sketch, cases))
+
+
+def keep_probes(sketch: str) -> str:
+    """Return a sketch without its other frames, for storing."""
+    if not sketch:
+        return ""
+    frames = _decode(sketch)
+    return base64.b64encode(frames[_choose_probes(len(frames))].tobytes()).decode()
+
+
+def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
+    """Return pairs of places, the lower first, that connect all copies of a recording. Empty sketches are in none."""
+    clips = {place: _decode(sketch) for place, sketch in enumerate(sketches) if sketch}
+    if len(clips) < 2:
+        return []
+    owners = np.repeat(list(clips), [len(clip) for clip in clips.values()])
+    return [
+        (one, other)
+        for one, other in sorted(_find_candidates(np.concatenate(list(clips.values())), owners))
+        if _holds_probes(clips[one], clips[other]) or _holds_probes(clips[other], clips[one])
+    ]
+
+
+def _choose_probes(frames: int) -> list[int]:
+    """Return the frames at the quarters of a video, since its ends may be black or show a title."""
+    return sorted({frames // 4, frames // 2, 3 * frames // 4})
+
+
+def _draw(case: Case, is_small: bool) -> str:
+    source = case.streams["video"]
+    is_short = is_small and case.frames > 1 and case.frames * math.prod(image_size(source)) <= _MOST_PIXELS
+    images = read_images(source, range(case.frames) if is_short else _choose_probes(case.frames))
+    return base64.b64encode(b"".join(map(_shrink, images))).decode()
+
+
+def _shrink(image: Array) -> bytes:
+    """Return a thumbnail. Averaging whole pixels at once would shift its cells differently for each size of picture."""
+    grey = Image.fromarray(image).convert("L")
+    return grey.resize((4 * _SIDE, 4 * _SIDE), Image.Resampling.BILINEAR).reduce(4).tobytes()
+
+
+def _decode(sketch: str) -> Array:
+    return np.frombuffer(base64.b64decode(sketch), np.uint8).reshape(-1, _SIDE, _SIDE)
+
+
+def _standardise(frames: Array) -> Array:
+    """Return thumbnails [T,H,W] with mean 0 and standard deviation 1, whatever their brightness and contrast."""
+    centred = frames - frames.mean((1, 2), np.float32, keepdims=True)
+    return np.asarray(centred / centred.std((1, 2), keepdims=True).clip(min=1))
+
+
+def _describe(frames: Array) -> Array:
+    """Return the details of standardised thumbnails as vectors [T,D], whose scalar product is their likeness."""
+    details = np.tanh(np.diff(np.diff(frames, axis=1), axis=2) / _STRONG_DETAIL).reshape(-1, (_SIDE - 1) ** 2)
+    return np.asarray(details / np.linalg.norm(details, axis=1, keepdims=True).clip(min=math.sqrt(_FEWEST_DETAILS)))
+
+
+def _are_close(ones: Array, others: Array) -> Array:
+    """Return, for pairs of standardised thumbnails, whether they differ nowhere by more than copies do."""
+    difference = np.abs(ones - others)
+    allowed = _LOCAL * np.sqrt(np.square(difference).mean((1, 2)))
+    return np.asarray(difference.max((1, 2)) <= allowed.clip(_MOST_LOCAL_DIFFERENCE, _MOST_DIFFERENCE))
+
+
+def _find_candidates(frames: Array, owners: Array) -> set[tuple[int, int]]:
+    """Return pairs of owners that have a frame in common, in a time that is nearly linear in the number of frames.
+
+    Each round sorts the frames by a random locality-sensitive hash, and compares them within blocks of that order.
+    """
+    chunks = np.array_split(frames, math.ceil(len(frames) / _BLOCK))
+    details = np.concatenate([_describe(_standardise(chunk)) for chunk in chunks])
+    usual = details.mean(0)  # such as a scanner's sector, which would give all frames the same hash
+    rng = np.random.default_rng(0)
+    pairs: set[tuple[int, int]] = set()
+    for _ in range(_ROUNDS if len(chunks) > 1 else 1):
+        planes = rng.standard_normal((len(usual), _BITS), np.float32)
+        hashes = (details @ planes > usual @ planes) @ 2 ** np.arange(_BITS)
+        for block in np.array_split(np.argsort(hashes, kind="stable"), len(chunks)):
+            is_earlier = owners[block] < owners[block, None]
+            likeness = details[block] @ details[block].T * is_earlier
+            is_alike = likeness.max(1) >= _LEAST_LIKENESS
+            later = block[is_alike]
+            earlier = block[likeness[is_alike].argmax(1)]
+            is_close = _are_close(_standardise(frames[earlier]), _standardise(frames[later]))
+            pairs.update(zip(owners[earlier[is_close]].tolist(), owners[later[is_close]].tolist(), strict=True))
+    return pairs
+
+
+def _holds_probes(clip: Array, other: Array) -> bool:
+    """Whether a clip holds the probes of another, and shares more with them than the background of a fixed camera."""
+    probes = _standardise(other[_choose_probes(len(other))])
+    frames = _standardise(clip)
+    nearest = frames[[np.square(frames - probe).sum((1, 2)).argmin() for probe in probes]]
+    is_alike = (_describe(probes) * _describe(nearest)).sum(1) >= _LEAST_LIKENESS
+    motion = probes - probes.mean(0)
+    other_motion = nearest - nearest.mean(0)
+    move_alike = np.abs(motion - other_motion).max() <= max(_NOISE, np.abs(motion).max() / 3)
+    return bool(move_alike and (is_alike & _are_close(probes, nearest)).any())

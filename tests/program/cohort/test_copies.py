@@ -1,0 +1,185 @@
+"""Near copies, patient columns and DICOM identifiers join cases, and a given split keeps each patient in one part."""
+
+import json
+from dataclasses import replace
+
+import av
+import numpy as np
+import pytest
+from PIL import Image
+
+from medvid.cohort import copies
+from medvid.cohort.fingerprints import fingerprint
+from medvid.cohort.identity import identify
+from medvid.cohort.memory import Memory
+from medvid.cohort.splits import find_shared, split_cases
+from medvid_core import DataError
+from medvid_core.config.settings import SplitConfig
+from medvid_core.data.cases import Case, Index, Source
+from medvid_core.data.readers.info import CineInfo
+
+
+def draw_tissue(seed, size=96):
+    coarse = np.random.default_rng(seed).integers(40, 220, (10, 10), np.uint8)
+    return np.array(Image.fromarray(coarse).resize((size, size), Image.Resampling.BICUBIC))
+
+
+def save_still(path, pixels, **options):
+    Image.fromarray(pixels).save(path, **options)
+    source = Source(reader="frames", paths=(str(path),))
+    return Case(case_id=path.stem, group_id=path.stem, frames=1, streams={"video": source})
+
+
+def save_video(path, frames, codec="mpeg4", size=96):
+    with av.open(str(path), "w") as file:
+        stream = file.add_stream(codec, rate=25)
+        stream.width = stream.height = size
+        for frame in frames:
+            file.mux(stream.encode(av.VideoFrame.from_ndarray(frame, "gray")))
+        file.mux(stream.encode())
+    source = Source(reader="video", paths=(str(path),))
+    return Case(case_id=path.stem, group_id=path.stem, frames=len(frames), streams={"video": source})
+
+
+def make_case(name, group="", **fields):
+    source = Source(reader="tests:draw", options=name)
+    return Case(case_id=name, group_id=group or name, frames=1, streams={"video": source}, **fields)
+
+
+def join(cases):
+    return identify(Index(cases=tuple(cases), outputs=()))
+
+
+def list_joined(cases):
+    """Return the names of each patient's cases, if there are several."""
+    patients = {}
+    for case in join(cases).cases:
+        patients.setdefault(case.group_id, []).append(case.case_id)
+    return sorted(" ".join(names) for names in patients.values() if len(names) > 1)
+
+
+@pytest.fixture
+def others(tmp_path):
+    return [save_still(tmp_path / f"other{seed}.png", draw_tissue(100 + seed)) for seed in range(4)]
+
+
+def test_copies_of_a_still_are_one_patient(tmp_path, others):
+    calipers = draw_tissue(0, 256)
+    calipers[100, 80:89] = calipers[96:105, 84] = 255
+    cases = [
+        save_still(tmp_path / "a.png", draw_tissue(0)),
+        save_still(tmp_path / "small.jpg", draw_tissue(0, 57), quality=50),
+        save_still(tmp_path / "dark.bmp", draw_tissue(0) // 2),
+        save_still(tmp_path / "measured.png", calipers),
+    ]
+    assert list_joined([*cases, *others]) == ["a small dark measured"]
+
+
+@pytest.mark.parametrize(("most_frames", "joined"), [(50_000, "a small trimmed"), (10, "a small")])
+def test_copies_of_a_video_are_one_patient(tmp_path, others, monkeypatch, most_frames, joined):
+    monkeypatch.setattr(copies, "_MOST_FRAMES", most_frames)
+    frames = [np.roll(draw_tissue(0), 4 * step, 1) for step in range(16)]
+    cases = [
+        save_video(tmp_path / "a.mp4", frames),
+        save_video(tmp_path / "small.mkv", frames, "ffv1", size=60),
+        save_video(tmp_path / "trimmed.avi", frames[5:14]),
+    ]
+    assert list_joined([*cases, *others]) == [joined]
+
+
+def test_a_common_sector_or_background_joins_nobody(tmp_path):
+    rows, columns = np.indices((96, 96))
+    sector = np.abs(columns - 48) < rows / 2
+    cases = [save_still(tmp_path / f"s{seed}.png", (100 + draw_tissue(seed) // 3) * sector) for seed in range(6)]
+    for person in range(6):
+        frames = [draw_tissue(9) for _ in range(8)]
+        for step, frame in enumerate(frames):
+            frame[10 + 12 * person : 18 + 12 * person, 8 * step : 8 * step + 6] = 255
+        cases.append(save_video(tmp_path / f"w{person}.mp4", frames))
+    index = join(cases)
+    assert (len({case.group_id for case in index.cases}), index.notes) == (12, ())
+
+
+def test_copies_are_found_across_blocks(tmp_path, monkeypatch):
+    monkeypatch.setattr(copies, "_BLOCK", 8)
+    cases = [save_still(tmp_path / f"{n}.jpg", draw_tissue(n % 30, 48 + n // 30 * 20)) for n in range(60)]
+    assert list_joined(cases) == sorted(f"{n} {n + 30}" for n in range(30))
+
+
+@pytest.mark.parametrize("column", ["patient_id", "Patient ID", "subject", "MRN", "Anon. Subject No"])
+def test_a_patient_column_joins_cases(column):
+    cells = ["P-01", "p1", "7", "007.0", "1-11", "11-1", "", "", "Anonymous", "anonymous", "n/a", "n/a", "?", "?"]
+    cases = [make_case(f"c{n}", metadata={column: cell, "site": "A"}) for n, cell in enumerate(cells)]
+    assert list_joined(cases) == ["c0 c1", "c2 c3"]
+
+
+def test_links_of_different_kinds_are_transitive(tmp_path, others):
+    cases = [
+        save_still(tmp_path / "a.png", draw_tissue(0)),
+        replace(save_still(tmp_path / "b.jpg", draw_tissue(0)), metadata={"MRN": "5"}),
+        make_case("c", metadata={"MRN": "5"}, aliases=("from a header",)),
+        make_case("d", "visit", aliases=("from a header",)),
+        make_case("e", "visit"),
+        make_case("f", metadata={"subject": "5"}),
+    ]
+    assert list_joined([*cases, *others]) == ["a b c d e"]
+
+
+def test_dicom_ids_join_named_cases_unless_an_anonymiser_wrote_them():
+    def read(patients, notes=()):
+        infos = [CineInfo(1, patient=patient, notes=notes) for patient in patients]
+        streams = [make_case(str(n)).streams for n in range(len(infos))]
+        return [info.case(case_id=f"c{n}", group_id=f"g{n}", streams=streams[n]) for n, info in enumerate(infos)]
+
+    assert list_joined(read("aabcd")) == ["c0 c1"]
+    assert list_joined(read("aaaaa")) == []
+    assert list_joined(read("aabcd", (CineInfo.PLACEHOLDER,))) == []
+
+
+def test_joins_leave_the_fingerprint_that_earlier_runs_recorded():
+    cases = [make_case(f"c{n}", metadata={"subject": str(n // 2)}) for n in range(6)]
+    assert len(list_joined(cases)) == 3
+    assert fingerprint(join(cases)) == fingerprint(Index(cases=tuple(cases), outputs=()))
+
+
+def test_a_run_recognises_copies_and_columns_in_other_data(tmp_path, others):
+    own = [replace(case, metadata={"patient_id": f"P{n}"}) for n, case in enumerate(others)]
+    stored = "".join(Memory.json_of(join(own).cases, {}))
+    assert '"P1"' not in stored
+    new = [
+        save_still(tmp_path / "copy.jpg", draw_tissue(100, 64)),
+        replace(save_still(tmp_path / "again.png", draw_tissue(1)), metadata={"Subject": "P1"}),
+        replace(save_still(tmp_path / "new.png", draw_tissue(2)), metadata={"Subject": "P9"}),
+        save_still(tmp_path / "tested.jpg", draw_tissue(103, 64)),
+    ]
+    memory = Memory.from_dict(json.loads(stored))
+    assert memory.same_patients(join(new).cases, ["other0", "other1", "other2"], named=False) == {"copy", "again"}
+    assert not any(each["sketch"] for each in memory.to_dict(with_sketches=False)["cases"].values())
+
+
+GIVEN = {"a1": "train", "a2": "val", "a3": "test", "b1": "train", "b2": "val", "c1": "train", "d1": "test"}
+
+
+def list_ids(splits):
+    return [" ".join(case.case_id for case in splits[part]) for part in ("train", "val", "test")]
+
+
+def test_a_given_split_keeps_each_patient_in_the_last_part():
+    cases = [make_case(name, name[0], split=part) for name, part in GIVEN.items()]
+    splits = split_cases(cases, SplitConfig())
+    assert list_ids(splits) == ["c1", "b2", "a3 d1"]
+    assert find_shared(cases, splits, SplitConfig()) == ("a1", "a2", "b1")
+    assert list_ids(split_cases(cases, SplitConfig(keep_shared=True))) == ["a1 b1 c1", "a2 b2", "a3 d1"]
+    with pytest.raises(DataError, match=r"all 2 training cases .*split.keep_shared=true"):
+        split_cases(cases[:5], SplitConfig())
+
+
+def test_given_folds_train_on_no_tested_or_held_out_patient(tmp_path):
+    cases = [make_case(name, name[0]) for name in ("a1", "a2", "b1", "c1", "d1", "d2")]
+    folds = [{"test": ["a1", "b1"], "val": []}, {"test": ["a2", "c1", "d1"], "val": []}]
+    (tmp_path / "folds.json").write_text(json.dumps({"held_out": ["d2"], "folds": folds}))
+    config = SplitConfig(file=str(tmp_path / "folds.json"), fold=0)
+    splits = split_cases(cases, config)
+    assert list_ids(splits) == ["c1", "", "a1 b1"]
+    assert find_shared(cases, splits, config) == ("a2", "d1")
+    assert list_ids(split_cases(cases, replace(config, keep_shared=True)))[0] == "a2 c1 d1"
