@@ -75,7 +75,7 @@ def mark_unknown_classes(cases: Sequence[Case], outputs: Sequence[OutputSpec], p
 
 
 def warn_of_partial_classes(
-    contents: Mapping[str, Content], outputs: Sequence[OutputSpec], declared: Sequence[str] = ()
+    cases: Sequence[Case], contents: Mapping[str, Content], outputs: Sequence[OutputSpec], declared: Sequence[str] = ()
 ) -> list[str]:
     """Return a warning for each class that most videos lack, although it is probably visible in them.
 
@@ -88,9 +88,10 @@ def warn_of_partial_classes(
         return []
     presence = {case_id: content.presence for case_id, content in contents.items() if any(content.presence)}
     shares, warnings = np.array(list(presence.values())).reshape(-1, len(names)), []
+    stated = {label - 1 for case in cases for label in case.unknown_classes}  # the data set says where they are unknown
     for number, name in enumerate(names):
         has_class = shares[:, number] > 0
-        if name in declared or not 0 < has_class.sum() < len(shares) / 2:
+        if name in declared or number in stated or not 0 < has_class.sum() < len(shares) / 2:
             continue
         is_steady = statistics.median(shares[has_class, number]) >= _STEADY_PRESENCE
         if is_steady and shares[has_class][:, shares[~has_class].any(0)].all():

@@ -203,7 +203,7 @@ def open_data(
         notes += _describe_unlabelled_frames(index.cases)
         notes += mask_notes(usable, drawn_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
-        notes += warn_of_partial_classes(contents, outputs, config.train.partial_classes)
+        notes += warn_of_partial_classes(index.cases, contents, outputs, config.train.partial_classes)
     else:
         splits = {part: list(map(drop_masks, cases)) for part, cases in splits.items()}
 
@@ -288,7 +288,7 @@ def try_splitting(
     notes = [*describe_shared(find_shared(cases, splits, SplitConfig())), *mask_notes(cases, drawn_only)]
     if not sampled:
         notes += describe_missing_classes(splits, outputs, contents, not fixes_parts(cases))
-        notes += warn_of_partial_classes(contents, outputs)
+        notes += warn_of_partial_classes(cases, contents, outputs)
         notes += [*warn_of_scribbles(splits["test"]), *warn_of_missing_background(splits["train"])]
     return notes
 

@@ -90,7 +90,7 @@ def test_scores_on_scribbles_get_a_caution_and_those_on_whole_masks_do_not(tmp_p
 def test_a_class_that_most_videos_leave_out_is_named(presence, is_named):
     output = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))
     contents = {f"v{number}": Content(frozenset(), presence=each) for number, each in enumerate(presence)}
-    named = [warning.partition(".")[0] for warning in warn_of_partial_classes(contents, [output])]
+    named = [warning.partition(".")[0] for warning in warn_of_partial_classes([], contents, [output])]
     assert named == ["la is outlined in only 3 of 12 videos"] * is_named
 
 

@@ -155,6 +155,7 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
     main(["data", "check", str(project.out)])
     said = " ".join("".join(capsys.readouterr()).split())
     assert "nobody has looked for right" in said
+    assert "outlined in only" not in said
     words = ["--model", "unet", "--data", str(project.out), "preset=tiny", "train.max_steps=2"]
     main([*words, "--out", str(tmp_path / "run")])
     scores = {row["case_id"]: row for row in read_rows(tmp_path / "run" / "cases.csv")}
