@@ -468,7 +468,7 @@ class TrainConfig:
         partial_classes: the classes of the masks that were outlined in only some videos. In a video whose masks lack
             such a class, it is neither learnt as background nor scored.
         false_alarms_per_hour: how often a model of anomalies may raise an alarm in normal video. If the left-out normal
-            video cannot support so low a rate, the model states the rate that it does support.
+            video cannot support so low a rate, the model lists its most unusual moments, and raises no alarm.
         lesions: the classes of the masks that are followed, listed and scored as lesions. ``null``: the data decide.
         lesion_threshold: the peak probability that a lesion needs; 0 keeps all. ``null``: validation decides.
         lesion_level: the peak that each piece of such a lesion needs. It is fitted, or set, with the threshold.
