@@ -63,6 +63,7 @@ train:
   short_run: null
 
 dataset medvid-encoders/studies:
+  accept_guesses: true
   mask_empty: ''
   mask_first_frame: -1
   unmarked: auto
@@ -73,11 +74,13 @@ dataset medvid-encoders/studies:
   horizon: ''
 
 dataset medvid-standard/vtus: &masks
+  accept_guesses: true
   mask_sparse: false
   mask_empty: ''
   mask_first_frame: -1
 
 dataset medvid-standard/manifest: &manifest
+  accept_guesses: true
   mask_empty: ''
   mask_first_frame: -1
   unmarked: auto
@@ -103,7 +106,14 @@ dataset medvid-standard/videos:
   <<: *masks
   stills: null
 
+dataset medvid-standard/paired:
+  accept_guesses: true
+
+dataset medvid-standard/predicted-masks:
+  accept_guesses: true
+
 dataset medvid-standard/annotations:
+  accept_guesses: true
   tags: ''
   labels: []
   untagged: ''
