@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from medvid.cohort._inheritance import Inheritance
 from medvid.cohort._partial import mark_unknown_classes, warn_of_scribbles
 from medvid.cohort.index import add_unannotated, index_data
+from medvid.evaluation._first_metric import choose_first_metric
 from medvid.evaluation.selection import Selection, select_cases, values_by
 from medvid.hub.runs import warn_if_unfinished
 from medvid.prediction.cautions import calibration_notes, on_rates, on_stage, on_weights
@@ -128,6 +129,8 @@ def plan_evaluation(
     studies = merge_into_studies(chosen.cases, pooling, index.cases)
     if not studies:
         raise DataError(f"No {chosen.part} video has one of study.views={list(pooling['views'])}. Name more views.")
+    metrics = matching.metrics if matching else metric_names(composed.config.metrics, outputs, index.cases)
+    record = (StoredRun(loaded.runs[0]) if loaded.runs else StoredRun.of_model(loaded.file)).training_record
     return EvaluationPlan(
         info=describe(loaded.model),
         composed=composed,
@@ -135,7 +138,7 @@ def plan_evaluation(
         part=chosen.part,
         matching=matching,
         outputs=outputs,
-        metrics=matching.metrics if matching else metric_names(composed.config.metrics, outputs, index.cases),
+        metrics=choose_first_metric(metrics, composed, outputs, () if only_measures else chosen.cases, record),
         cases=[case.restrict_to(outputs) for case in chosen.cases],
         columns={
             column: dict(zip((s.case_id for s in studies), values_by(column, studies, chosen.parts), strict=True))
