@@ -155,7 +155,7 @@ def with_model_masks(
             source = replace(case.streams["mask"], values=(0, 1))
             notes = case.notes if origin.frames else (*case.notes, _UNMARKED)
             case = replace(case, streams={**case.streams, "mask": source}, notes=notes)
-        found[number] = replace(case, model_labelled=origin.frames)
+        found[number] = replace(case, model_labelled=case.model_labelled or origin.frames)
     return found, masks, predicted
 
 
