@@ -152,7 +152,7 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
     for video in ("v0", "v6"):
         project.draw(video, 0, Drawing(mask=paint(left=1, right=2)))
     main(["annotate", str(project.out)])
-    main(["data", "check", str(project.out)])
+    main(["data", "check", str(project.out), "--out", str(tmp_path / "check")])
     said = " ".join("".join(capsys.readouterr()).split())
     assert "nobody has looked for right" in said
     assert "outlined in only" not in said
