@@ -11,6 +11,7 @@ from medvid_deploy.export import predict
 
 ARCHIVES = sorted(Path(__file__).with_name("stored").glob("decoders/*.tar.xz"))
 OF_LESIONS = sorted(Path(__file__).with_name("stored").glob("lesions/*.tar.xz"))
+OF_ADAPTING = sorted(Path(__file__).with_name("stored").glob("adapting/*.tar.xz"))
 
 
 @pytest.fixture(params=ARCHIVES, ids=lambda path: path.name)
@@ -24,7 +25,17 @@ def answers(request, tmp_path, monkeypatch):
 
 
 def test_the_present_onnx_format_has_a_sample():
-    assert f"{predict.FORMAT}.tar.xz" in [path.name for path in ARCHIVES + OF_LESIONS]
+    assert f"{predict.FORMAT}.tar.xz" in [path.name for path in ARCHIVES + OF_LESIONS + OF_ADAPTING]
+
+
+@pytest.mark.parametrize("answers", OF_ADAPTING, indirect=True, ids=lambda path: path.name)
+def test_an_export_that_adapts_gives_its_answers_with_its_own_modules(answers):
+    model = predict.Model(Path("onnx/model.onnx"))
+    found = model.answer({"video": answers.pop("video")})
+    assert "cut to its ultrasound sector" in found.adaptation
+    assert np.mean(found.arrays["mask"] != answers.pop("mask")) < 0.001
+    for name, wanted in answers.items():
+        np.testing.assert_allclose(found.arrays[name], wanted, atol=0.01)
 
 
 @pytest.mark.parametrize("answers", OF_LESIONS, indirect=True, ids=lambda path: path.name)

@@ -14,7 +14,6 @@ from medvid.prediction.cautions import _warn_of_pace
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
 from medvid_core.io.tables import read_rows
 from medvid_core.models import ModelInfo
-from medvid_deploy.export import about, golden
 from medvid_deploy.publish.header import public
 from medvid_standard._adapting.form import Span, TrainingForm, assume_sectors, read_form
 from medvid_standard.tools.explain import heat
@@ -107,16 +106,6 @@ def test_heat_lies_only_where_the_network_looked(folder, tmp_path, monkeypatch):
     assert everywhere[SECTOR].mean() > 0.95
     assert not everywhere[:, :30].any()
     assert not everywhere[95:, :65].any()  # beside the apex
-
-
-def test_an_export_says_what_it_lacks_and_is_compared_without_adapting():
-    model = make_model("unet", OutputSpec(name="mask", task="segmentation", classes=("lv",)))
-    notes, case = " ".join(about.metadata(model, None)["notes"]), golden.golden_case(model.medvid)
-    assert "does not adapt" in notes
-    assert "does not estimate" in notes
-    found = golden.answers(model, case, 0)
-    model.medvid = replace(model.medvid, form={})
-    assert np.array_equal(found["mask"], golden.answers(model, case, 0)["mask"])
 
 
 def test_the_form_is_published_whole_but_without_identifiers():

@@ -147,8 +147,8 @@ def script(folder, monkeypatch, tmp_path, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(predict, "__file__", str(folder / "predict.py"))
 
-    def run(*words):
-        monkeypatch.setattr(sys, "argv", ["predict.py", *words])
+    def run(*words, options=("--prepared",)):
+        monkeypatch.setattr(sys, "argv", ["predict.py", *words, *options])
         code = 0
         try:
             predict.main()
@@ -202,8 +202,14 @@ def test_the_script_says_what_it_leaves_out_and_what_it_cannot_take(script):
     assert "--overlap must be from 0 to 3" in script("frames.npy", "--overlap", "4")[1]
     code, text = script("frames.npy", "--overlap", "3")
     assert (code, np.load("answers.npz")["view"].shape) == (0, (3,))
-    assert "does not run the preprocessor gait" in text
     assert "does not pool a study" in text
+
+
+def test_a_video_that_medvid_would_preprocess_is_refused(script):
+    np.save("frames.npy", np.zeros((5, 20, 20), np.uint8))
+    code, text = script("frames.npy", options=())
+    assert (code, "the preprocessor gait" in text, "add --prepared" in text) == (2, True, True)
+    assert not Path("answers.npz").exists()
 
 
 @pytest.mark.parametrize("channels", [1, 3, 4])
@@ -282,6 +288,20 @@ def test_the_script_decides_and_cautions_as_medvid_does(odd, script, monkeypatch
             assert (found["decision/view/a/low"], found["decision/view/a/high"]) == (True, False)
 
 
+def test_classes_that_ignore_the_video_get_neither_probabilities_nor_decisions(odd, script, monkeypatch):
+    ones = (1.0,) * 3
+    cuts = {"a": {"low": 0.001}}
+    fit = Calibration(output="view", slope=ones, intercept=ones, prior=ones, cases="", answers="", thresholds=cuts)
+    model = odd(calibration=(fit,), constants=("view",), class_weights={"view": (1.0, 2.0, 3.0)})
+    about = json.loads(json.dumps(metadata(model, None)))
+    monkeypatch.setattr(predict, "json", SimpleNamespace(loads=lambda _: about))
+    np.save("frames.npy", np.full((5, 20, 20), 90, np.uint8))
+    assert script("frames.npy")[1].count("view is withheld") == 1
+    with np.load("answers.npz") as found:
+        assert set(found) == {"view", "view:weighted", "cautions"}
+        assert np.isnan([found["view"], found["view:weighted"]]).all()
+
+
 def test_of_frames_cropped_for_an_encoder_only_the_colour_is_compared():
     probe = create_model("probe", outputs=[VIEW], preset="tiny", tuning="frozen")
     probe.medvid = replace(
@@ -301,13 +321,11 @@ def test_the_place_of_the_answers_is_checked_first_and_named(script, folder, mon
 
 
 @pytest.mark.parametrize(
-    ("changes", "words"),
-    [({"fan_crop": "auto"}, "does not crop to the ultrasound sector"), ({"black_out": True}, "blacks out text")],
+    "changes",
+    [{"fan_crop": "auto"}, {"fan_crop": "mask"}, {"form": {"reading": {}}}, {"class_weights": {"view": (1, 2, 3)}}],
 )
-def test_notes(odd, changes, words):
-    assert metadata(odd(black_out=False), None)["notes"] == []
-    (note,) = metadata(odd(**{"black_out": False, **changes}), None)["notes"]
-    assert words in note
+def test_earlier_scripts_refuse_a_model_for_which_they_would_answer_otherwise(odd, changes):
+    assert [metadata(model, None)["format"] for model in (odd(), odd(**changes))] == [1, 4]
 
 
 def test_a_class_named_like_an_identifier_is_refused(odd, tmp_path):
@@ -363,7 +381,6 @@ def test_an_axis_that_cannot_vary_is_fixed_and_named(odd, way, shape, words, tmp
     text = capsys.readouterr().out
     assert f"video [{shape}, 3, 12, 16]" in text
     assert words in text
-    assert "blacks out text" in text
     assert "research only" in text
 
 

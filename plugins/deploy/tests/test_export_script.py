@@ -13,6 +13,7 @@ import pytest
 import torch
 from PIL import Image
 
+from medvid import Predictor
 from medvid.cli.main import main
 from medvid.prediction.arrays import as_video
 from medvid_core.config.settings import ClipConfig
@@ -222,7 +223,7 @@ def test_two_stream_takes_mask_flow_and_joints(tmp_path):
 @pytest.mark.slow
 def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
     done = export(built("probe", [KIND]), tmp_path / "out")
-    assert any("as this model's encoder does" in note for note in done.about["notes"])
+    assert "as the model's encoder does" in done.about["preparation"]
     model = predict.Model(tmp_path / "out/model.onnx")
     with pytest.raises(ValueError, match=r"Crop and resize the frames to \[32, 32\]"):
         model.predict({"video": np.zeros((4, 40, 40), np.uint8)})
@@ -231,10 +232,15 @@ def test_frames_for_an_encoder_are_not_resized_in_another_way(tmp_path):
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-def test_a_causal_model_of_fixed_length_says_that_it_blends(tmp_path):
-    done = export(built("snn", [PHASE]), tmp_path / "out")
-    assert done.about["clip"]["overlap"] == 1
-    assert any("predict --overlap 1" in note for note in done.about["notes"])
+def test_a_causal_model_of_fixed_length_blends_windows_only_on_request(tmp_path):
+    export(model := built("snn", [PHASE]), tmp_path / "out")
+    exported = predict.Model(tmp_path / "out/model.onnx")
+    frames = np.random.default_rng(0).integers(0, 255, (2 * model.medvid.frames, 20, 20, 3), np.uint8)
+    with pytest.raises(ValueError, match="add --overlap 1"):
+        exported.answer({"video": frames})
+    for video, overlap in ((frames, 1), (frames[: model.medvid.frames], None)):
+        wanted = Predictor.load(model)(video, overlap=overlap or 0).scored.predicted["phase"]
+        np.testing.assert_allclose(exported.answer({"video": video}, overlap).arrays["phase"], wanted, atol=1e-4)
 
 
 def test_the_script_refuses_every_shape_that_a_predictor_refuses():

@@ -3,29 +3,33 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, cast
 
 import torch
 from torch import nn
 
-from medvid.prediction import AlarmRule, warn_of_constants
+from medvid.prediction import WINDOWS, AlarmRule, find_constants, name_answers, warn_of_constants
 from medvid_core.errors import ConfigError
 from medvid_core.models import ModelInfo, answers_for, describe
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import Task, masks_of, task_of
+from medvid_core.tasks import Task, task_of
 from medvid_deploy.export._split import can_split
 from medvid_deploy.export.golden import golden_case, has_decoder, has_stage, on_cpu
 from medvid_deploy.export.graph import ExportError
 from medvid_deploy.export.predict import ENCODER, FOLLOWING
 from medvid_deploy.publish.header import origin_of, public
 from medvid_standard.analysis import STATISTICS
+from medvid_standard.measuring import Reason, gate
+from medvid_standard.quantities import quantity
 
-FORMAT = 3
+FORMAT = 4
 """Version of the metadata. The script, which imports nothing of medvid, has the same number.
 
-A model gets the lowest version that describes it, so that older scripts read it if they can. A threshold of lesions
-needs version 3. A rate, blended passes, instants, a decoder or a temporal stage need version 2.
+A model gets the lowest version that describes it, so that older scripts read it if they can. Adapting, cropping or
+refusing videos, withholding answers and correcting for class weights need version 4. A threshold of lesions needs
+version 3. A rate, blended passes, instants, a decoder or a temporal stage need version 2.
 """
 
 _STAGE_WINDOWS = {"frames": 32, "margin": 18, "overlap": 0, "stride": 1}
@@ -60,6 +64,8 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     if clip["decoder"] and most_frames is not None:
         raise ExportError("its decoder needs a graph that takes clips of any length")
     outputs = [_output(output, info, causal and not windowed) for output in info.outputs]
+    for output, described in zip(info.outputs, outputs, strict=True):
+        described["withholding"] = _list_withholding(output, find_constants(model))
     is_processed = any(each["blends_passes"] or each["instants"] for each in outputs)
     pictures = info.pictures.get(STATISTICS, {})
     if clip["own_framing"]:  # the script gets cropped frames, and the summary is of whole ones
@@ -70,20 +76,26 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
             raise ExportError("its temporal stage needs a graph that takes clips of any length")
         clip |= _STAGE_WINDOWS
     elif windowed:
-        notes.append(
-            "medvid carries this model's state through the whole video. The graph cannot, so the script blends "
-            "windows, as medvid-run predict --overlap 1 does."
-        )
+        notes.append("The graph keeps no state: for more than one window, the script needs --overlap 1.")
     elif is_split(model):
         notes.append(f"The script needs {ENCODER} too. It answers once it has read the whole video, and cannot stream.")
     elif causal:
         notes.append("The graph keeps no state: the script passes the whole video at once, and cannot stream.")
     version = 2 if info.rate or clip["decoder"] or "margin" in clip or is_processed else 1
     if any(each["lesions"] for each in outputs):
-        version = FORMAT
+        version = 3
         notes.append(f"The script needs SciPy and {FOLLOWING} to erase lesions below the threshold. It lists none.")
+    steps = {
+        "adapting": _describe_adapting(info),
+        "preparation": _describe_preparation(info),
+        "lacks_state": windowed and not info.overlap and not has_stage(model),
+    }
+    is_corrected = any(each["withholding"] or each["class_weights"] for each in outputs)
     return {
-        "format": version,
+        "format": FORMAT if is_corrected or any(steps.values()) else version,
+        **steps,
+        "batch_size": WINDOWS,
+        "streaming": info.spec.streaming,
         "split": is_split(model),
         "model": info.name,
         "version": info.version,
@@ -100,6 +112,22 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
         "cautions": (*info.cautions(answers_for({})), *warn_of_constants(model)),
         "pictures": pictures,
     }
+
+
+def _describe_adapting(info: ModelInfo) -> dict[str, Any] | None:
+    """Return what ``answering.py`` needs beyond the other metadata; None if the script shows videos as they are."""
+    if info.spec.framing or not (info.form or info.fan_crop in ("auto", "estimate")):
+        return None
+    return {name: getattr(info, name) for name in ("form", "frames", "stride", "rate")}
+
+
+def _describe_preparation(info: ModelInfo) -> str:
+    """Say what ``predict`` does to every video, and the script cannot; empty if there is nothing."""
+    if info.preprocess:
+        return f"medvid prepares videos with the preprocessor {info.preprocess['name']}, as the metadata describe."
+    if info.spec.framing:
+        return f"medvid adapts the frames, and crops and resizes them to {list(info.size)} as the model's encoder does."
+    return "medvid crops each video to its fan mask." if info.fan_crop == "mask" else ""
 
 
 def is_split(model: nn.Module) -> bool:
@@ -122,7 +150,7 @@ def _is_causal(model: nn.Module) -> bool:
 def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]:
     task = task_of(output)
     fit = next((fit for fit in info.calibration if fit.output == output.name), None)
-    has_passes = info.stride > 1 and info.frames > 1
+    has_passes = (info.stride > 1 or bool(info.form)) and info.frames > 1  # adapting may raise the stride
     lesions = [value for value, name in enumerate(output.mask_classes) if name in output.lesions]
     rule = {key: info.lesions[key] for key in ("threshold", "level") if info.lesions.get(key)}
     return {
@@ -130,17 +158,42 @@ def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]
         "task": output.task,
         "classes": output.classes,
         "labels": task.labels(output),
+        "mask_classes": output.mask_classes if task.belongs_to == "pixel" else (),
         "of": task.belongs_to,
+        "located": task.located,
+        "numeric": task.numeric,
         "activation": _activation(output),
         "positions": type(task).to_recording is not Task.to_recording,
         "instants": task.is_instant,
         "one_pass": causal and task.belongs_to != "clip",
         "blends_passes": info.blends_passes and has_passes and task.belongs_to == "frame" and task.exclusive,
         "calibration": fit and {key: getattr(fit, key) for key in ("slope", "intercept", "prior", "thresholds")},
+        "class_weights": info.class_weights.get(output.name),
         "decisions": info.thresholds(output),
         "lesions": {"classes": lesions, **rule} if lesions and "threshold" in rule else None,
-        "alarm": asdict(alarm) if (alarm := AlarmRule.find(info.alarms, output.name)) else None,
+        "alarm": asdict(alarm) if (alarm := AlarmRule.find(info.alarms, output.name)) and alarm.is_armed else None,
     }
+
+
+def _list_withholding(output: OutputSpec, constants: Mapping[str, str]) -> list[dict[str, Any]]:
+    """Return for each answer that may be withheld its name, the reason if it always is, and its possible range."""
+    task = task_of(output)
+    if not (task.numeric and task.belongs_to == "clip") and not constants.keys() & name_answers(output):
+        return []
+    return [
+        {"name": name, "constant": constants.get(name, ""), "possible": _find_possible_range(output, column)}
+        for column, name in enumerate(name_answers(output))
+    ]
+
+
+def _find_possible_range(output: OutputSpec, column: int) -> tuple[float, float] | None:
+    """Return the range beyond which medvid calls a known quantity impossible, which depends on the model's unit."""
+    known = task_of(output).numeric and (quantity(output.classes[column]) or quantity(output.name))
+    if not known:
+        return None
+    ranges = sorted((known.possible[0] / size, known.possible[1] / size) for size in known.sizes.values())
+    reasons = {limits: gate.learnt(output, column, 1.001 * limits[1]).reason for limits in ranges}
+    return next((limits for limits in ranges if reasons[limits] == Reason.IMPOSSIBLE), None)
 
 
 def _activation(output: OutputSpec) -> str:
@@ -153,47 +206,18 @@ def _activation(output: OutputSpec) -> str:
 
 
 def _notes(info: ModelInfo) -> list[str]:
-    """Say what ``medvid-run predict`` does for this model, and the script does not."""
-    spec, notes = info.spec, []
-    if info.form:
-        notes.append(
-            "The script does not adapt a video to the training videos: it does not find the picture on a screen, hide "
-            "lettering, or match colour, brightness, orientation, scale and frame rate. It answers as medvid-run "
-            "predict does with clip.adapt=false."
-        )
-    if info.form.get("reading", {}).get("stretches"):
-        notes.append("The training videos were stretched from black to white, without outliers. Do the same first.")
-    if info.form and masks_of(info.outputs):
-        notes.append(
-            "The script does not estimate the Dice of its masks, so wrong masks may come without a caution: it checks "
-            "only whether a video looks like the training pictures."
-        )
-    if info.preprocess:
-        notes.append(
-            f"The script does not run the preprocessor {info.preprocess['name']}. Give it prepared videos, not "
-            "recordings; the settings are in the metadata."
-        )
+    """Say which inputs ``medvid-run predict`` computes or takes, and which answers it adds, unlike the script."""
+    notes = []
     if others := [name for name in info.clip.streams if name != "video"]:
         notes.append(f"The script does not compute {', '.join(others)}. Give an .npz with these and video.")
-    if info.fan_crop != "none":
-        notes.append(
-            f"The script does not crop to the ultrasound sector (clip.fan_crop={info.fan_crop}). Crop the frames first."
-        )
-    if spec.framing:
-        notes.append(
-            f"The script does not crop and resize as this model's encoder does. Bring the frames to {list(info.size)} "
-            "in that way first."
-        )
-    if info.black_out:
-        notes.append("For ultrasound DICOM only: medvid blacks out text outside the sector, and the script does not.")
     if info.pooling:
         notes.append(
             f"The script answers for one video. It does not pool a study (study.pool={info.pooling['pool']}) or choose "
             "its views" + ("; the calibration may not hold for single videos." if info.calibration else ".")
         )
-    if info.alarms:
+    if any(rule and rule.is_armed for rule in (AlarmRule.find(info.alarms, name) for name in info.alarms)):
         notes.append("The script raises no alarms. Compare its scores with the threshold under alarm in the metadata.")
-    if spec.prompts:
+    if info.spec.prompts:
         notes.append("The graph takes no prompts.")
     return notes
 

@@ -1,4 +1,4 @@
-"""Write a trained model as ONNX, with a script that runs it with onnxruntime and numpy alone.
+"""Write a trained model as ONNX, with a script that runs it without medvid and PyTorch.
 
 Both are compared with PyTorch on a synthetic video. On a mismatch, or if the export fails, nothing is written.
 """
@@ -40,9 +40,11 @@ def run(arguments: argparse.Namespace) -> None:
     files = sorted(out.glob("*.onnx*"))
     print(f"input    video [{', '.join(map(str, done.shape))}]{limit}")
     print(f"graph    within {done.graph_difference:.1e} of PyTorch at {', '.join(map(str, done.lengths))} frames")
-    compared = "medvid-run predict clip.adapt=false" if predictor.info.form else "medvid-run predict"
-    print(f"script   within {done.script_difference:.1e} of {compared} on a synthetic video")
-    for note in (*done.fixed, *done.about["notes"], *predictor.unused_calibrations()):
+    print(f"script   within {done.script_difference:.1e} of medvid-run predict on a synthetic video")
+    needs = ["The script needs OpenCV: pip install opencv-python-headless"] if done.about["adapting"] else []
+    if done.about["preparation"]:
+        needs.append(f"{done.about['preparation']} The script takes only such videos, and needs --prepared.")
+    for note in (*done.fixed, *needs, *done.about["notes"], *predictor.unused_calibrations()):
         print(f"note     {note}")
     for caution in done.about["cautions"]:
         print(f"caution  {caution}")

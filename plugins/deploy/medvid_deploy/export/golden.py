@@ -11,11 +11,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction import Predictor
+from medvid.prediction import WINDOWS, Predictor
 from medvid.testing import samples
 from medvid_core.arrays import Array
 from medvid_core.data import Case, ClipPlan, Source, collate, read_images, read_stream
 from medvid_core.inference import Windows, get_temporal_stage
+from medvid_core.metrics import WEIGHTED
 from medvid_core.models import ModelInfo, describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
@@ -102,4 +103,26 @@ def answers(model: nn.Module, case: Case, overlap: int) -> dict[str, Array]:
     found = predictor.answers(case, windows)
     if (masks := masks_of(info.outputs)) is not None:
         found[masks.name] = torch.cat([block.probabilities for block in predictor.masks(case, windows)])
-    return {output.name: found[output.name].numpy() for output in info.outputs}
+    return {name: found[name].numpy() for name in _name_arrays(info)}
+
+
+def predict_as_usual(model: nn.Module, case: Case, overlap: int) -> dict[str, Array]:
+    """Return what ``predict`` answers for a prepared video, as the script writes it.
+
+    It is empty for a model that frames its videos itself: the user does that, and `answers` covers the rest.
+    """
+    predictor = on_cpu(model)
+    info = predictor.info
+    if info.spec.framing:
+        return {}
+    clip = info.clip_config(overlap=0 if has_stage(model) else overlap)
+    if info.fan_crop == "mask":  # the user crops, and gives --prepared
+        clip = replace(clip, fan_crop="none")
+    found = predictor.predict(case, Windows(_Uncached(clip, info.clip), WINDOWS, predictor.device))
+    values = dict(found.scored.predicted) if found.scored else {}
+    return {name: np.asarray(values.get(name, found.masks)) for name in _name_arrays(info)}
+
+
+def _name_arrays(info: ModelInfo) -> list[str]:
+    """Return the names of the arrays that the script computes."""
+    return [*(output.name for output in info.outputs), *(name + WEIGHTED for name in info.class_weights)]

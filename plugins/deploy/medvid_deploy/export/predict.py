@@ -4,8 +4,9 @@
     python predict.py frames.npy
     python predict.py --check
 
-A video file is rotated and mirrored as it says, like in medvid-run predict. Damaged and truncated files are refused,
-though medvid's own checks find more. DICOM and NIfTI are not read.
+It gives the answers of medvid-run predict, or refuses the video with exit code 2. Like predict, it adapts a video to
+the training videos; that needs OpenCV (opencv-python-headless), and adapting.zip in this folder. Damaged and truncated
+files are refused, though medvid's own checks find more. DICOM and NIfTI are not read.
 
 frames.npy holds all frames of a video: uint8, RGB [N,H,W,3] (OpenCV gives BGR) or grey [N,H,W]. They must be upright,
 as a player shows them: PyAV alone does not apply the rotation that phones record. If the model reads more, give an .npz
@@ -13,24 +14,28 @@ with ``video`` and the other streams by name: images uint8 [N,H,W,3], masks uint
 and points [N,K,2] (x and y, in pixels), numbers as they are; ``time_s`` [N] may replace --fps.
 
 answers.npz has an entry for each output: masks as classes, uint8 [N,H,W]; points as x and y in pixels [N,K,2];
-probabilities or numbers of the video [K], or of each frame [N,K]. A calibrated model adds ``decision/…`` (true
-if positive) and ``threshold/…`` for each finding and rule; ``cautions``, if there are any, say why the answers may be
-wrong. A model with a rate analyses only some frames, and the answers for the others are interpolated. All settings come
-from the metadata of model.onnx. A model with a threshold for lesions also needs SciPy, and following.py in this folder.
+probabilities or numbers of the video [K], or of each frame [N,K]. A withheld answer is NaN. After training with class
+weights, medvid chooses classes by ``NAME:weighted``. A calibrated model adds ``decision/…`` (true if positive) and
+``threshold/…`` for each finding and rule; ``cautions``, if there are any, say why the answers may be wrong. A model
+with a rate analyses only some frames, and the answers for the others are interpolated. All settings come from the
+metadata of model.onnx. A model with a threshold for lesions also needs SciPy, and following.py in this folder.
 """
 
 from __future__ import annotations
 
 import argparse
 import functools
+import importlib
+import itertools
 import json
 import os
 import sys
+import uuid
 import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")  # else it sends usage data and a device id to Microsoft
 
@@ -38,7 +43,7 @@ import numpy as np
 import onnxruntime
 
 Array = np.ndarray[Any, Any]
-FORMAT = 3
+FORMAT = 4
 """Version of the metadata. This script reads all versions up to it."""
 
 ENCODER, ENCODED, CHUNK = "encoder.onnx", "encoded", 8
@@ -49,6 +54,36 @@ FOLLOWING, USUAL_FPS = "following.py", 25.0
 
 PLACES = "frame/places"
 """In data that hold only the analysed frames: where each frame of the video lies among them, [N]."""
+
+ASPECT = "pixel/aspect"
+"""In data from a video file with oblong pixels: their width over their height."""
+
+WEIGHTED = ":weighted"
+"""After the name of an output that was trained with class weights: its probabilities before they are corrected."""
+
+ARCHIVE = "adapting.zip"
+"""The copies of medvid's own modules that adapt a video and judge its masks."""
+
+_OTHER_PIXELS = 0.01
+"""The share of the pixels of masks that rounding may change, since an untrained network is undecided everywhere."""
+
+
+class Answers(NamedTuple):
+    """What a model says about a video.
+
+    Attributes:
+        arrays: each output, as in answers.npz.
+        seen: `sample_frames` of the video as the network saw it.
+        adaptation: what was done to the video, in words that continue "The video was …"; empty if nothing was.
+        doubt: why the masks cannot be trusted, as a sentence; empty if they can be.
+        withheld: a sentence for each answer that is NaN, since it is known to be wrong.
+    """
+
+    arrays: dict[str, Array]
+    seen: Array
+    adaptation: str = ""
+    doubt: str = ""
+    withheld: tuple[str, ...] = ()
 
 
 @functools.lru_cache(maxsize=16)
@@ -81,9 +116,14 @@ def difference(found: Array, wanted: Array) -> float:
     return float(np.abs(found - wanted).max() / max(1, np.abs(wanted).max()))
 
 
+def sample_frames(video: Array) -> Array:
+    """Return the three frames by which a video is compared with the training pictures."""
+    return video[sorted({len(video) * sixths // 6 for sixths in (1, 3, 5)})]
+
+
 def statistics(video: Array) -> dict[str, Array]:
     """Describe three frames of a video, uint8 [N,H,W,3] or [N,H,W], as medvid described the training pictures."""
-    frames = video[sorted({len(video) * sixths // 6 for sixths in (1, 3, 5)})]
+    frames = sample_frames(video)
     r, g, b = resize(np.moveaxis(frames, -1, 0) if frames.ndim == 4 else np.stack([frames] * 3), (64, 64)) / 255
     grey, red, yellow = 0.299 * r + 0.587 * g + 0.114 * b, r - g, (r + g) / 2 - b
     level, texture = (grey - grey.mean()) / (grey.std() + 0.02), []
@@ -117,13 +157,20 @@ def count_ticks(elapsed_s: Array | float, rate: float) -> Array:
     return np.asarray(np.floor(elapsed_s * rate + min(0.0149 * rate, 0.449)))
 
 
-def blend_passes(probabilities: Array, stride: int) -> Array:
-    """Average [N,K] over one stride around each frame near which the class changes more than once."""
+def blend_passes(probabilities: Array, stride: int, follows_stream: bool = False) -> Array:
+    """Average [N,K] over one stride around each frame near which the class changes more than once.
+
+    With ``follows_stream``, the first pass takes the place of the mean, since a stream makes only that one.
+    """
     padded = np.pad(probabilities, ((stride // 2, stride // 2), (0, 0)), "edge")
     means: Array = np.lib.stride_tricks.sliding_window_view(padded, stride, 0).mean(-1)
     changes = np.pad(np.diff(probabilities.argmax(1)) != 0, stride)
     flickers = np.lib.stride_tricks.sliding_window_view(changes, 2 * stride).sum(1, keepdims=True) > 1
-    return np.where(flickers, means if stride % 2 else (means[:-1] + means[1:]) / 2, probabilities)
+    steady = means if stride % 2 else (means[:-1] + means[1:]) / 2
+    if follows_stream:
+        first = probabilities[::stride]
+        steady = interpolate(first, np.minimum(np.arange(len(probabilities)) / stride, len(first) - 1))
+    return np.where(flickers, steady, probabilities)
 
 
 def gather_peaks(probabilities: Array) -> Array:
@@ -139,6 +186,15 @@ def gather_peaks(probabilities: Array) -> Array:
     gathered /= gathered.sum(1, keepdims=True).clip(1)
     gathered[:, 0] = (1 - gathered.sum(1)).clip(0)
     return gathered
+
+
+def rescale_odds(probabilities: Array, activation: str, slope: Any, intercept: Any) -> Array:
+    """Return probabilities [...,K] whose logits are multiplied by a slope, and moved by an intercept."""
+    p = probabilities.astype(float).clip(2.0**-150, None if activation == "softmax" else 1 - 2**-25)
+    if activation == "softmax":
+        logits = np.log(p) * slope + intercept
+        return np.asarray(np.exp(logits - np.logaddexp.reduce(logits, -1, keepdims=True)))
+    return np.asarray(np.exp(-np.logaddexp(0, -np.log(p / (1 - p)) * slope - intercept)))
 
 
 def interpolate(values: Array, places: Array) -> Array:
@@ -159,15 +215,37 @@ def load_following(file: Path) -> Any:
     return module
 
 
-class Model:
-    """An exported model, and the settings in its metadata."""
+def load_answering(archive: Path, crops: bool) -> Any:
+    """Return the module ``answering`` of an export's `ARCHIVE`; raise a ValueError if it, or a library, is missing."""
+    if not archive.is_file():
+        raise ValueError(f"{archive} is missing. Copy the whole folder of the export.")
+    package = ModuleType(f"_exported_{uuid.uuid4().hex}")  # a program may load exports of several releases
+    package.__path__ = [str(archive.resolve())]
+    sys.modules[package.__name__] = package
+    try:
+        if crops:
+            importlib.import_module("scipy")
+        return importlib.import_module(f"{package.__name__}.answering")
+    except ImportError as error:
+        needed = "opencv-python-headless scipy" if crops else "opencv-python-headless"
+        raise ValueError(f"A library is missing that adapts videos ({error}): pip install {needed}") from None
 
-    def __init__(self, file: Path, options: Any = None) -> None:
+
+class Model:
+    """An exported model, and the settings in its metadata. ``is_prepared`` stands for the option --prepared."""
+
+    def __init__(self, file: Path, options: Any = None, is_prepared: bool = False) -> None:
         self.session = onnxruntime.InferenceSession(str(file), options, providers=["CPUExecutionProvider"])
         self.about = json.loads(self.session.get_modelmeta().custom_metadata_map["medvid"])  # noqa: TID251
         if self.about["format"] > FORMAT:
             raise ValueError(f"{file} was exported by a later version of medvid. Use the predict.py that came with it.")
         self.clip = self.about["clip"]
+        if is_prepared or self.clip.get("fan_crop") == "mask":
+            self.clip["fan_crop"] = "none"
+        self.preparation = "" if is_prepared else self.about.get("preparation", "")
+        self.answering: Any = None
+        if self.about.get("adapting"):
+            self.answering = load_answering(Path(file).with_name(ARCHIVE), self.clip["fan_crop"] != "none")
         self.lesions = {each["name"]: each["lesions"] for each in self.about["outputs"] if each.get("lesions")}
         self.following: Any = load_following(Path(file).with_name(FOLLOWING)) if self.lesions else None
         self.encoder: Any = None
@@ -207,7 +285,8 @@ class Model:
         if (wanted := set(kept)) != set(np.flatnonzero(guessed)):
             data.clear()
             data = read_video(file, lambda number, _: number in wanted)
-        return {"video": data["video"], PLACES: places, **({} if times_s is None else {"time_s": times_s[kept]})}
+        data.pop("time_s", None)
+        return {**data, PLACES: places, **({} if times_s is None else {"time_s": times_s[kept]})}
 
     def windows(self, count: int, overlap: int) -> list[Array]:
         """Return the frame numbers of each window of a video; they may lie outside of it."""
@@ -299,26 +378,92 @@ class Model:
                     total[window[used]] += (value[used].T * weights[used]).T
         return {o["name"]: (sums[o["name"]].T / (len(windows) if o["of"] == "clip" else shares)).T for o in outputs}
 
+    def answer(self, data: Mapping[str, Array], overlap: int | None = None, file: Path | None = None) -> Answers:
+        """Return what medvid-run predict answers. If the data are from `read_thinned`, give their ``file``.
+
+        Raises:
+            ValueError: the data or the overlap do not fit the model, or predict would answer otherwise.
+        """
+        if self.preparation:
+            raise ValueError(f"{self.preparation} Use medvid-run predict, or do so yourself and add --prepared.")
+        self.require(data, overlap or 0)
+        if self.about.get("lacks_state") and not overlap and len(self.thin(data)["video"]) > self.clip["frames"]:
+            raise ValueError(
+                "medvid carries this model's state through the whole video, and the graph cannot. Use medvid-run "
+                "predict, or add --overlap 1 for its answers under that option."
+            )
+        return self.compute(data, self.clip["overlap"] if overlap is None else overlap, file)
+
+    def compute(self, data: Mapping[str, Array], overlap: int, file: Path | None = None) -> Answers:
+        """Like `answer`, for data that it does not refuse."""
+        thinned = self.thin(data)
+
+        def read(frames: list[int]) -> Array:
+            places = data[PLACES][frames] if PLACES in data else np.array(frames)
+            if file is None or PLACES not in data or (np.searchsorted(data[PLACES], places.round()) == frames).all():
+                return data["video"][places.astype(int)]
+            wanted, order = np.unique(frames, return_inverse=True)
+            return read_video(file, lambda number, _: number in wanted, wanted[-1] + 1)["video"][order]
+
+        if self.answering:
+            return self.withhold(self.answering.answer(self, thinned, read, overlap))
+        arrays = self.predict(thinned, overlap)
+        for name in (output["name"] for output in self.about["outputs"] if output["of"] == "pixel"):
+            arrays[name] = classes(arrays[name], data["video"].shape[1:3])
+        return self.withhold(Answers(arrays, sample_frames(thinned["video"])))
+
+    def withhold(self, answers: Answers) -> Answers:
+        """Put NaN in place of constants, impossible numbers and the numbers of a distrusted video, as medvid does."""
+        doubt = "the video is unlike the model's training pictures" if self.list_differences(answers.seen) else ""
+        doubt = "the masks cannot be trusted" if answers.doubt else doubt
+        withheld = []
+        for output in self.about["outputs"]:
+            rules = output.get("withholding", ())
+            for place, rule in enumerate(rules):
+                columns = place if len(rules) > 1 else slice(None)  # all classes are withheld together
+                reason = rule["constant"]
+                if not reason and output["numeric"] and output["of"] == "clip":
+                    low, high = rule["possible"] or (-np.inf, np.inf)
+                    is_possible = low < answers.arrays[output["name"]][place] < high
+                    reason = doubt or ("" if is_possible else "the value is impossible")
+                if reason:
+                    withheld.append(f"{rule['name']} is withheld, because {reason}.")
+                    for name in answers.arrays.keys() & {output["name"], output["name"] + WEIGHTED}:
+                        answers.arrays[name][..., columns] = np.nan
+        return answers._replace(withheld=tuple(withheld))
+
+    def list_differences(self, video: Array) -> list[str]:
+        """Return the aspects, such as colour, in which a video is unlike the training pictures."""
+        own = statistics(video)
+        return [
+            aspect
+            for aspect, known in self.about.get("pictures", {}).items()
+            if np.sqrt(np.square(np.dot(known["whitening"], own[aspect] - known["mean"])).mean()) > known["limit"]
+        ]
+
     def predict(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
-        """Return every output for a video; masks as probabilities [N,K,h,w] at the model's size, see `classes`.
+        """Return every output for a video as it is; masks as probabilities [N,K,h,w] at the model's size.
 
         Raises:
             ValueError: the data or the overlap do not fit the model.
         """
-        found = self.run_network(data, overlap)
-        for name, rule in self.lesions.items():
-            maps = found[name]
+        self.require(data, overlap or 0)
+        return {name: self.erase_lesions(name, each, data) for name, each in self.run_network(data, overlap).items()}
+
+    def erase_lesions(self, name: str, maps: Array, data: Mapping[str, Array]) -> Array:
+        """Erase the lesions below an output's threshold, if it has one, in its probabilities; return these."""
+        if rule := self.lesions.get(name):
             times_s = data.get("time_s", np.arange(len(maps)) / USUAL_FPS)
             follower = self.following.LesionFollower(**rule, gap_s=self.following.measure_gap(times_s))
             frames = ((number, time_s, maps[number], None) for number, time_s in enumerate(times_s))
             for number, (erased, _) in enumerate(follower.follow(frames)):
                 maps[number] = erased
-        return found
+        return maps
 
     def run_network(self, data: Mapping[str, Array], overlap: int | None = None) -> dict[str, Array]:
-        """Like `predict`, but lesions below the threshold stay in the masks."""
+        """Like `predict` for data that fit the model, but lesions below the threshold stay in the masks."""
         overlap = self.clip["overlap"] if overlap is None else overlap
-        self.require(data, overlap)
+        speed = max(1, self.clip["stride"] / self.about["clip"]["stride"])  # above 1 if adapted to a faster video
         data = self.thin(data)
         has_decoder = self.clip.get("decoder")  # it takes neither windows nor padding
         count, stride, outputs = len(data["video"]), self.clip["stride"], self.about["outputs"]
@@ -333,18 +478,16 @@ class Model:
             if output["positions"]:
                 found[name] = found[name] * data["video"].shape[2:0:-1] - 0.5
             if fit := output["calibration"]:
-                p = found[name].astype(float).clip(2.0**-150, None if output["activation"] == "softmax" else 1 - 2**-25)
-                if output["activation"] == "softmax":
-                    logits = np.log(p) * fit["slope"] + fit["intercept"]
-                    found[name] = np.exp(logits - np.logaddexp.reduce(logits, -1, keepdims=True))
-                else:
-                    found[name] = np.exp(-np.logaddexp(0, -np.log(p / (1 - p)) * fit["slope"] - fit["intercept"]))
+                found[name] = rescale_odds(found[name], output["activation"], fit["slope"], fit["intercept"])
             if output.get("blends_passes"):
-                found[name] = blend_passes(found[name], stride)
+                found[name] = blend_passes(found[name], stride, speed > 1 and self.about["streaming"])
             if PLACES in data and output["of"] == "frame":
                 found[name] = interpolate(found[name], data[PLACES])
             if output.get("instants"):
-                found[name] = gather_peaks(found[name])
+                found[name] = gather_peaks(found[name] / speed)
+            if weights := output.get("class_weights"):
+                found[name + WEIGHTED] = found[name]
+                found[name] = rescale_odds(found[name], output["activation"], 1, -np.log(weights))
         return found
 
     def decisions(self, found: Mapping[str, Array]) -> dict[str, Array]:
@@ -353,19 +496,17 @@ class Model:
         for output in self.about["outputs"]:
             for label, rules in output.get("decisions", {}).items():
                 probability = found[output["name"]][output["labels"].index(label)]
-                for rule, threshold in rules.items():
+                for rule, threshold in () if np.isnan(probability) else rules.items():
                     made[f"decision/{output['name']}/{label}/{rule}"] = np.array(probability >= threshold)
                     made[f"threshold/{output['name']}/{label}/{rule}"] = np.array(threshold)
         return made
 
-    def cautions(self, data: Mapping[str, Array]) -> list[str]:
+    def cautions(self, data: Mapping[str, Array], answers: Answers | None = None) -> list[str]:
         """Return why the answers for a video may be wrong, in sentences."""
         data = self.thin(data)
-        found, own, far = list(self.about.get("cautions", ())), statistics(data["video"]), []
-        for aspect, known in self.about.get("pictures", {}).items():
-            if np.sqrt(np.square(np.dot(known["whitening"], own[aspect] - known["mean"])).mean()) > known["limit"]:
-                far.append(aspect)
-        if far:
+        found = list(self.about.get("cautions", ()))
+        found += [text for text in (answers.doubt, *answers.withheld) if text and text not in found] if answers else []
+        if far := self.list_differences(answers.seen if answers else data["video"]):
             listed = " and ".join(filter(None, (", ".join(far[:-1]), far[-1])))
             found.append(f"The video is unlike the model's training pictures in {listed}: the answer may be wrong.")
         count, seen = len(data["video"]), self.clip.get("windows", 0) * self.clip["frames"] * self.clip["stride"]
@@ -409,9 +550,17 @@ class Model:
 
     def check(self, golden: Path) -> float:
         """Return the largest `difference` from the answers that PyTorch gave for a stored video."""
-        with np.load(golden) as stored:
-            found = self.run_network({key[3:]: stored[key] for key in stored if key.startswith("in/")})
-            return max(difference(value, stored[f"out/{name}"]) for name, value in found.items())
+        with np.load(golden) as file:
+            stored = dict(file)
+        data = {key[3:]: values for key, values in stored.items() if key.startswith("in/")}
+        apart = [difference(values, stored[f"out/{name}"]) for name, values in self.run_network(data).items()]
+        if any(key.startswith("answer/") for key in stored):
+            for name, values in self.compute(data, self.clip["overlap"]).arrays.items():
+                if values.dtype != np.uint8:
+                    apart.append(difference(*np.nan_to_num([values, stored[f"answer/{name}"]])))  # NaN: withheld
+                elif (share := np.mean(values != stored[f"answer/{name}"])) > _OTHER_PIXELS:
+                    apart.append(float(share))
+        return max(apart)
 
 
 def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
@@ -483,10 +632,13 @@ def is_cut_short(container: Any, stream: Any, stamps: list[float | None]) -> boo
     return bool(times[-1] + 3 * np.diff(times).max() < end)
 
 
-def read_video(file: Path, keeps: Callable[[int, float], bool] | None = None) -> dict[str, Array]:
+def read_video(
+    file: Path, keeps: Callable[[int, float], bool] | None = None, most: int | None = None
+) -> dict[str, Array]:
     """Return the upright frames of a video file and the times of all; raise a ValueError if it cannot be read.
 
-    ``keeps`` chooses frames, given the number of each and the frame rate that the file states.
+    ``keeps`` chooses frames, given the number of each and the frame rate that the file states. It is asked about
+    at ``most`` so many.
     """
     try:
         import av
@@ -507,23 +659,26 @@ def read_video(file: Path, keeps: Callable[[int, float], bool] | None = None) ->
             if pixel_format and max(component.bits for component in pixel_format.components) >= 16:
                 raise ValueError("It has 16 bits, and does not say which value is white. Convert it to 8 bits.")
             rate = float(stream.average_rate or 0)
-            for frame in container.decode(stream):
+            for frame in itertools.islice(container.decode(stream), most):
                 if frame.is_corrupt:
                     raise ValueError("It contains damaged frames. Copy or export it again.")
                 if keeps is None or keeps(len(stamps), rate):
                     picture = upright(frame, reformatter)
                     pixels += picture.tobytes()  # stacking a list would take twice the memory
                     shapes.add(picture.shape)
+                    is_turned = picture.shape[:2] != (frame.height, frame.width) or frame.rotation % 180 == 90
                 stamps.append(frame.time)
-            if is_cut_short(container, stream, stamps):
+            if most is None and is_cut_short(container, stream, stamps):
                 raise ValueError("It ends before its header says: it is truncated. Copy or export it again.")
             tags = dict(container.metadata)
+            aspect = float(stream.sample_aspect_ratio or 1)
     except av.FFmpegError as error:
         raise ValueError(f"This is no .npy or .npz file, and no video that can be read ({error.strerror}).") from error
     if len(shapes) != 1:
         raise ValueError("It holds no frames, or frames of several sizes.")
     video = np.frombuffer(pixels, np.uint8).reshape(-1, *shapes.pop())
-    return {"video": video, **correct_pace(frame_times(stamps, rate), tags)}
+    oblong = {ASPECT: np.array(1 / aspect if is_turned else aspect)} if aspect != 1 and 1 / 8 <= aspect <= 8 else {}
+    return {"video": video, **oblong, **correct_pace(frame_times(stamps, rate), tags)}
 
 
 def load(file: Path, read: Callable[[Path], dict[str, Array]] = read_video) -> dict[str, Array]:
@@ -547,11 +702,12 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("answers.npz"), help="default: answers.npz")
     parser.add_argument("--overlap", type=int, help="frames that neighbouring windows share")
     parser.add_argument("--fps", type=float, help="frames per second, in place of the file's own")
+    parser.add_argument("--prepared", action="store_true", help="the video is cropped or preprocessed already")
     arguments, here = parser.parse_args(), Path(__file__).parent
     if arguments.fps is not None and not 0 < arguments.fps < np.inf:
         parser.exit(2, "error: --fps must be a number above 0: frames per second.\n")
     try:
-        model = Model(here / "model.onnx")
+        model = Model(here / "model.onnx", is_prepared=arguments.prepared)
     except ValueError as error:
         parser.exit(2, f"error: {error}\n")
     if arguments.check:
@@ -570,20 +726,26 @@ def main() -> None:
         data = load(arguments.frames, read_thinned if model.clip.get("rate") else read_video)
         if arguments.fps and "video" in data and PLACES not in data:
             data["time_s"] = np.arange(len(data["video"])) / arguments.fps
-        found = model.predict(data, arguments.overlap)
+        fan_masks = [
+            file for file in arguments.frames.parent.glob("*_fan.*") if file.stem[:-4] == arguments.frames.stem
+        ]
+        if model.clip.get("fan_crop") == "auto" and model.answering and fan_masks:
+            raise ValueError("medvid crops it with the fan mask beside it. Crop it yourself, and add --prepared.")
+        answers = model.answer(data, arguments.overlap, arguments.frames)
     except (OSError, ValueError, zipfile.BadZipFile) as error:
         parser.exit(2, f"error: {arguments.frames}: {error}\n")
+    if answers.adaptation:
+        print(f"note: The video was {answers.adaptation} for the model.", file=sys.stderr)
+    found = answers.arrays
     for output in model.about["outputs"]:
         name = output["name"]
-        if output["of"] == "pixel":
-            found[name] = classes(found[name], data["video"].shape[1:3])
         shown = found[name].round(4).tolist() if output["of"] == "clip" else f"shape {list(found[name].shape)}"
         print(f"{name} ({', '.join(output['labels'])}): {shown}")
     found |= (decisions := model.decisions(found))
     for name in (name.removeprefix("decision/") for name in decisions if name.startswith("decision/")):
         answer = "positive" if decisions[f"decision/{name}"] else "negative"
         print(f"{name}: {answer} at the threshold {decisions[f'threshold/{name}']:.3g}")
-    if cautions := model.cautions(data):
+    if cautions := model.cautions(data, answers):
         print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
         found["cautions"] = np.array(cautions)
     np.savez_compressed(out, **found)  # type: ignore[arg-type]

@@ -24,8 +24,18 @@ from medvid_core.specs import PreprocessorSpec
 from medvid_deploy.export import TOLERANCE, predict
 from medvid_deploy.export._split import EncoderGraph, TemporalGraph
 from medvid_deploy.export.about import is_split, metadata, shareable
-from medvid_deploy.export.golden import answers, arrays, golden_case, graph_inputs, has_decoder, has_stage, on_cpu
+from medvid_deploy.export.golden import (
+    answers,
+    arrays,
+    golden_case,
+    graph_inputs,
+    has_decoder,
+    has_stage,
+    on_cpu,
+    predict_as_usual,
+)
 from medvid_deploy.export.graph import ExportError, Graph, convert, longest, quiet, reason
+from medvid_deploy.export.shipping import write_archive
 
 MODEL, SCRIPT, GOLDEN = "model.onnx", "predict.py", "golden.npz"
 
@@ -155,9 +165,15 @@ def _write(model: nn.Module, folder: Path, axes: tuple[int, ...], fixed: list[st
     if any(output["lesions"] for output in about["outputs"]):
         (folder / predict.FOLLOWING).write_bytes((files("medvid_standard") / "_lesions/following.py").read_bytes())
 
+    if about["adapting"]:
+        write_archive(folder / predict.ARCHIVE)
+
     case = golden_case(info, 3 * predict.CHUNK if has_decoder(model) else 0)
     stored = {f"in/{name}": value for name, value in arrays(case).items()}
     stored |= {f"out/{name}": value for name, value in answers(model, case, about["clip"]["overlap"]).items()}
+    stored |= {
+        f"answer/{name}": value for name, value in predict_as_usual(model, case, about["clip"]["overlap"]).items()
+    }
     np.savez_compressed(folder / GOLDEN, allow_pickle=False, **stored)
     batches = _trials(info, shape, about["most_frames"])
     lengths, of_graph, of_script = _compare(graph, folder, batches, tolerance)

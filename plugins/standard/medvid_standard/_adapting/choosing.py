@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
+import numpy as np
+
 from medvid_core.data import Adaptation, Case
 from medvid_core.inference import FrameBlock, Preview
 from medvid_core.metrics import likeliest
@@ -72,7 +74,7 @@ def _find_tilt(match: Match) -> float:
 def _estimate(blocks: Sequence[FrameBlock], match: Match) -> float:
     """Return the estimated Dice. Masks that show nothing get 0, or any change that hides a lesion would win."""
     fit = match.form.quality
-    shows_something = any(likeliest(maps).any() for block in blocks for maps in block.probabilities.numpy())
+    shows_something = any(likeliest(maps).any() for block in blocks for maps in np.asarray(block.probabilities))
     return estimate_dice(measure_symptoms(blocks, fit), fit) if shows_something else 0.0
 
 

@@ -5,6 +5,7 @@ Arrays have the axes T for frames and K for classes. A penalty lowers the logari
 
 from __future__ import annotations
 
+import copy
 import itertools
 import statistics
 from dataclasses import dataclass, replace
@@ -94,8 +95,8 @@ class MaskJudge:
         self._symptoms.add(block)
         if not (self._form.in_one_piece and self._symptoms.has_fragments):
             return block
-        probabilities = block.probabilities.clone()
-        for maps in probabilities.numpy():
+        probabilities = copy.deepcopy(block.probabilities)
+        for maps in np.asarray(probabilities):
             remove_strays(maps, self._form.in_one_piece)
         return replace(block, probabilities=probabilities)
 

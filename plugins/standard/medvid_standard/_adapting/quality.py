@@ -36,7 +36,7 @@ class Symptoms:
 
     def add(self, block: FrameBlock) -> None:
         """Take in some frames, which follow the earlier ones."""
-        for frame, maps in zip(block.frames, block.probabilities.numpy(), strict=True):
+        for frame, maps in zip(block.frames, np.asarray(block.probabilities), strict=True):
             maps = maps if np.isfinite(maps).all() else np.full_like(maps, 0.5)  # empty, and as unsure as can be
             classes, of_classes = likeliest(maps), maps[1:] if len(maps) > 1 else maps
             self._rows.append([_measure_mask(each, classes == label) for label, each in enumerate(of_classes, 1)])

@@ -1,0 +1,203 @@
+"""The way of a video through an exported model: adapt it, run the graph, judge the masks, and restore their place.
+
+This module runs only in an export's archive (see ``shipping.py``), where the script calls `answer`. Stored archives
+must run with later scripts, so those keep the methods of `Model` that are called here.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
+from typing import Any
+
+import cv2
+import numpy as np
+
+from medvid_core.data import Adaptation, Box
+from medvid_core.inference import FrameBlock, Preview
+from medvid_deploy.export.predict import ASPECT, PLACES, Answers, classes, sample_frames
+from medvid_deploy.export.stand_ins import Array, Case, Source, find_crop, masks_of, read_images, without_masks
+from medvid_standard._adapting.choosing import adapt_video
+from medvid_standard._adapting.form import is_in_training
+from medvid_standard._adapting.judging import MaskJudge
+
+
+def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Array], overlap: int) -> Answers:
+    """Return what ``predict`` answers, given the script's `Model`, its thinned data, and a way to read any frames."""
+    info = _describe(model)
+    streams = {name: Source(kind, data[name].__getitem__) for name, kind in model.about["streams"].items()}
+    streams["video"] = Source("image", read)
+    video: Any = Case(streams, len(data.get(PLACES, data["video"])), _measure_rate(data), float(data.get(ASPECT, 1)))
+    windows: Any = _Windows(model, data, video, overlap, model.about["batch_size"])
+    masks = masks_of(info.outputs)
+    preview = Preview(type(windows).segment, video, windows) if masks else None
+    adaptation = adapt_video(info, video, preview) if info.form else Adaptation()
+    seen = windows.with_adaptation(adaptation).prepare()[0]["video"]
+    found = Answers({}, sample_frames(seen), adaptation.summary)
+    if preview:
+        blocks = list(preview.segment_all(adaptation))
+        maps = model.erase_lesions(masks.name, np.concatenate([block.probabilities for block in blocks]), data)
+        if info.form and not is_in_training(info):
+            judge = MaskJudge(info, video)
+            maps = judge.review(replace(blocks[0], frames=list(range(len(maps))), probabilities=maps)).probabilities
+            found = found._replace(doubt=judge.conclude().caution)
+        found.arrays[masks.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
+    if others := without_masks(info.outputs):
+        stretches = adaptation.stretches if all(output.located for output in others) else ()
+        parts = [windows.with_adaptation(each).predict() for each in stretches or [adaptation]]
+        found.arrays.update({name: np.concatenate([part[name] for part in parts]) for name in parts[0]})
+    return found
+
+
+def _describe(model: Any) -> Any:
+    """Return what the shipped modules read of a `ModelInfo`."""
+    return SimpleNamespace(
+        **model.about["adapting"],
+        size=tuple(model.clip["size"]),
+        fan_crop=model.clip["fan_crop"],
+        black_out=False,
+        preprocess=model.about["preprocess"],
+        outputs=[SimpleNamespace(**output) for output in model.about["outputs"]],
+        spec=SimpleNamespace(framing=""),
+        clip=SimpleNamespace(streams=list(model.about["streams"])),
+        clip_config=lambda: SimpleNamespace(**model.clip),
+    )
+
+
+def _measure_rate(data: Mapping[str, Array]) -> float | None:
+    """Return the mean frame rate; None if it is unknown."""
+    times_s = data.get("time_s", np.zeros(1))
+    return float((len(times_s) - 1) / (times_s[-1] - times_s[0])) if times_s[-1] > times_s[0] else None
+
+
+@dataclass(frozen=True)
+class _Frames:
+    """Some frames of a stream, which are read and cropped when they are indexed, like those of an array."""
+
+    source: Any
+    numbers: Array
+    crop: Box | None = None
+
+    def __len__(self) -> int:
+        return len(self.numbers)
+
+    def __getitem__(self, places: Sequence[int]) -> Array:
+        frames = read_images(self.source, self.numbers[places].tolist())
+        return np.moveaxis(self.crop.cut(np.moveaxis(frames, -1, 0)), 0, -1) if self.crop else frames
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return len(self), *self[[0]].shape[1:]
+
+
+@dataclass(frozen=True)
+class _Windows:
+    """Runs the graph on a video under an adaptation. To a `Preview`, it is what medvid's `Windows` are."""
+
+    model: Any
+    data: Mapping[str, Array]
+    video: Case
+    overlap: int
+    batch_size: int
+    adaptation: Adaptation = field(default_factory=Adaptation)
+    only: tuple[int, ...] = ()
+
+    def with_adaptation(self, adaptation: Adaptation) -> _Windows:
+        return replace(self, adaptation=adaptation)
+
+    def starts(self, frames: int) -> list[int]:
+        windows = self._configure(of_masks=True, has_stage=False).windows(frames, self.overlap)
+        return sorted(int(window[0]) for window in windows)
+
+    def prepare(self) -> tuple[dict[str, Any], Array]:
+        """Return the data that the graph gets, and the affine map [3,3] from the video's pixels to the graph's."""
+        data: dict[str, Any] = dict(self.data)
+        numbers = np.arange(len(self.adaptation.frames or data["video"]))
+        if self.adaptation.frames and "time_s" in data:
+            data["time_s"] = data["time_s"][self.adaptation.frames]
+        numbers = np.searchsorted(data[PLACES], numbers) if PLACES in data else numbers
+        sources: dict[str, Any] = {**self.video.streams, **self.adaptation.streams}
+        data |= {name: _Frames(source, numbers) for name, source in sources.items() if source.kind != "numbers"}
+        box = Box(0, 0, *data["video"].shape[1:3])
+        if not self.adaptation.matrix:
+            analysed = Case({"video": Source("image", data["video"].__getitem__)}, len(numbers))
+            box = find_crop(analysed, SimpleNamespace(**self.model.clip)) or box
+            data["video"] = replace(data["video"], crop=box)
+        warp = np.array([*self.adaptation.matrix, (0, 0, 1)]) if self.adaptation.matrix else np.eye(3)
+        return data, _map_box(box, self.model.clip["size"]) @ warp
+
+    def segment(self) -> Iterator[FrameBlock]:
+        """Yield the probabilities of the masks. The first block has the frames of the first in ``predict``."""
+        data, affine = self.prepare()
+        model = self._configure(of_masks=True, has_stage=not self.only)
+        (output,) = model.about["outputs"]
+        count = len(data["video"])
+        if self.only:
+            steps = model.clip["stride"] * np.arange(model.clip["frames"])
+            with np.errstate(invalid="ignore"):  # the other frames are NaN
+                maps = model.joined(data, [output], [start + steps for start in self.only])[output["name"]]
+            parts = [np.flatnonzero(~np.isnan(maps[:, 0, 0, 0]))]
+        else:
+            maps = model.run_network(data, self.overlap)[output["name"]]
+            together = 1 if output["one_pass"] and not self.overlap else self.batch_size
+            later_starts = [start for start in self.starts(count)[together::together] if start > 0]
+            parts = np.split(np.arange(count), later_starts[:1])
+        for part in parts:
+            fields: Any = maps[part], affine, self.data["video"].shape[1:3]
+            yield FrameBlock((self.adaptation.frames.start + part).tolist(), *fields, adaptation=self.adaptation)
+
+    def predict(self) -> dict[str, Array]:
+        """Return the outputs other than masks; points in the pixels of the video."""
+        data, affine = self.prepare()
+        model = self._configure(of_masks=False)
+        found: dict[str, Array] = model.run_network(data, self.overlap)
+        back = np.linalg.inv(affine) @ _map_box(Box(0, 0, *data["video"].shape[1:3]), model.clip["size"])
+        for name in (output["name"] for output in model.about["outputs"] if output["positions"]):
+            found[name] = found[name] @ back[:2, :2].T + back[:2, 2]
+        return found
+
+    def _configure(self, of_masks: bool, has_stage: bool = True) -> Any:
+        """Return the model with only its masks or only its other outputs. Without its stage, it sees single frames."""
+        model = copy.copy(self.model)
+        outputs = [output for output in model.about["outputs"] if (output["of"] == "pixel") == of_masks]
+        model.about = model.about | {"outputs": outputs}
+        if not model.clip.get("margin"):
+            model.clip = {**model.clip, **self.adaptation.clip}
+        elif not has_stage:
+            model.clip = model.clip | {"frames": 1, "margin": 0}
+        return model
+
+
+def _map_box(box: Box, size: Sequence[int]) -> Array:
+    """Return the affine map [3,3] of pixels (x, y, 1) when a box is cut out, and resized to a height and width."""
+    down = size[0] / box.height
+    across = size[1] / box.width
+    return np.array([(across, 0, across * (0.5 - box.left) - 0.5), (0, down, down * (0.5 - box.top) - 0.5), (0, 0, 1)])
+
+
+def _restore_masks(maps: Array, block: Any) -> Array:
+    """Return the classes [n,H,W] of the video's pixels, as `restore_block` and `FrameBlock.classes` do with PyTorch."""
+    height, width = maps.shape[2:]
+    corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(block.affine).T
+    corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, block.source_size)
+    box = Box(*corners.min(0), *np.ptp(corners, axis=0).clip(1))
+    size = np.rint(box[2:] * np.linalg.norm(block.affine[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
+    upright = _map_box(box, size)
+    grid = (block.affine @ np.linalg.inv(upright))[:2]
+
+    def resample(plane: Array, method: int, border: int) -> Array:
+        return cv2.warpAffine(plane, grid, size[::-1], flags=method | cv2.WARP_INVERSE_MAP, borderMode=border)
+
+    is_seen = resample(np.ones(maps.shape[2:], np.uint8), cv2.INTER_NEAREST, cv2.BORDER_CONSTANT)
+    if block.adaptation.outline:
+        corners = np.array([(x, y, 1) for x, y in block.adaptation.outline]) @ upright[:2].T
+        is_seen &= cv2.fillPoly(np.zeros_like(is_seen), [np.rint(corners).astype(np.int32)], (1,))
+    maps = np.array([[resample(plane, cv2.INTER_LINEAR, cv2.BORDER_REPLICATE) for plane in each] for each in maps])
+    maps *= is_seen
+    if maps.shape[1] > 1:
+        maps[:, 0, is_seen == 0] = 1
+    masks = np.zeros((len(maps), *block.source_size), np.uint8)
+    box.cut(masks)[:] = classes(maps, (box.height, box.width))
+    return masks

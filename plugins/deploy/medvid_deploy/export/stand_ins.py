@@ -1,0 +1,129 @@
+"""What the modules in an export's archive get in place of medvid's readers and tasks, see ``shipping.py``.
+
+A video is an array here, with neither a header nor a pixel size. Each name does what medvid's of that name does.
+"""
+
+from __future__ import annotations
+
+import importlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+
+from medvid_deploy.export.predict import resize
+
+__all__ = [
+    "Array",
+    "Case",
+    "Source",
+    "each_image",
+    "find_crop",
+    "find_pose",
+    "has_deep_values",
+    "image_size",
+    "masks_of",
+    "portions",
+    "read_images",
+    "read_stream",
+    "resize_frames",
+    "task_of",
+    "without_masks",
+]
+
+Array = np.ndarray[Any, Any]
+
+
+@dataclass(frozen=True, eq=False)
+class Source:
+    """A stream. Its ``reader`` names a function as ``module:name``; by default, ``options`` is called with frames."""
+
+    kind: str
+    options: Any
+    reader: str = f"{__name__}:_read_given"
+    paths: tuple[str, ...] = ()
+    as_recorded: bool = False
+
+
+@dataclass(frozen=True, eq=False)
+class Case:
+    """A video."""
+
+    streams: Mapping[str, Source]
+    frames: int
+    fps: float | None = None
+    shown_aspect: float = 1.0
+    spacing: None = None
+    history: None = None
+
+
+def _read_given(source: Source, frames: Sequence[int]) -> Array:
+    return np.asarray(source.options(list(frames)))
+
+
+def read_images(source: Source, frames: Sequence[int]) -> Array:
+    """Return frames as the script takes them; pictures are uint8 [T,H,W,3]."""
+    module, _, name = source.reader.partition(":")
+    values: Array = getattr(importlib.import_module(module), name)(source, frames)
+    return np.stack([values] * 3, -1) if source.kind == "image" and values.ndim == 3 else values
+
+
+def read_stream(source: Source, frames: Sequence[int]) -> Array:
+    """Return frames of a stream other than pictures; masks are [T,1,H,W]."""
+    values = read_images(source, frames)
+    return values[:, None] if source.kind == "mask" else values
+
+
+def portions(source: Source, frames: Sequence[int], most: int = 16) -> Iterator[Sequence[int]]:
+    """Yield the frames, a few at a time."""
+    return (frames[first : first + most] for first in range(0, len(frames), most))
+
+
+def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
+    """Yield the place among the frames, and the picture, of each."""
+    images = (image for some in portions(source, frames) for image in read_images(source, some))
+    return (([place], image) for place, image in enumerate(images))
+
+
+def image_size(source: Source) -> tuple[int, ...]:
+    """Return height and width."""
+    return tuple(read_images(source, [0]).shape[1:3])
+
+
+def resize_frames(frames: Array, size: tuple[int, int]) -> Array:
+    """Resize uint8 [T,H,W,3] to [T,3,h,w]."""
+    return resize(frames.transpose(0, 3, 1, 2), size).astype(np.uint8)
+
+
+def find_crop(video: Case, clip: Any) -> Any:
+    """Return the box around the estimated sector; None if the model does not crop."""
+    if clip.fan_crop == "none":
+        return None
+    from medvid.media.fan import estimate, looked_at  # only these models need SciPy
+
+    return estimate(read_images(video.streams["video"], looked_at(video.frames)))
+
+
+def find_pose(video: Case) -> None:
+    """Return None: an array states no position in the patient."""
+
+
+def has_deep_values(video: Case, ignore_windows: bool = False) -> bool:
+    """Return False: the script takes only bytes."""
+    return False
+
+
+def task_of(output: Any) -> Any:
+    """Return the output itself, which holds the facts of its task."""
+    return output
+
+
+def masks_of(outputs: Sequence[Any]) -> Any:
+    """Return the output that has a value for every pixel; None if there is none."""
+    return next((output for output in outputs if output.of == "pixel"), None)
+
+
+def without_masks(outputs: Sequence[Any]) -> list[Any]:
+    """Return all other outputs."""
+    return [output for output in outputs if output.of != "pixel"]
