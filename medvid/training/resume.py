@@ -17,7 +17,6 @@ from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import restore_listed_groups
 from medvid.cohort.memory import SYNTHETIC, Memory
 from medvid.cohort.pseudonyms import key_fingerprint
-from medvid_core._moved import released_names
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.parts import Data
 from medvid_core.data.sampling import ClipItem
@@ -32,7 +31,6 @@ from medvid_core.training.checkpoint import suggest_weights_option
 _READER_CHANGED = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
 
 
-@released_names(info="restore_model_info", renamed="restore_ids", as_begun="restore_index", restored="restore_data")
 @dataclass(frozen=True)
 class ResumeState:
     """What a run recorded before it stopped; all empty if it was killed before that.

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypedDict
 import numpy as np
 
 from medvid_core._measurements import Value
-from medvid_core._moved import released_names
 from medvid_core.arrays import Array as Array
 from medvid_core.arrays import Floats, Integers
 from medvid_core.specs import OutputSpec
@@ -203,7 +202,6 @@ class Assessment:
         return {"case_id": self.recording.case_id, "frames": self.recording.frames, **self.measurements, **sentences}
 
 
-@released_names(drawn="drop_model_labels", knows="has_target", only="restrict_to", taken="select_frames")
 @dataclass(frozen=True, kw_only=True)
 class Case:
     """One video with everything that is known about it. Only the first four fields are required.
