@@ -5,6 +5,8 @@ from ._omitted import interleave_patients as interleave_patients
 from ._steps import plan_steps as plan_steps
 from ._unlabelled import index_unlabelled as index_unlabelled
 from .changes import CaseFiles as CaseFiles
+from .concealing import conceal_id as conceal_id
+from .concealing import conceal_ids as conceal_ids
 from .contents import Content as Content
 from .contents import list_optional_classes as list_optional_classes
 from .contents import read_in_parallel as read_in_parallel

@@ -9,6 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from medvid.cohort.concealing import conceal_id
+from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.strata import separate_patients
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case
@@ -64,8 +66,8 @@ class Folds:
         return {part: [case for case in cases if case.case_id in names] for part, names in ids.items()}
 
     @staticmethod
-    def read(path: Path) -> Folds:
-        """Read a file of folds.
+    def read(path: Path, cases: Sequence[Case] = ()) -> Folds:
+        """Read a file of folds. It may name those of ``cases`` that have pseudonyms by the ids that the user gave them.
 
         Raises:
             DataError: it is absent, no JSON, or does not hold lists of case ids for every fold.
@@ -95,14 +97,20 @@ class Folds:
             raise DataError(f"{path}: 'held_out' and 'left_out' must be lists of case ids and 'made_with' an object.")
         if not _is_ids(training_only := data.get("training_only", [])):
             raise DataError(f"{path}: 'training_only' must be a list of case ids.")
+        concealed = {case.case_id for case in cases if is_pseudonym(case.case_id)}
+
+        def rename(names: Sequence[str]) -> tuple[str, ...]:
+            given = {name: conceal_id(name) for name in names if concealed and name not in concealed}
+            return tuple(given[name] if given.get(name) in concealed else name for name in names)
+
         return Folds(
-            test=tuple(tuple(fold["test"]) for fold in folds),
-            val=tuple(tuple(fold["val"]) for fold in folds),
-            held_out=tuple(held_out),
-            left_out=tuple(left_out),
+            test=tuple(rename(fold["test"]) for fold in folds),
+            val=tuple(rename(fold["val"]) for fold in folds),
+            held_out=rename(held_out),
+            left_out=rename(left_out),
             made_with=made,
             imbalance=float(data.get("imbalance", "nan")),
-            training_only=tuple(training_only),
+            training_only=rename(training_only),
         )
 
     def check(self, cases: Sequence[Case], where: str) -> None:
@@ -167,7 +175,7 @@ def split_by_file(cases: Sequence[Case], config: SplitConfig) -> dict[str, list[
         DataError: the file does not divide these cases. ConfigError: it has no such fold.
     """
     assert config.file is not None
-    folds = Folds.read(Path(config.file))
+    folds = Folds.read(Path(config.file), cases)
     folds.check(cases, config.file)
     if config.fold is not None and config.fold >= len(folds.test):
         raise ConfigError(f"split.fold={config.fold}: {config.file} holds the folds 0 to {len(folds.test) - 1}.")

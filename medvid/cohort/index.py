@@ -18,6 +18,7 @@ from medvid.cohort._answers import require_two_answers
 from medvid.cohort._held_out import exclude_held_out
 from medvid.cohort._new_data import NewData
 from medvid.cohort._partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
+from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
@@ -57,12 +58,15 @@ def index_data(composed: ResolvedConfig) -> Index:
     """Index the data set that a run's settings name, as `index_dataset` does. Plan and training share the result."""
     config = composed.config
     root = located(config.data_root) if config.data_root else None
-    arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled
+    keep_ids = config.split.keep_ids and NewData.get_current() is None  # a run keeps only those of its own data
+    arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled, keep_ids
     return reused(arguments, lambda: index_dataset(*arguments))
 
 
 @collector_paused()
-def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool = False) -> Index:
+def index_dataset(
+    spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool = False, keep_ids: bool = False
+) -> Index:
     """List and check the cases of a data set, and give the clips of one recording the same patient.
 
     Args:
@@ -70,12 +74,14 @@ def index_dataset(spec: DatasetSpec, root: Path | str | None, settings: Any, unl
         root: its folder, file or URL; None if it is generated.
         settings: its own settings, ``dataset.…``.
         unlabelled: whether to also list the videos without annotation, if the data set can.
+        keep_ids: whether ids that identify a patient get no pseudonyms.
 
     Raises:
         DataError: there is no usable case, a case id occurs twice, a target is invalid, or the files are ambiguous.
     """
     with remembering_files(root):
-        return _list_cases(spec, root, settings, unlabelled)
+        index = _list_cases(spec, root, settings, unlabelled)
+        return index if keep_ids else conceal_ids(index, getattr(settings, "group_column", ""))
 
 
 def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:

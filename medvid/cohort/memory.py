@@ -13,7 +13,7 @@ from typing import Any
 
 from medvid.cohort.copies import find_copies, keep_probes
 from medvid.cohort.identity import is_blank, names_its_patient, some_frames
-from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint, pseudonyms
+from medvid.cohort.pseudonyms import KEY_FILE, is_pseudonym, key_fingerprint, pseudonyms
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.io.json import restored
@@ -220,12 +220,16 @@ class Memory:
         their_aliases = self._hide_aliases(cases)
         patients, studies = {each.patient for each in known}, {each.study for each in known if each.study}
         names = {case.case_id for case in cases}
+        concealed = [case.group_id for case in cases if is_pseudonym(case.group_id)]
+        hashes = zip(concealed, self.hash_texts(concealed), strict=True)
+        known_by_given_id = {group for group, hashed in hashes if hashed in patients}  # see `conceal_id`
         their_studies = self._hidden("study", [case.study_uid for case in cases])
         their_patients = self._hidden("patient", [case.group_id for case in cases])
         return copies | {
             case.case_id
             for case, study, patient in zip(cases, their_studies, their_patients, strict=True)
             if study in studies
+            or (case.group_id in known_by_given_id and names_its_patient(case))
             or any(their_aliases[alias] in aliases for alias in case.aliases)
             or (
                 (named or case.streams["video"].paths or case.streams["video"].url)  # drawn patients do not exist

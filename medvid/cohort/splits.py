@@ -138,7 +138,7 @@ def split_usable_cases(
     gone = [case for case in cases if case.case_id not in usable]
     named: set[str] = set()  # in parts that already exist
     if config.file:
-        folds = Folds.read(Path(config.file))
+        folds = Folds.read(Path(config.file), cases)
         named = {name for names in (*folds.test, *folds.val, folds.held_out, folds.training_only) for name in names}
         # the file does not name cases that could not be used when it was made
         known = named if preprocessed_later else {*named, *usable}
@@ -240,7 +240,7 @@ def find_shared(cases: Sequence[Case], splits: Splits, config: SplitConfig) -> t
     placed = {case.case_id for members in splits.values() for case in members}
     ids = [case.case_id for case in cases if case.case_id not in placed]
     if ids and config.file:
-        given = set[str]().union(*Folds.read(Path(config.file)).ids(config.fold).values())
+        given = set[str]().union(*Folds.read(Path(config.file), cases).ids(config.fold).values())
         ids = [name for name in ids if name in given]
     return tuple(ids)
 

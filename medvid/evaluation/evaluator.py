@@ -17,7 +17,7 @@ from torch import nn
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
 from medvid.cohort.preparation import PreparedCases
-from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.cohort.pseudonyms import key_fingerprint, write_paths
 from medvid.evaluation._alarms import own_alarms
 from medvid.evaluation._exchanged import warn_of_exchanged_classes
 from medvid.evaluation._other_answers import score_live, score_single_frames
@@ -130,6 +130,8 @@ def score_model(
     with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
         try:
             scored = _score(plan, predictor, folder, measured)
+            if plan.index.paths and accelerator.is_main_process:
+                scored.progress.say(write_paths(folder, plan.index.paths))
             try:
                 if not measured:
                     scored.record["notes"].extend(

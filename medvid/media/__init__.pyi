@@ -4,6 +4,10 @@ from ._remux import copy_for_browser as copy_for_browser
 from .containers import decoder_limits as decoder_limits
 from .containers import live_stream as live_stream
 from .containers import stream_of as stream_of
+from .morphology import dilation as dilation
+from .morphology import erosion as erosion
+from .morphology import gradient as gradient
+from .morphology import maximum as maximum
 from .text import Text as Text
 from .text import black_out as black_out
 from .text import find_text as find_text

@@ -15,6 +15,7 @@ from accelerate import Accelerator
 
 from medvid.cohort._inheritance import Inheritance
 from medvid.cohort._new_data import NewData
+from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.index import find_loose_videos, index_data
 from medvid.cohort.notes import case_notes
 from medvid.cohort.preparation import Preparation
@@ -166,7 +167,7 @@ def list_videos(composed: ResolvedConfig) -> Index:
     else:
         index = index_data(composed)
     cases = [replace(case.restrict_to(()), targets={}, frame_targets={}, points={}) for case in index.cases]
-    return replace(index, cases=tuple(cases), notes=())
+    return conceal_ids(replace(index, cases=tuple(cases), notes=()))
 
 
 def prepared(opened: Opened, cache: str, front: Accelerator, progress: Progress) -> Opened:

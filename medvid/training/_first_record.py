@@ -9,7 +9,7 @@ from medvid.cohort._unlabelled import count_patients
 from medvid.cohort.drawn import count_masks
 from medvid.cohort.fingerprints import fingerprint, fingerprint_test, recordings
 from medvid.cohort.memory import Memory
-from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.cohort.pseudonyms import key_fingerprint, write_paths
 from medvid.settings._method import describe_method, summarise_method
 from medvid.settings._stored import format_config
 from medvid.system.environment import describe_environment, get_command_line, now
@@ -33,6 +33,8 @@ def write_first_record(session: Session, is_new: bool) -> None:
     omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
     others = unlabelled | ({"omitted": sorted(data.omitted)} if omitted else {})
     run.begin(format_config(config), parts | others, _list_identities(session), is_new)
+    if run.main and data.index.paths:
+        session.progress.say(write_paths(run.directory, data.index.paths))
     parameters = list(session.network.parameters())
     by_model, masks = count_masks(data.splits["train"])
     shared = run.record.get("dataset", {}).get("shared", list(data.shared))

@@ -126,7 +126,9 @@ class TrainingOptions:
 
     def compose(self, weights: Weights | None, plan: Plan | None, command: str = "") -> ResolvedConfig:
         """Return all settings of a run that has these weights and this plan; see `medvid.settings.composition`."""
-        return compose(plugins.registry(), self.model, self.data, self.settings, self.config, weights, plan, command)
+        # the file of an earlier run keeps the ids of that run's data, and of no others
+        words = ["split.keep_ids=false", *self.settings] if self.config and self.data else self.settings
+        return compose(plugins.registry(), self.model, self.data, words, self.config, weights, plan, command)
 
     def compose_resumed(self, run: Path) -> ResolvedConfig:
         """Return the settings of a stopped run, with the few that may change."""

@@ -294,6 +294,7 @@ class SplitConfig:
             patients.
         file: folds to use, as ``cv`` writes them (``folds.json``); null: no such file is used.
         fold: the fold of ``file`` to test on; null: train on all of its cases.
+        keep_ids: whether ids that repeat a patient's name or number stay as they are, and get no pseudonyms.
         keep_shared: whether patients stay on both sides of a given split, and are scored although the model has
             learnt from them. This repeats a published split, and marks the score as too optimistic.
     """
@@ -306,6 +307,7 @@ class SplitConfig:
     attempts: int = 10
     file: str | None = None
     fold: int | None = None
+    keep_ids: bool = False
     keep_shared: bool = False
 
     @property

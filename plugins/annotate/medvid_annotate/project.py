@@ -6,12 +6,12 @@ import threading
 import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import repeat
 from pathlib import Path
 from typing import Any, Literal
 
-from medvid.cohort import CaseFiles, write_paths
+from medvid.cohort import CaseFiles, conceal_id, conceal_ids, write_paths
 from medvid.system import hash_of
 from medvid_annotate.classes import add_class, limit_drawings
 from medvid_annotate.drawings import Drawing, Size
@@ -110,6 +110,12 @@ class Project:
         index, skipped = self.folder.list_source(), dict[str, str]()
         classes = len(self.classes)
         sources = read_sources(self.folder, index, skipped)
+        given_ids = [case.case_id for case in index.cases]
+        index = conceal_ids(replace(index, skipped={**index.skipped, **skipped}))
+        sources = {
+            case.case_id: sources[name] for name, case in zip(given_ids, index.cases, strict=True) if name in sources
+        }
+        skipped.clear()
         for name, case in self.folder.place([case for case in index.cases if case.case_id in sources]).items():
             try:
                 self.videos[name] = Video(name, case, image_size(case.streams["video"]))
@@ -126,9 +132,10 @@ class Project:
     def list_chosen(self) -> list[Video]:
         """Return the videos that ``only`` names, or all."""
         by_id = {video.case.case_id: video for video in self.videos.values()}
-        if unknown := next((name for name in self._only if name not in by_id), ""):
+        only = [name if name in by_id or conceal_id(name) not in by_id else conceal_id(name) for name in self._only]
+        if unknown := next((name for name in only if name not in by_id), ""):
             raise DataError(f"--only {unknown}: there is no such video.{did_you_mean(unknown, by_id)}")
-        return [by_id[name] for name in dict.fromkeys(self._only)] or list(self.videos.values())
+        return [by_id[name] for name in dict.fromkeys(only)] or list(self.videos.values())
 
     @property
     def classes(self) -> tuple[str, ...]:

@@ -28,7 +28,9 @@ from safetensors.numpy import load_file
 
 from medvid import open_dataset
 from medvid.cli.main import commands, main
+from medvid.cohort import conceal_id
 from medvid.cohort.pseudonyms import key_file
+from medvid.media import text as text_search
 from medvid_core import load_model
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import read_images
@@ -309,6 +311,7 @@ def test_no_output_identifies_anyone_and_no_picture_leaves_the_cache(temporary_u
 def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypatch):
     bare = hashlib.sha256(b"FAKE-0001").hexdigest()
     monkeypatch.setattr(Marks, "black_out", lambda self, images: images)
+    monkeypatch.setattr(text_search, "_find_in_video", lambda *arguments: ())
     monkeypatch.setattr(unlabelled, "pseudonym", lambda domain, text: text)
     run(PICTURES | {"predict cnn ../export/Later --out later": 2})
     write_page(tmp_path)
@@ -332,15 +335,12 @@ def test_control_without_the_protection_leaks_are_found(run, tmp_path, monkeypat
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-def test_ids_that_name_a_patient_are_packed_only_on_request(run, tmp_path):
+def test_ids_that_name_a_patient_are_packed_as_pseudonyms(run, tmp_path):
     rows = [{**row, "group_id": "FAKE-0001", "split": ""} for row in read_rows(tmp_path / "masks.csv")]
     write_rows(tmp_path / "named.csv", rows)
-    run({"data pack ../named.csv --out packed": 2})
-    assert "add --keep-ids" in Path("terminal.log").read_text("utf-8")
-    assert not Path("packed").exists()
-    run({"data pack ../named.csv --out packed --keep-ids": 0})
+    run({"data pack ../named.csv --out packed": 0})
     index = open_dataset("packed")
-    assert any("repeat the files' PatientID" in note for note in index.notes)
+    assert {case.group_id for case in index.cases} == {conceal_id("FAKE-0001")}
     with pytest.warns(UserWarning, match="burned-in text blacked out"):
         read_images(replace(index.cases[0].streams["video"], as_recorded=True), [0])
 

@@ -13,6 +13,7 @@ import pytest
 from PIL import Image
 
 from medvid import open_dataset
+from medvid.cohort import conceal_id
 from medvid.cohort.identity import identify, video_fingerprint
 from medvid.cohort.memory import Memory
 from medvid.cohort.splits import split_cases
@@ -197,7 +198,7 @@ def test_dicom_files_of_one_study_are_one_patient(tmp_path):
         rows.append(f"{number}.dcm,{label},{patient}")
     (tmp_path / "manifest.csv").write_text("\n".join(rows))
     found = identify(open_dataset(tmp_path))
-    assert [each.group_id for each in found.cases] == ["Doe", "Doe", "other"]
+    assert [each.group_id for each in found.cases] == list(map(conceal_id, ["Doe", "Doe", "other"]))
     again = pydicom.dcmread(tmp_path / "0.dcm")
     again.PatientName, again.PatientID = "A much longer name than before", "anonymous"
     again.save_as(tmp_path / "3.dcm")

@@ -96,4 +96,6 @@ def index(root: Path | str | None, config: UnlabelledConfig) -> Index:
     free = [case.restrict_to(()) for case in found.cases if case.group_id not in reserved]
     bare = tuple(replace(case, split=None, targets={}, frame_targets={}, points={}) for case in free)
     notes = (f"{len(reserved)} patient(s) of the data's validation and test parts are left out",) if reserved else ()
-    return Index(cases=bare, outputs=(OUTPUT,), skipped=found.skipped, notes=notes, synthetic=found.synthetic)
+    return Index(
+        cases=bare, outputs=(OUTPUT,), skipped=found.skipped, notes=notes, paths=found.paths, synthetic=found.synthetic
+    )

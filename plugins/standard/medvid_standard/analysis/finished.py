@@ -64,7 +64,7 @@ class FinishedRun:
     @property
     def recipe(self) -> dict[str, Any]:
         """All settings except seed, trackers, data path and cache: equal for repetitions of one training."""
-        others = ("seed", "dataset.root", "cache", "train.cache_gb", TRACKERS)
+        others = ("seed", "dataset.root", "cache", "train.cache_gb", "split.keep_ids", TRACKERS)
         return {key: value for key, value in self.settings.items() if key not in others}
 
     @property

@@ -15,8 +15,8 @@ from PIL import Image, ImageDraw
 from scipy import ndimage
 from scipy.spatial import ConvexHull
 
+from medvid.media import dilation, erosion, gradient, maximum
 from medvid.media.fan import parts_of, solid_part
-from medvid.media.morphology import dilation, erosion, gradient, maximum
 from medvid_core.arrays import Array, Bools
 from medvid_core.data import Box
 from medvid_core.errors import DataError

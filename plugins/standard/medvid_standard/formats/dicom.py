@@ -285,16 +285,6 @@ def _marks(*files: Signature) -> Marks | None:
     return find_marks(np.concatenate(alike) if len(alike) > 1 else alike[0], regions, strips)
 
 
-def identifiers_in(path: str, name: str) -> list[str]:
-    """Return the keywords of the identifying elements of a file whose values occur in a name.
-
-    Raises:
-        DataError: if the file is missing or not a DICOM file.
-    """
-    with _opened(path, header.IDENTIFIERS) as (dataset, _):
-        return header.repeated_in(dataset, name)
-
-
 def read_identifiers(path: str) -> list[str]:
     """Return the names, numbers and dates by which a file identifies its patient, see `medvid.cohort.concealing`.
 

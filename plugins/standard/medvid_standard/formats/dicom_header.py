@@ -56,7 +56,7 @@ IDENTIFIERS = (
     *("PatientName", "PatientID", "PatientBirthDate", "AccessionNumber", "StudyDate"),
     *("StudyInstanceUID", "SeriesInstanceUID", "SOPInstanceUID"),
 )
-"""Elements that exports like to name files after; only `repeated_in` looks at them."""
+"""Elements that exports like to name files after; they are read only to find such names."""
 
 
 @dataclass(frozen=True)
@@ -111,19 +111,6 @@ def is_placeholder(dataset: Dataset) -> bool:
 def study(dataset: Dataset) -> str:
     """Return the pseudonym of the study, from `StudyInstanceUID`; empty without one."""
     return pseudonym("study", text(dataset, "StudyInstanceUID"))
-
-
-def repeated_in(dataset: Dataset, name: str) -> list[str]:
-    """Return the keywords of the `IDENTIFIERS` whose values occur in a name; of a person's name, any part counts."""
-
-    def words(phrase: str) -> str:
-        return " ".join(["", *re.findall(r"[^\W_]+", phrase.casefold()), ""])
-
-    return [
-        keyword
-        for keyword in IDENTIFIERS
-        if any(len(part) > 2 and words(part) in words(name) for part in text(dataset, keyword).split("^"))
-    ]
 
 
 def is_screenshot(dataset: Dataset) -> bool:

@@ -44,7 +44,7 @@ def notes(cases: Sequence[Case], black_out: bool) -> list[str]:
             "clip.black_out=false: the model's own preprocessing starts from the frames as recorded, unless it reads "
             "prepared videos, which are always blacked out"
         )
-    return [*lines, *name_notes(sample), *patient_id_notes(sample)]
+    return [*lines, *patient_id_notes(sample)]
 
 
 def patient_id_notes(cases: Sequence[Case]) -> list[str]:
@@ -73,18 +73,3 @@ def text_notes(found: Mapping[str, Marks]) -> list[str]:
             f"{max(shares):.1f} %" + (f". They include text in {counted(with_text, 'clip')}" if with_text else "")
         )
     return lines
-
-
-def name_notes(cases: Sequence[Case]) -> list[str]:
-    """Warn if the ids that the user gave to cases repeat what identifies their patients."""
-    repeated: set[str] = set()
-    for case in filter(_is_dicom, cases):
-        with suppress(DataError):
-            names = " ".join([case.case_id, case.group_id, case.study_id])
-            repeated.update(dicom.identifiers_in(case.streams["video"].paths[0], names))
-    if not repeated:
-        return []
-    return [
-        f"the ids of cases, patients or studies repeat the files' {', '.join(sorted(repeated))}, and all results show "
-        "these ids. For pseudonyms, list the files with medvid-run data collect"
-    ]

@@ -152,14 +152,6 @@ def test_older_models_and_echoprime_read_what_they_always_did(tmp_path):
     assert planned("probe", outputs, "full", {"encoder": "echoprime", "crop": "whole"}).black_out
 
 
-def test_ids_that_repeat_the_header_are_pointed_out_without_being_quoted(tmp_path):
-    case = case_of(tmp_path / "a", files.ramp())
-    assert notes([replace(case, case_id="does/1")], True) == []
-    (note,) = notes([replace(case, case_id="ill/DOE_1", group_id="secret_4711")], True)
-    assert "repeat the files' PatientID, PatientName," in note
-    files.assert_nobody_is_named(note)
-
-
 OUTLINES = {  # of the sectors, x and y as fractions, model-labelled
     "dicom_cine/I_00000[13].dcm": [(0.5, 0.02), (0.24, 0.38), (0.24, 0.73), (0.5, 0.81), (0.75, 0.74), (0.89, 0.59)],
     "dicom_cine/examples_ybr_color.dcm": [(0.52, 0.1), (0.14, 0.62), (0.3, 0.77), (0.53, 0.83), (0.9, 0.62)],

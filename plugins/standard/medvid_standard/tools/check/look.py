@@ -34,7 +34,7 @@ from medvid_standard.datasets._masks.joined_masks import is_declared_healthy
 from medvid_standard.datasets._masks.mask_names import find_owners
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.lookalikes import masks_among
-from medvid_standard.formats.dicom_notes import name_notes, patient_id_notes, text_notes
+from medvid_standard.formats.dicom_notes import patient_id_notes, text_notes
 from medvid_standard.formats.placed_masks import NIFTI_FILES, SEGMENTS, SLICES
 from medvid_standard.tools.check.reading import AT_ONCE as AT_ONCE
 from medvid_standard.tools.check.reading import Seen as Seen
@@ -118,6 +118,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
         seen,
         problems,
         notes,
+        index.paths,
         warnings=warnings,
         synthetic=index.synthetic,
         doubts=len(doubts),
@@ -218,7 +219,7 @@ def _has_masks_as_frames(case: Case) -> bool:
 def _on_privacy(seen: Sequence[Seen]) -> list[str]:
     marks = {each.case.case_id: each.marks for each in seen if each.marks}
     cases = [each.case for each in seen]
-    return [*text_notes(marks), *name_notes(cases), *patient_id_notes(cases)]
+    return [*text_notes(marks), *patient_id_notes(cases)]
 
 
 def _look_at(index: Index, quick: bool, progress: Progress) -> tuple[list[Seen], list[str]]:

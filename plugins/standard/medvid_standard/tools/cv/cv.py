@@ -147,6 +147,7 @@ def cross_validate(
     with reserved(create_accelerator(), out or usual_folder(first.model.name, first.dataset.name)) as folder:
         for begun in StoredRun.find(folder):
             begun.require_resumable()
+            first.config.split.keep_ids = read_config_file(begun / StoredRun.CONFIG).get("split.keep_ids", False)
             dataset = first.config.dataset
             if getattr(dataset.config, "stills", False) is None:  # the folds name the cases as they were then read
                 stills = read_config_file(begun / StoredRun.CONFIG).get("dataset.stills")

@@ -20,6 +20,7 @@ from medvid.cohort import (
     list_optional_classes,
     plan_preparation,
     prepare_index,
+    write_paths,
 )
 from medvid.system import create_accelerator
 from medvid.training import PlanAndWeights
@@ -118,9 +119,9 @@ def _divided(
     path = StoredRun(out).folds_file
     source = path if path.is_file() else Path(config.split.file) if config.split.file else path
     if source.is_file() or source != path:
-        folds = Folds.read(source)
+        folds = Folds.read(source, index.cases)
         if source == path:
-            _check_same(folds, path, composed, wanted)
+            _check_same(folds, path, composed, wanted, index.cases)
         elif wanted not in (None, len(folds.test)):
             raise ConfigError(f"{source} holds {len(folds.test)} folds, not {wanted}. Leave --folds out.")
         contents = _contents(out, cases, outputs, progress)
@@ -146,6 +147,8 @@ def _divided(
     unusable = [case for case in index.cases if case.case_id not in contents]
     lost = {case.case_id: Content.of(case, without_masks(outputs)).classes for case in unusable}
     found = Divided(folds, contents, lost, fingerprint(index), index.cases)
+    if index.paths:
+        progress.say(write_paths(out, index.paths))
     for line in found.lines(path):
         progress.say(line)
     return found
@@ -209,7 +212,7 @@ def _check_known(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> None:
         )
 
 
-def _check_same(folds: Folds, path: Path, composed: ResolvedConfig, wanted: int | None) -> None:
+def _check_same(folds: Folds, path: Path, composed: ResolvedConfig, wanted: int | None, cases: Sequence[Case]) -> None:
     """Refuse to continue with folds other than the requested ones.
 
     Raises:
@@ -223,7 +226,11 @@ def _check_same(folds: Folds, path: Path, composed: ResolvedConfig, wanted: int 
         if key != "folds" and key in asked and asked[key] != value:
             raise ConfigError(f"{path} was made with split.{key}={value}, not {asked[key]}. Choose another --out.")
     given = composed.config.split.file
-    if given and Path(given).resolve() != path.resolve() and _division(Folds.read(Path(given))) != _division(folds):
+    if (
+        given
+        and Path(given).resolve() != path.resolve()
+        and _division(Folds.read(Path(given), cases)) != _division(folds)
+    ):
         raise ConfigError(f"{path} holds other folds than {given}. Choose another --out.")
 
 

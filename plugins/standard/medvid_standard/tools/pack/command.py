@@ -15,7 +15,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
     parser.add_argument("--out", metavar="DIR|URL", required=True, help="where to write, such as s3://bucket/echo")
     parser.add_argument("--cases-per-shard", metavar="N", type=int, default=100, help="default: 100")
-    parser.add_argument("--keep-ids", action="store_true", help="pack even if case ids contain patients' names or ids")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="dataset=NAME, dataset.KEY=VALUE")
 
 
@@ -28,5 +27,5 @@ def run(arguments: argparse.Namespace) -> None:
     check_words(arguments.settings)
     if arguments.cases_per_shard < 1:
         raise ConfigError(f"--cases-per-shard {arguments.cases_per_shard} cannot be used: it must be at least 1.")
-    if pack(arguments.data, arguments.settings, arguments.out, arguments.cases_per_shard, arguments.keep_ids):
+    if pack(arguments.data, arguments.settings, arguments.out, arguments.cases_per_shard):
         sys.exit(1)

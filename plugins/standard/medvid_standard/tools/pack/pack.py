@@ -17,18 +17,25 @@ from typing import IO, Any
 
 from accelerate import Accelerator
 
-from medvid.cohort import case_notes, find_loose_videos, identify, index_dataset, stat_file, video_fingerprint
+from medvid.cohort import (
+    case_notes,
+    conceal_ids,
+    find_loose_videos,
+    identify,
+    index_dataset,
+    stat_file,
+    video_fingerprint,
+)
 from medvid.media.fan import fan_mask
 from medvid.settings import compose_data, located
 from medvid.system import create_accelerator, hash_of
 from medvid_core.data import Case, Index, format_notes
-from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few
+from medvid_core.errors import ConfigError, DataError, StoppedError, counted, few, quoted
 from medvid_core.io import parse_json
 from medvid_core.plugins import registry
 from medvid_core.runtime import Progress, create_waiting_group, gather_results
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets._layouts.unlabelled import is_loose
-from medvid_standard.formats.dicom_notes import name_notes
 from medvid_standard.shards.dataset import suggested
 from medvid_standard.shards.layout import (
     FORMAT,
@@ -86,7 +93,7 @@ class Shard:
         return hash_of([stat_file(path) for case in self.cases for path in case.streams["video"].paths])
 
 
-def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids: bool = False) -> dict[str, str]:
+def pack(data: str, settings: Sequence[str], out: str, per_shard: int) -> dict[str, str]:
     """Write a data set as shards; under ``torchrun``, the processes share them out.
 
     Args:
@@ -94,23 +101,20 @@ def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids:
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``.
         out: a folder or URL: empty, or written by the same command before; cases left out then may be repaired.
         per_shard: cases in a shard.
-        keep_ids: pack even if the ids of cases repeat what identifies patients in their DICOM files.
 
     Returns:
         The reason for each case that is left out, by id. All others are packed.
 
     Raises:
-        DataError: no case can be read, ids identify patients, or ``out`` holds something else. StoreError: it fails.
+        DataError: no case can be read, or ``out`` holds something else. StoreError: it fails.
         ConfigError: as in `compose_data`; or the processes see different data.
     """
     front, root = create_accelerator(), str(located(out))
     progress = Progress(front.is_main_process)
     spec, index = _open(data, settings)
     cases = [_detached(case) for case in (*index.cases, *index.unlabelled)]
-    if (named := name_notes(cases)) and not keep_ids:
-        raise DataError(f"Nothing was packed: {named[0]}. To pack them as they are, add --keep-ids.")
     cases = [case for case in cases if case.case_id not in index.skipped]
-    index, shards = replace(index, notes=(*index.notes, *named)), _plan(cases, per_shard)
+    shards = _plan(cases, per_shard)
     original = _original(index, shards)
     repaired = _require_free(root, index, shards)
     if len(_of_all(front, {original: True})) > 1:  # also: nobody writes before all have looked
@@ -122,6 +126,8 @@ def pack(data: str, settings: Sequence[str], out: str, per_shard: int, keep_ids:
     progress.say(f"packing  {counted(len(cases), 'case')} of {spec.name} into {how}")
     for note in dict.fromkeys((*index.notes, *case_notes(cases), *format_notes(cases))):
         progress.say(f"note     {note}")
+    if index.paths:
+        progress.say(f"private  shards hold no paths; medvid-run data check {quoted(data)} lists the file of each id")
     if repaired and front.is_main_process:
         progress.say(f"replaces the shards at {root}, which lacked cases; all that they hold is packed again or kept")
         _remove(f"{root}/{HEAD}")  # its index is about to be wrong
@@ -177,7 +183,7 @@ def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
     spec, root, config = compose_data(registry(), data, settings)
     index = index_dataset(spec, root, config, unlabelled=True)
     if index.unlabelled:  # the index no longer says why these have no annotation
-        why = resolve(spec.index)(root, config).skipped
+        why = conceal_ids(resolve(spec.index)(root, config)).skipped
         damaged = {name: reason for name, reason in why.items() if not _NOT_ANNOTATED.search(reason)}
         index = replace(index, skipped={**index.skipped, **damaged})
     folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)

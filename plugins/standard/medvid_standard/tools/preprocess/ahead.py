@@ -10,11 +10,13 @@ from pathlib import Path
 from medvid.cohort import (
     PreparedCases,
     check_processes_have_same_data,
+    conceal_ids,
     find_loose_videos,
     index_data,
     plan_preparation,
     prepare_index,
     video_fingerprint,
+    write_paths,
 )
 from medvid.settings import compose
 from medvid.system import create_accelerator, safe_names
@@ -84,7 +86,7 @@ def prepare_dataset(
     recordings = {case.case_id: video_fingerprint(case) for case in (*index.cases, *index.unlabelled)}
     if not index.outputs:
         found = preparation.prepare(index.cases, composed.config.cache, front, progress)
-        index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped})
+        index = Index(cases=(), outputs=(), skipped={**index.skipped, **found.skipped}, paths=index.paths)
     else:
         index, found = prepare_index(index, composed, preparation, front, progress)
     for line in found.lines():
@@ -97,6 +99,8 @@ def prepare_dataset(
     progress.say(f"kept in  {found.record['cache']}")
     if out is not None and front.is_main_process:
         _write_measurements(found, index.skipped, recordings, Path(out), progress)
+        if index.paths and Path(out).is_dir():
+            progress.say(write_paths(Path(out), index.paths))
     return found
 
 
@@ -113,7 +117,7 @@ def _list_videos(composed: ResolvedConfig, loose: Path | None, progress: Progres
             Path(composed.config.data_root), composed.config.dataset.config
         )
         progress.say(f"note     the videos are read without labels, which only training needs: {error}")
-        return replace(index, outputs=())
+        return conceal_ids(replace(index, outputs=()))
 
 
 def _write_measurements(

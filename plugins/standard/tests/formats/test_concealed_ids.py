@@ -1,0 +1,145 @@
+"""Ids that repeat a patient's name or number become pseudonyms, and their files can still be found."""
+
+import json
+import os
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+import yaml
+
+from medvid import open_dataset
+from medvid.cli.main import main
+from medvid.cohort import Folds, Memory, conceal_id, conceal_ids, is_pseudonym
+from medvid.testing.parity import load_module
+from medvid_core.data import Case, Index, Source
+from medvid_core.io import read_rows
+
+files = load_module(Path(__file__).with_name("test_dicom.py"))
+NAMES = ["Achterberg", "Bellweather", "Cavanaugh", "Delacroix", "Eastmond", "Farquhar", "Gallimore", "Hollister"]
+QUICK = "--model cnn preset=tiny train.max_steps=1 train.workers=0 train.measure=false split.val=0"
+
+
+def write_cine(path, seed=0, **tags):
+    pixels = np.random.default_rng(seed).integers(0, 255, (4, 16, 16), np.uint8)
+    return files.write(path, pixels, StudyInstanceUID=f"1.2.{seed}", **tags)
+
+
+def case_of(path, name, **fields):
+    source = Source(reader="dicom", paths=(str(path),))
+    return Case(**{"case_id": name, "group_id": name, "frames": 4, "streams": {"video": source}} | fields)
+
+
+@pytest.fixture
+def export(tmp_path):
+    for number, name in enumerate(NAMES):
+        path = tmp_path / "data" / "ab"[number % 2] / f"{name}.dcm"
+        write_cine(path, number, PatientName=f"{name}^Ann", PatientID=f"88400{number}")
+    return tmp_path / "data"
+
+
+def naming(folder):
+    pattern = "|".join(NAMES).encode()
+    found = (path for path in folder.rglob("*") if path.is_file())
+    return {path.name for path in found if re.search(pattern, path.read_bytes() + bytes(path))}
+
+
+@pytest.mark.parametrize(
+    ("name", "number", "given", "is_renamed"),
+    [
+        ("Núñez^José", "", "ill/NUNEZ_1", True),
+        ("Li^Wu", "", "WuLi2", True),
+        ("Roe^Anna", "", "annaroe", True),
+        ("Hollister^Ann", "", "ahollister-4ch", True),
+        ("王^芳", "", "王芳_1", True),
+        ("", "0088-4001", "echo884001", True),
+        ("", "4711", "a/4711_b", True),
+        ("Anonymous", "ANON884001", "884001", True),
+        ("Roe^Anna", "4711", "heroes/14711", False),
+        ("Anonymous", "1", "anonymous/1", False),
+        ("Phantom^Cardiac", "patient0012", "cardiac-phantom/patient0012", False),
+        ("", "P001", "P001", False),
+    ],
+)
+def test_which_ids_are_renamed(tmp_path, name, number, given, is_renamed):
+    path = write_cine(tmp_path / "a", SpecificCharacterSet="ISO_IR 192", PatientName=name, PatientID=number)
+    index = conceal_ids(Index(cases=(case_of(path, given),), outputs=()))
+    (case,) = index.cases
+    assert case.case_id == case.group_id == (conceal_id(given) if is_renamed else given)
+    assert index.paths == ({case.case_id: str(path)} if is_renamed else {})
+    assert conceal_ids(index) == index
+
+
+def test_studies_other_files_of_the_patient_and_notes_follow(tmp_path):
+    path = write_cine(tmp_path / "a", PatientName="Roe^Anna", PatientID="884001")
+    film = Case(case_id="Roe/b", group_id="884001", frames=1, streams={"video": Source(reader="video", paths=("b",))})
+    cases = (case_of(path, "Roe/a", group_id="884001", study_id="884001-2"), film)
+    index = conceal_ids(Index(cases=cases, outputs=(), skipped={"Poe/c": "it is cut"}, notes=("see Roe/a, Roe.pdf",)))
+    first, second = index.cases
+    assert all(map(is_pseudonym, (first.study_id, first.group_id, second.case_id)))
+    assert first.group_id == second.group_id
+    assert index.notes == (f"see {first.case_id}, ...",)
+    assert [index.paths[name] for name in index.skipped] == ["Poe/c"]
+
+
+@pytest.mark.parametrize("settings", [{}, {"group_column": "MRN"}])
+def test_columns_of_names_and_record_numbers_count(tmp_path, settings):
+    rows = ["file,label,Patient Name,MRN,site"]
+    for number, name in enumerate(NAMES[:4]):
+        write_cine(tmp_path / f"{name}.dcm", number, PatientName="", PatientID="")
+        rows.append(f"{name}.dcm,{'ab'[number % 2]},Ann {name},88400{number},north")
+    (tmp_path / "manifest.csv").write_text("\n".join(rows))
+    cases = open_dataset(tmp_path, **settings).cases
+    shown = str([(case.case_id, case.group_id, case.metadata) for case in cases])
+    assert not re.search("|".join([*NAMES, r"\b88400\d\b"]), shown)
+    assert {case.metadata["site"] for case in cases} == {"north"}
+
+
+def test_a_file_of_folds_may_name_cases_as_the_user_does(export, tmp_path):
+    given = [f"{'ab'[number % 2]}/{name}" for number, name in enumerate(NAMES)]
+    folds = [{"test": part, "val": []} for part in (given[:4], given[4:])]
+    (tmp_path / "folds.json").write_text(json.dumps({"folds": folds}))
+    cases = open_dataset(export).cases
+    tested = Folds.read(tmp_path / "folds.json", cases).parts(cases, 0)["test"]
+    assert sorted(Path(case.streams["video"].paths[0]).stem for case in tested) == NAMES[:4]
+
+
+def test_a_run_that_kept_a_patients_number_knows_its_pseudonym(tmp_path):
+    path = write_cine(tmp_path / "a", PatientID="884001")
+    memory = Memory.of([case_of(path, "first", group_id="884001")], {})
+    later = conceal_ids(Index(cases=(case_of(path, "later", group_id="884001"),), outputs=())).cases
+    assert is_pseudonym(later[0].group_id)
+    assert memory.same_patients(later, ["first"], named=False) == {"later"}
+
+
+@pytest.mark.slow
+def test_only_the_private_table_names_patients(export, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    commands = {
+        "run": f"train {QUICK} --data data",
+        "scored": "evaluate run",
+        "predicted": "predict run data",
+        "checked": "data check data",
+    }
+    for out, command in commands.items():
+        main([*command.split(), "--out", out])
+        assert naming(tmp_path / out) == {"paths.csv"}
+        assert len(list(read_rows(tmp_path / out / "paths.csv"))) == len(NAMES)
+        assert os.name != "posix" or not (tmp_path / out / "paths.csv").stat().st_mode & 0o077
+    main(["data", "pack", "data", "--out", "packed"])
+    assert not naming(tmp_path / "packed")
+
+
+@pytest.mark.slow
+def test_a_cv_from_before_pseudonyms_goes_on_with_its_ids(export, tmp_path):
+    command = [*f"cv {QUICK} --folds 2 --resamples 100".split(), "--data", str(export), "--out", str(tmp_path / "cv")]
+    main([*command, "--max-folds", "1", "split.keep_ids=true"])
+    config, record = tmp_path / "cv/fold0/config.yaml", tmp_path / "cv/fold0/run.json"
+    settings = yaml.safe_load(config.read_text("utf-8"))
+    about = json.loads(record.read_text("utf-8"))
+    del settings["format"], settings["split"]["keep_ids"], about["origins"]["split.keep_ids"]
+    config.write_text(yaml.safe_dump(settings), "utf-8")
+    record.write_text(json.dumps(about), "utf-8")
+    main(command)
+    assert sorted(row["case_id"][2:] for row in read_rows(tmp_path / "cv/cases.csv")) == NAMES
