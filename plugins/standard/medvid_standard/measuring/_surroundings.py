@@ -136,8 +136,9 @@ def _find_clues(classes: Array, output: OutputSpec, sector: Sector | None, pixel
     side = math.sqrt(len(inside))
     at_wall = ndimage.binary_dilation(classes[box] == find_class(output, "myo"), iterations=_REACH - 1)[rim]
     is_open = ~at_wall & at_wall.any()
-    at_atrium = ndimage.binary_dilation(classes[box] == find_class(output, "la"), iterations=_REACH)[rim]
-    at_atrium &= at_atrium.sum() > _NARROWEST_VALVE * side  # a speck is no atrium
+    is_atrium = classes == find_class(output, "la")
+    at_atrium = ndimage.binary_dilation(is_atrium[box], iterations=_REACH)[rim]
+    at_atrium &= at_atrium.sum() > _NARROWEST_VALVE * side and is_atrium.sum() > 0.1 * len(inside)  # no mere speck
     sector = sector if sector and sector.area >= 1.5 * len(inside) else None  # a lone bright shape is no sector
 
     points = (np.argwhere(rim) * pixel - inside.mean(0)) / (side * math.sqrt(pixel.prod()))
