@@ -132,7 +132,7 @@ def with_scales(case: Case, fps: float | None, spacing: float | Sequence[float] 
     """
     if fps is not None:
         (rate,) = _positive(fps, 1, f"fps={fps!r} must be a number above 0: frames per second.")
-        case = replace(case, fps=rate, times_s=(), header_timing=None)
+        case = replace(case, fps=rate, times_s=(), header_timing=None, has_playback_rate=False)
     if spacing is not None:
         row, column = _positive(spacing, 2, f"spacing={spacing!r} must be mm per pixel: a number or (row, column).")
         case = replace(case, spacing=(row, column), regions=())

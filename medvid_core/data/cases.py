@@ -222,6 +222,8 @@ class Case:
         pixel_aspect: the width of a pixel over its height, if the file declares it, even without ``spacing``.
         regions: the rectangles of the frame for which a scale is known, if it does not hold everywhere. If their scales
             differ, ``spacing`` is None. To measure something, ask `spacing_at`.
+        has_changing_scale: whether the files state different scales for its frames, so that no spacing holds for all.
+        has_playback_rate: whether ``fps`` is only a rate for playback, which may not be that of the recording.
         modality: DICOM's code, such as ``US`` or ``MR``; empty if unknown.
         shows: the view that the file itself names, or an ultrasound mode such as ``M-mode``; empty if unknown.
         view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
@@ -267,6 +269,8 @@ class Case:
     spacing: tuple[float, float] | None = None
     pixel_aspect: float = 1.0
     regions: tuple[Region, ...] = ()
+    has_changing_scale: bool = False
+    has_playback_rate: bool = False
     modality: str = ""
     shows: str = ""
     view: str = ""
@@ -322,6 +326,8 @@ class Case:
 
         It is unknown if the rectangle around them reaches into regions of different scales, or lies outside all.
         """
+        if self.has_changing_scale:
+            return None
         places = places[~np.isnan(places).any(1)]
         if not self.regions or not len(places):
             return self.spacing

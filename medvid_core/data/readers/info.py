@@ -28,7 +28,7 @@ class CineInfo:
         study: pseudonym of the study it is from, in the same way.
         notes: what the file leaves unknown or contradicts, see `Case.notes`.
         pixel_aspect: width over height of a pixel of the upright frame, 1 unless the file says otherwise.
-        regions: as in `Case`, like ``modality`` and ``shows``.
+        regions: as in `Case`, like the attributes that follow it.
     """
 
     UNSCALED: ClassVar[str] = "the pixel size is unknown"
@@ -48,6 +48,8 @@ class CineInfo:
     notes: tuple[str, ...] = field(default=(), kw_only=True)
     pixel_aspect: float = field(default=1.0, kw_only=True)
     regions: tuple[Region, ...] = field(default=(), kw_only=True)
+    has_changing_scale: bool = field(default=False, kw_only=True)
+    has_playback_rate: bool = field(default=False, kw_only=True)
     modality: str = field(default="", kw_only=True)
     shows: str = field(default="", kw_only=True)
 
@@ -66,6 +68,8 @@ class CineInfo:
             "spacing": self.spacing,
             "pixel_aspect": self.pixel_aspect,
             "regions": () if fields.get("spacing") else self.regions,
+            "has_changing_scale": self.has_changing_scale,
+            "has_playback_rate": self.has_playback_rate and not fields.get("fps"),
             "modality": self.modality,
             "shows": self.shows,
             "study_uid": self.study,

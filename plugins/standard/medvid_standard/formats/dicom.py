@@ -192,6 +192,7 @@ def _info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
     fps, times = header.timing(dataset, frames)
     patient, study = header.patient(dataset), header.study(dataset)
     info = CineInfo(frames, fps, times_s=times, patient=patient, study=study, **ultrasound.declared(dataset))
+    info = replace(info, has_playback_rate=header.has_playback_rate(dataset, frames))
     return replace(info, notes=(*info.notes, *notes), pixel_aspect=header.pixel_aspect(dataset, info.spacing))
 
 

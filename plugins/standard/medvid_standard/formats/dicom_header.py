@@ -189,6 +189,11 @@ def timing(dataset: Dataset, frames: int) -> tuple[float | None, tuple[float, ..
     return next(iter(_timings(dataset, frames).values()), (None, ()))
 
 
+def has_playback_rate(dataset: Dataset, frames: int) -> bool:
+    """Whether the only frame rate is one for playback."""
+    return list(_timings(dataset, frames)) == [_PLAYBACK]
+
+
 def timing_notes(dataset: Dataset, frames: int) -> list[str]:
     """Return what is doubtful about the times that `timing` gives."""
     found, notes = _timings(dataset, frames), []

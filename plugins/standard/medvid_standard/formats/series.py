@@ -148,9 +148,8 @@ def probe(paths: Sequence[Path], stored: Sequence[int] = ()) -> CineInfo:
     frames = _chosen(list(map(str, paths)), stored or (0,) * len(paths))
     info = replace(infos[0], frames=len(frames), notes=tuple(dict.fromkeys(n for each in infos for n in each.notes)))
     scales = [own for each in infos if (own := _list_scales(each))]
-    further = [scale for own in scales for scale in own if not any(is_same_scale(scale, first) for first in scales[0])]
-    if further:  # the depth was changed while recording
-        return _mark_changing_scale(refined(info, frames), frames[0], [*scales[0], *further])
+    if not all(any(is_same_scale(scale, first) for first in scales[0]) for own in scales for scale in own):
+        return _drop_scale(refined(info, frames))  # the depth was changed while recording
     if len(infos) == 1 and len(frames) < infos[0].frames and info.times_s:  # they are those of all stored frames
         info = replace(info, fps=None, times_s=())
     return refined(info, frames)
@@ -160,25 +159,25 @@ def _list_scales(info: CineInfo) -> list[tuple[float, float]]:
     return [info.spacing] if info.spacing else [region[4:] for region in info.regions if region[4]]
 
 
-def _mark_changing_scale(info: CineInfo, frame: Frame, scales: Sequence[Sequence[float]]) -> CineInfo:
-    """Let each scale cover the whole picture. No place then has one scale, so nothing is measured across frames."""
-    height, width = dicom.size(frame.path)
-    regions = tuple(dict.fromkeys((0, 0, height, width, row, column) for row, column in scales))
-    return replace(info, spacing=None, regions=regions, notes=tuple(dict.fromkeys((*info.notes, _SPACINGS))))
+def _drop_scale(info: CineInfo) -> CineInfo:
+    notes = tuple(dict.fromkeys((*info.notes, _SPACINGS)))
+    return replace(info, spacing=None, regions=(), has_changing_scale=True, notes=notes)
 
 
 def refined(info: CineInfo, frames: Sequence[Frame]) -> CineInfo:
     """Add what the frames of a cine say about their times and their spacing to what its first header says."""
     if len(frames) < 2:
         return info
-    fps, times_s = _timing(frames, info.fps) or (info.fps, info.times_s)
+    timing = _timing(frames, info.fps)
+    fps, times_s = timing or (info.fps, info.times_s)
     doubts = (_RATES,) if fps and info.fps and not _agree(fps, info.fps) else ()
-    info = replace(info, fps=fps, times_s=times_s, notes=(*info.notes, *doubts))
+    is_playback = info.has_playback_rate and not timing
+    info = replace(info, fps=fps, times_s=times_s, has_playback_rate=is_playback, notes=(*info.notes, *doubts))
     first = frames[0].spacing
     if not all(frame.spacing and min(frame.spacing) > 0 for frame in frames):
         return info
     if any(not math.isclose(a, b, rel_tol=1e-3) for frame in frames for a, b in zip(first, frame.spacing, strict=True)):
-        return _mark_changing_scale(info, frames[0], [frame.spacing for frame in frames])
+        return _drop_scale(info)
     is_default = info.modality == "US" and tuple(first) == (1, 1)
     if info.spacing == dicom.layout(frames[0].path)[0].spacing and not is_default:  # else regions have given it
         return replace(info, spacing=(first[0], first[1]), pixel_aspect=first[1] / first[0])

@@ -142,7 +142,7 @@ def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.Ventricle) ->
             discs=discs,
             in_mm=not measured.function.edv.reason,
             view=gate.view_of(masks.case),
-            end_s=None if np.isnan(end_s) else end_s,
+            end_s=None if np.isnan(end_s) or masks.case.has_playback_rate else end_s,
             strain=100 * (contracted / relaxed - 1),
         )
         beats.append(beat)
@@ -155,7 +155,7 @@ def _measure_rate(beats: Sequence[Heartbeat], found: Beat) -> Value:
         return replace(_RATE, title="", withheld="it needs two beats")
     intervals_s = np.diff([beat.end_s for beat in beats if beat.end_s is not None])
     if not len(intervals_s):
-        return replace(_RATE, withheld="the frame rate is unknown")
+        return replace(_RATE, withheld="the frame rate of the recording is unknown")
     rate = 60 / float(np.quantile(intervals_s, 0.5, method="lower") if found.left_out else intervals_s.mean())
     cautions = {
         _TOO_SLOW: rate < 30,

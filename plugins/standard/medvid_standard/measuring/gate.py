@@ -139,6 +139,8 @@ def view_obstacle(case: Case) -> str:
         return Reason.MODE
     if view_of(case) not in ("", *APICAL):
         return Reason.VIEW
+    if case.has_changing_scale:
+        return Reason.RESCALED
     return Reason.PREPARED if case.source_frames else ""
 
 
@@ -149,6 +151,8 @@ def shape_obstacle(elongations: Iterable[float]) -> str:
 
 def scale_of(case: Case, masks: Iterable[Mask]) -> tuple[tuple[float, float] | None, str]:
     """Return mm per pixel (row, column) at the place of some masks [H,W]; or None, and the reason."""
+    if case.has_changing_scale:
+        return None, Reason.RESCALED
     drawn = np.zeros((1, 1), bool)
     for mask in masks if case.regions else ():
         drawn = drawn | mask

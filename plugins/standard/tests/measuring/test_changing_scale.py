@@ -1,4 +1,6 @@
-"""A cine whose headers state another scale for its later frames gives no value that compares frames."""
+"""Values that need one scale or the true frame rate are withheld unless the headers of a cine state them."""
+
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -62,12 +64,12 @@ def write_cine(folder, layout, frames, scales):
         write(folder / f"{number}.dcm", frame, InstanceNumber=number + 1, TriggerTime=66 * number, **stated[layout])
 
 
-def measure(folder, layout, scales):
+def measure(folder, layout, scales, **stated):
     masks = np.array(list(map(draw, SHARES, scales)))
     speckle = np.random.default_rng(0).integers(20, 60, masks.shape, np.uint8)
     write_cine(folder, layout, 180 * masks + speckle, scales)
     (case,) = find_loose_videos(folder).cases
-    return measure_all(PredictedMasks(case=case, output=OUTPUT, read=masks.__getitem__))
+    return measure_all(PredictedMasks(case=replace(case, **stated), output=OUTPUT, read=masks.__getitem__))
 
 
 @pytest.mark.parametrize("layout", ["spacing", "region", "two panes", "one file"])
@@ -80,5 +82,19 @@ def test_a_cine_of_one_scale_is_measured(tmp_path, layout):
 @pytest.mark.parametrize("layout", ["spacing", "region", "two panes", "one file"])
 def test_a_scale_that_changes_withholds_every_value(tmp_path, layout):
     found = measure(tmp_path, layout, [1.6] * 6 + [1.75] * 10)
-    assert {value.withheld for value in found.values} == {Reason.REGIONS}
+    assert {value.withheld for value in found.values} == {Reason.RESCALED}
     assert not found.events
+
+
+def test_one_stated_spacing_does_not_mend_a_scale_that_changes(tmp_path):
+    found = measure(tmp_path, "region", [1.6] * 6 + [1.75] * 10, spacing=(1.6, 1.6))
+    assert {value.withheld for value in found.values} == {Reason.RESCALED}
+
+
+@pytest.mark.parametrize(("keyword", "rate"), [("CineRate", 75), ("RecommendedDisplayFrameRate", None)])
+def test_a_rate_for_playback_gives_no_heart_rate(tmp_path, keyword, rate):
+    masks = np.array([draw(share, 1.6) for share in np.resize(SHARES[:12], 28)])
+    write(tmp_path / "cine.dcm", 200 * masks, SequenceOfUltrasoundRegions=[make_region(0, 1.6)], **{keyword: 15})
+    (case,) = find_loose_videos(tmp_path).cases
+    found = measure_all(PredictedMasks(case=case, output=OUTPUT, read=masks.__getitem__)).columns
+    assert (found["beats"], found.get("heart_rate_bpm")) == (2, pytest.approx(rate, abs=0.1))
