@@ -137,6 +137,19 @@ def test_classes_findings_grades_numbers_instants_and_scores(name, tmp_path):
 
 
 @pytest.mark.slow
+def test_all_routes_correct_for_class_weights_and_keep_the_decisions(tmp_path):
+    tasks = ["classification", "multilabel", "frame_classification"]
+    model = build("cnn", tasks)
+    before = Predictor.load(model, device="cpu")(film(27), fps=25).scored.predicted
+    model.medvid = replace(model.medvid, class_weights=dict.fromkeys(tasks, (1.0, 9.0, 3.0)))
+    after = assert_same_values(model, tmp_path)
+    for task in tasks:
+        np.testing.assert_array_equal(after[f"{task}:weighted"], before[task])
+    odds = before["classification"] / [1, 9, 3]
+    assert after["classification"] == pytest.approx(odds / odds.sum())
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("share_of_mamba", [0.0, exhaustive(0.5)])
 def test_phases_with_a_decoder(share_of_mamba, tmp_path):
     model = build("cnn-mamba", ["frame_classification"], decoder=True, frozen=True, layers=0, motion=False)

@@ -11,6 +11,7 @@ from torch import nn
 from medvid_core.models import describe
 from medvid_core.training import Completion, Session
 from medvid_standard._fitting import replaceable
+from medvid_standard._fitting.class_weights import find_class_weights
 from medvid_standard._fitting.decoder import fit_decoders
 from medvid_standard._fitting.lesions import fit_lesion_threshold
 from medvid_standard._fitting.memory import fit_memory
@@ -49,6 +50,7 @@ STEPS = (
     Step("description of the training videos", replaceable.describe_training),
     Step("shrinkage", replaceable.shrink_numbers, "shrinkage", setting="video_shares"),
     Step("pooling", replaceable.fit_pooling),
+    Step("correction for class weights", find_class_weights),
     Step("calibration", replaceable.calibrate, "calibration", setting="calibrate"),
     Step("alarm threshold", fit_thresholds, "alarms", setting="false_alarms_per_hour"),
     Step("threshold of lesions", fit_lesion_threshold, "lesions", setting="lesion_threshold"),
