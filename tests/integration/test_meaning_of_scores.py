@@ -214,3 +214,16 @@ def test_an_ensemble_is_corrected_once_and_decides_as_before():
     assert after.probabilities["label"]["ill"] == pytest.approx(ill / (ill + 9 * healthy))
     assert after.row["weighted/label/ill"] == pytest.approx(ill)
     assert after.labels == before.labels
+
+
+@pytest.mark.slow
+def test_clips_on_rare_events_do_not_raise_their_probability(tmp_path):
+    rows = [f"{cells},0-4:well;5-5:ill;6-9:well" for cells in write_videos(tmp_path / "data", 10, 10)]
+    (tmp_path / "data/manifest.csv").write_text("\n".join(["file,group_id,frame_labels", *rows]))
+    settings = [*QUICK, "clip.frames=1", "clip.sampling=random", "clip.per_case=8", "clip.rare_share=0.5"]
+    settings += ["split.val=0", "train.batch_size=16", "train.epochs=15", "optimizer.name=sgd", "optimizer.lr=0.1"]
+    run = medvid.train(Prior(per_frame=True), tmp_path / "data", [*settings, "loss=by-task"], out=tmp_path / "run")
+    name = run.record["dataset"]["outputs"][0]["name"]
+    row = next(read_rows(tmp_path / "run/frames.csv"))
+    assert float(row[f"weighted/{name}/ill"]) > 0.3
+    assert float(row[f"p/{name}/ill"]) == pytest.approx(0.1, abs=0.03)
