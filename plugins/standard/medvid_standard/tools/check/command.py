@@ -16,7 +16,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("action", choices=["check"], help="check")
     parser.add_argument("data", metavar="NAME|PATH", help="a data set by name, or a folder or file of your own")
     parser.add_argument("--out", metavar="DIR", type=Path, help="where to write (default: check-NAME)")
-    parser.add_argument("--quick", action="store_true", help="read at most three frames and masks of each video")
+    parser.add_argument("--quick", action="store_true", help="check at most three frames and masks of each video")
     parser.add_argument("settings", metavar="key=value", nargs="*", help="dataset=NAME, dataset.KEY=VALUE")
 
 

@@ -81,7 +81,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     Args:
         data: a data set by name, or a folder or file.
         settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``.
-        quick: read at most three frames and three masks of each video.
+        quick: check at most three frames and three masks of each video.
         progress: shows a bar.
 
     Raises:
