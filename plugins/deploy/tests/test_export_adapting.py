@@ -230,3 +230,26 @@ def test_the_sector_is_cropped_and_a_fan_mask_is_refused(tmp_path):
 def test_videos_are_stretched_from_black_to_white_if_the_training_videos_were(tmp_path):
     form = {**build([MASK]).medvid.form, "reading": {"stretches": True}}
     assert compare(export_both(tmp_path, [MASK], form=form), 60 + film(0) // 4).masks.any()
+
+
+@pytest.mark.exhaustive
+def test_other_streams_are_moved_with_the_video(tmp_path):
+    class Streams(Network):
+        def forward(self, batch):
+            others = batch["flow"].mean((2, 3, 4)) + batch["person_mask"].mean((2, 3, 4))
+            others = others + batch["joints"].nan_to_num().mean((2, 3))
+            return {"phase": super().forward(batch)["phase"] + torch.stack([others, -others], -1)}
+
+    info = build([PHASE]).medvid
+    model = Streams([PHASE])
+    model.medvid = replace(info, clip=replace(info.clip, streams=("video", "flow", "person_mask", "joints")))
+    export(model, tmp_path / "export")  # it compares with predict
+    with np.load(tmp_path / "export/golden.npz") as golden:
+        assert predict.difference(golden["answer/phase"], golden["out/phase"]) > 1e-3  # the video was adapted
+
+
+@pytest.mark.exhaustive
+def test_lesions_are_judged_in_the_adapted_video(tmp_path):
+    both = export_both(tmp_path, [replace(MASK, lesions=("lv",))], lesions={"threshold": 0.9})
+    for name in ("ordinary", "half the gain", "switched"):
+        assert compare(both, VARIATIONS[name](film(0))).masks.any()

@@ -26,6 +26,7 @@ import torch
 from PIL import Image, ImageDraw
 from pydicom import uid
 
+import medvid
 import medvid_core
 from medvid.cli.main import main
 from medvid.prediction.colours import palette
@@ -315,7 +316,7 @@ def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factor
     for model in (probe, walker):
         assert "<meter" in answer(model, Clip("clip.mkv", file.read_bytes()))
         assert not list(cache.glob("medvid/prepared"))
-        medvid_core.predict(model, file, tmp_path_factory.mktemp("out"), video=False)
+        medvid.predict(model, file, tmp_path_factory.mktemp("out"), video=False)
         shutil.rmtree(cache / "medvid/prepared")  # the control: predict itself keeps them
     assert held
     assert not any(held)

@@ -21,6 +21,7 @@ import torch
 from PIL import Image
 from pycocotools import mask as coco
 
+import medvid
 import medvid_core
 from medvid import Predictor
 from medvid.testing.parity import load_module
@@ -162,7 +163,7 @@ def test_masks_are_those_of_predict_at_the_size_of_the_source(served, clip, tmp_
         "mask": torch.cat([0 * (x := batch["video"][:, :, :1]), -x - 0.6, 0 * x - 1, x], dim=2) * 50
     }
     clip.write_bytes(made.as_video(frames=made.cine()[:, 8:, 20:110].copy()))
-    (folder,) = medvid_core.predict(model, clip, tmp_path / "out", video=False, progress=False)
+    (folder,) = medvid.predict(model, clip, tmp_path / "out", video=False, progress=False)
     files = sorted(folder.glob("masks/*"))
     expected, api = np.stack([Image.open(file) for file in files]), served(model)
     assert (expected.shape, np.unique(expected).tolist()) == ((4, 120, 90), [0, 1, 3])
@@ -206,7 +207,7 @@ def test_every_task_gets_the_answers_of_predict(served, clip, monkeypatch, task,
     for name, belongs_to in (("of-a-clip", "clip"), ("of-a-frame", "frame")):
         monkeypatch.setitem(registry().tasks, name, type("Own", (made.Strangers,), {"belongs_to": belongs_to})())
     model = answering(task, classes, raw)
-    answer, expected = served(model)().json, medvid_core.Predictor.load(model)(clip)
+    answer, expected = served(model)().json, medvid.Predictor.load(model)(clip)
     assert any(answer[name] for name in ("probabilities", "numbers", "per_frame", "points"))
     for name in ("probabilities", "numbers", "labels"):
         assert answer[name] == getattr(expected, name)
@@ -268,7 +269,7 @@ def test_prompts_give_the_masks_of_predict(served, clip):
     torch.manual_seed(3)  # untrained weights with which prompts change the masks
     output = medvid_core.OutputSpec(name="mask", task="segmentation", classes=("lv",))
     model = medvid_core.create_model("medivista-sam", outputs=[output], preset="tiny")
-    api, predictor = served(model, megabytes=1), medvid_core.Predictor.load(model)
+    api, predictor = served(model, megabytes=1), medvid.Predictor.load(model)
     rle = coco.encode(np.asfortranarray(made.ellipse(16), np.uint8))
     drawn = {"frame": 0, "mask": rle | {"counts": rle["counts"].decode()}}
     point = {"frame": 1, "class": "lv", "points": [[64, 80]], "labels": [1]}

@@ -276,7 +276,7 @@ def test_point_at_it_behind_a_password(browser, tmp_path):
         """The mask of the second frame according to predict."""
         file, out = tmp_path / "prompts.json", tmp_path / f"out{len(prompts)}"
         file.write_text(json.dumps({"prompts": [{"frame": 1, **prompt} for prompt in prompts]}))
-        (folder,) = medvid_core.predict(model, clip, out, video=False, prompts=file if prompts else None)
+        (folder,) = medvid.predict(model, clip, out, video=False, prompts=file if prompts else None)
         return np.stack([Image.open(mask) for mask in sorted(folder.glob("masks/*.png"))]) > 0
 
     def shows(masks: np.ndarray) -> None:
@@ -354,7 +354,7 @@ def test_the_examples_of_the_manual_call_the_model(tmp_path):
     clip.write_bytes(made.as_video("mp4", "mpeg4"))
     large.write_bytes(bytes(2 * 10**7))
     prompts = [{"frame": 0, "box": [48, 52, 80, 108]}]
-    plain, prompted = (medvid_core.Predictor.load(model)(clip, prompts=each).masks for each in (None, prompts))
+    plain, prompted = (medvid.Predictor.load(model)(clip, prompts=each).masks for each in (None, prompts))
     assert (plain != prompted).any()
 
     def masks(answer):
