@@ -253,3 +253,17 @@ def test_lesions_are_judged_in_the_adapted_video(tmp_path):
     both = export_both(tmp_path, [replace(MASK, lesions=("lv",))], lesions={"threshold": 0.9})
     for name in ("ordinary", "half the gain", "switched"):
         assert compare(both, VARIATIONS[name](film(0))).masks.any()
+
+
+@pytest.mark.exhaustive
+def test_a_model_with_a_temporal_stage_chooses_the_orientation_by_single_frames(tmp_path):
+    torch.manual_seed(0)
+    settings = {"encoder": "test_resnet", "temporal_stage": True, "mamba_depths": (0, 0, 0, 0)}
+    model = create_model("vivim", outputs=[MASK], preset="tiny", **settings).eval()
+    model.medvid = replace(model.medvid, size=(48, 48), frames=1, form=build([MASK]).medvid.form)
+    model.temporal_stage.strength.data.fill_(1)
+    model._segment = lambda video, real: Network([MASK]).forward({"video": video})["mask"]
+    export(model, tmp_path / "export")
+    both = Predictor.load(model), predict.Model(tmp_path / "export/model.onnx")
+    found = {name: compare(both, VARIATIONS[name](film(0))) for name in ("ordinary", "mirrored", "switched")}
+    assert found["mirrored"].adaptation.summary == "mirrored"
