@@ -34,7 +34,7 @@ import warnings
 
 import lazy_loader
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 try:
     getpass.getuser()

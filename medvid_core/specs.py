@@ -56,7 +56,7 @@ __all__ = [
     "resolve",
 ]
 
-PLUGIN_API = (2, 9)
+PLUGIN_API = (2, 10)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what each adds."""
 
 RANDOM = "random"

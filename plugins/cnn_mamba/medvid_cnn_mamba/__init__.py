@@ -1,3 +1,3 @@
 """CNN-Mamba as a medvid plugin: a design of our own, after the idea of an unpublished project."""
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"

@@ -9,4 +9,4 @@
 
 import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"

@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     from medvid_core.runs import Run
     from medvid_core.training import Completion, Session, Strategy, TrainingMethod
 
-MEDVID_PLUGIN_API = (2, 9)
+MEDVID_PLUGIN_API = (2, 10)
 MEDVID_FORMERLY = ("medvid-core",)
 
 

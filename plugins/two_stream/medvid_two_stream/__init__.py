@@ -1,5 +1,5 @@
 """Two-stream 3D networks of walking people as a medvid plugin."""
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)

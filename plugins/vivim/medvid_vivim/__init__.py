@@ -1,3 +1,3 @@
 """Vivim (Yang et al., IEEE TCSVT 2025) as a medvid plugin, written anew from its published description."""
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
