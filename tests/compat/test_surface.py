@@ -30,8 +30,9 @@ def released(request):
 
 def list_unexplained(section, released, now):
     """Return the losses whose name the upgrade steps since the latest release do not mention."""
-    manual = (ROOT / "docs" / "upgrading.md").read_text("utf-8")
-    steps = manual.partition(f"## Upgrading to {RELEASES[-1].name.removesuffix('.json.xz')}")[0]
+    changes = (ROOT / "CHANGELOG.md").read_text("utf-8")
+    since = changes.partition(f"\n## {RELEASES[-1].name.removesuffix('.json.xz')} ")[0]
+    steps = since.partition("### Upgrading")[2]
     explained = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`[^`]+`", steps))))
     losses = surface.losses(section, released.get(section, {}), now)
     return [loss for loss in losses if find_lost_name(loss) not in explained]

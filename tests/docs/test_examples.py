@@ -118,7 +118,7 @@ def test_the_table_of_phases_passes_the_check(docs, medvid, tmp_path, monkeypatc
     table.parent.mkdir()
     table.write_text(page.blocks("text")[0], "utf-8")
     write_video(table.parent / "op1.mp4", frames=160, rate=1)
-    write_video(table.parent / "op2.mp4", frames=170, rate=1)
+    write_video(table.parent / "op2.mp4", frames=170, rate=1, seed=1)
 
     medvid(*page.blocks("bash")[0].splitlines()[0].split()[1:])
 

@@ -5,7 +5,6 @@ from dataclasses import replace
 import pytest
 import torch
 from torch.utils.data import DataLoader, default_collate
-from training import loop
 
 import medvid_core
 from medvid import clips, create_loss, create_metric, train
@@ -13,6 +12,7 @@ from medvid.training.clips import Clips
 from medvid_core import ConfigError, MedvidError, OutputSpec, StoredRun
 from medvid_core.data.batches import collate
 from medvid_core.data.sampling import ClipKey
+from medvid_core.training import loop
 
 SMALL = {"preset": "tiny", "dataset.cases": 5, "dataset.frames": 8, "dataset.size": [48, 48]}
 TURNED = SMALL | {"augment.rotation_deg": 20, "clip.sampling": "random", "clip.per_case": 2}
