@@ -187,13 +187,14 @@ def test_what_unpacks_to_much_is_refused_before_it_is_read(answer, tmp_path, mon
 
 
 def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(answer, tmp_path):
-    page = answer(finder(), Clip("clip", as_dicom(tmp_path, (*WIDTHS, 15, 16), FrameTime=170, PixelSpacing=[1.5, 1.0])))
+    beat = (16, 16, 15, 13, 12, 14, 15)
+    page = answer(finder(), Clip("clip", as_dicom(tmp_path, beat, PixelSpacing=[1.5, 1.0])))
     text, first = words(page), frames_of(page)[0]
-    assert f"lv {ellipse(12).sum() * 0.015:.1f} {ellipse(16).sum() * 0.015:.1f} 6 " in text
+    assert f"lv {ellipse(12).sum() * 0.015:.1f} {ellipse(16).sum() * 0.015:.1f} 7 " in text
     fraction, largest = re.search(r"(\d+) % ejection fraction (\d+) ml end diastole, frame 0 ", text).groups()
     assert int(fraction) == pytest.approx(100 * (1 - (12 / 16) ** 2), abs=3)
     assert int(largest) == pytest.approx(4 / 3 * np.pi * 16**2 * 42 / 1000, rel=0.06)
-    assert "end systole, frame 2" in text
+    assert "end systole, frame 4" in text
     assert "largest, cm²" in text
     assert "does not name its view" in text
     assert ("biased: ejection fraction, end-diastolic volume" in text, "biased: area of lv." in text) == (True, True)
@@ -207,7 +208,8 @@ def test_without_a_scale_there_are_no_units_and_names_are_only_text(answer):
     page = answer(finder(), Clip("clip.mkv", as_video()))
     assert f"lv {ellipse(12).sum():,} {ellipse(16).sum():,}" in words(page)
     assert not re.search(r"cm²|\bml\b|\bmm\b", words(page))
-    assert frames_of(page)[0, :60, :180].max() > 100  # the control: only DICOM is blacked out
+    assert cine()[0, :10, :45].max() > 100  # the name
+    assert frames_of(page)[0, :60, :180].max() < 40
     model = finder("<img src=x>")
     for page in (answer(model, Clip("clip.mkv", as_video())), heading(model.medvid, "<img src=x>", False)):
         assert "<img" not in page
@@ -309,7 +311,7 @@ def test_prepared_videos_and_features_are_not_kept(answer, held, tmp_path_factor
     walker = medvid_core.create_model("cnn", outputs=[label], preset="tiny")
     gait = {"name": "medvid-two-stream/gait", "person": "background", "size": 48}
     walker.medvid = replace(walker.medvid, preprocess=gait)
-    case = medvid_core.open_dataset("gait-phantom", patients=2).cases[0]
+    case = medvid.open_dataset("gait-phantom", patients=2).cases[0]
     frames = medvid_core.data.readers.read_images(case.streams["video"], range(case.frames))[..., 1].copy()
     file = tmp_path_factory.mktemp("clip") / "clip.mkv"
     file.write_bytes(as_video(frames=frames))

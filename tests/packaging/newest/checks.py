@@ -126,10 +126,10 @@ def test_serve(train):
     command = [sys.executable, "-m", "medvid", "serve", train("unet"), "--port", "0"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server:
         try:
-            url = next(found[0] for line in server.stdout if (found := re.search(r"http://127\.0\.0\.1:\d+", line)))
+            url = next(found[0] for line in server.stdout if (found := re.search(r"http://127\.0\.0\.1:\S+", line)))
             with urlopen(url) as page:
                 assert b"<html" in page.read()
-            with urlopen(f"{url}/api/v1/predict", Path("clip.gif").read_bytes()) as answer:
+            with urlopen(f"{url}api/v1/predict", Path("clip.gif").read_bytes()) as answer:
                 assert json.load(answer)["clip"]["frames"] == 6
         finally:
             server.send_signal(signal.SIGINT)
