@@ -4,6 +4,7 @@ from ._remux import copy_for_browser as copy_for_browser
 from .containers import decoder_limits as decoder_limits
 from .containers import live_stream as live_stream
 from .containers import stream_of as stream_of
+from .fan import fan_box as fan_box
 from .morphology import dilation as dilation
 from .morphology import erosion as erosion
 from .morphology import gradient as gradient

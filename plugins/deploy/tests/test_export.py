@@ -205,6 +205,17 @@ def test_the_script_says_what_it_leaves_out_and_what_it_cannot_take(script):
     assert "does not pool a study" in text
 
 
+def test_earlier_answers_are_replaced_only_in_a_file_that_is_named(script):
+    answers = []
+    for grey in (20, 120, 220):
+        np.save("frames.npy", np.full((5, 20, 20), grey, np.uint8))
+        _, text = script("frames.npy")
+        answers.append(Path("answers.npz").read_bytes())
+    assert "kept the earlier answers.npz as answers-2.npz" in text
+    assert script("frames.npy", "--out", "answers.npz")[0] == 0
+    assert [file.read_bytes() for file in sorted(Path().glob("answers-*.npz"))] == answers[:2]
+
+
 def test_a_video_that_medvid_would_preprocess_is_refused(script):
     np.save("frames.npy", np.zeros((5, 20, 20), np.uint8))
     code, text = script("frames.npy", options=())

@@ -216,6 +216,18 @@ def test_a_model_with_a_rate_is_adapted_by_frames_that_it_does_not_analyse(tmp_p
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("changes", [{}, {"form": {}}], ids=["adapting", "plain"])
+def test_a_model_with_a_rate_withholds_by_the_frames_that_predict_compares(tmp_path, changes):
+    predictor, model = export_both(tmp_path, [NUMBERS], rate=5.0, **changes)
+    for odd_frames, is_withheld in (([6, 33], True), ([5, 30], False)):  # every fifth frame is analysed
+        frames = film(0, 40)
+        frames[odd_frames] = 255 - frames[odd_frames]
+        assert np.isnan(compare((predictor, model), frames).scored.predicted["x"][0]) == is_withheld
+        file = write_video(tmp_path / f"{is_withheld}.mp4", frames)
+        assert_same(model.answer(model.read_thinned(file, None), file=file), predictor(file))
+
+
+@pytest.mark.exhaustive
 def test_the_sector_is_cropped_and_a_fan_mask_is_refused(tmp_path):
     both = export_both(tmp_path, [MASK], fan_crop="auto")
     for name in ("ordinary", "on a whole screen", "switched"):

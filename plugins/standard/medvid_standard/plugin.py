@@ -307,10 +307,9 @@ def medvid_adapt(model: ModelInfo, video: Case, preview: Preview | None) -> Adap
 @hookimpl(trylast=True)
 def medvid_judge(model: ModelInfo, video: Case) -> Judge | None:
     """Estimate the Dice of masks from their confidence, shape and steadiness."""
-    from medvid_standard._adapting.form import is_in_training
-    from medvid_standard._adapting.judging import MaskJudge
+    from medvid_standard._adapting.judging import create_judge
 
-    return None if is_in_training(model) else MaskJudge(model, video)
+    return create_judge(model, video)
 
 
 @hookimpl(trylast=True)

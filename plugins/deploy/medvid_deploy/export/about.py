@@ -10,7 +10,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from medvid.prediction import WINDOWS, AlarmRule, find_constants, name_answers, warn_of_constants
+from medvid.prediction import WINDOWS, AlarmRule, describe_withheld, find_constants, name_answers
 from medvid_core.errors import ConfigError
 from medvid_core.models import ModelInfo, answers_for, describe
 from medvid_core.specs import OutputSpec
@@ -31,6 +31,11 @@ A model gets the lowest version that describes it, so that older scripts read it
 refusing videos, withholding answers and correcting for class weights need version 4. A threshold of lesions needs
 version 3. A rate, blended passes, instants, a decoder or a temporal stage need version 2.
 """
+
+_UNCOMPARED = (
+    "The script cannot compare prepared frames with the training pictures. It gives numbers even for an unfamiliar "
+    "video, for which medvid-run predict withholds them."
+)
 
 _STAGE_WINDOWS = {"frames": 32, "margin": 18, "overlap": 0, "stride": 1}
 """The script shows a temporal stage sections of a video, with margins that hold all that affects them.
@@ -64,11 +69,15 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     if clip["decoder"] and most_frames is not None:
         raise ExportError("its decoder needs a graph that takes clips of any length")
     outputs = [_output(output, info, causal and not windowed) for output in info.outputs]
+    constants = find_constants(model)
+    cautions = [*info.cautions(answers_for({})), *describe_withheld(constants)]
     for output, described in zip(info.outputs, outputs, strict=True):
-        described["withholding"] = _list_withholding(output, find_constants(model))
+        described["withholding"] = _list_withholding(output, constants)
     is_processed = any(each["blends_passes"] or each["instants"] for each in outputs)
     pictures = info.pictures.get(STATISTICS, {})
     if clip["own_framing"]:  # the script gets cropped frames, and the summary is of whole ones
+        if pictures and any(each["numeric"] and each["of"] == "clip" for each in outputs):
+            cautions.append(_UNCOMPARED)
         pictures = {aspect: known for aspect, known in pictures.items() if aspect == "colour"}
     notes = _notes(info)
     if has_stage(model):
@@ -109,7 +118,7 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
         "outputs": outputs,
         "notes": notes,
         "synthetic": info.synthetic,
-        "cautions": (*info.cautions(answers_for({})), *warn_of_constants(model)),
+        "cautions": tuple(cautions),
         "pictures": pictures,
     }
 

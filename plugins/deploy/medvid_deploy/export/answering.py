@@ -19,9 +19,7 @@ from medvid_core.data import Adaptation, Box
 from medvid_core.inference import FrameBlock, Preview
 from medvid_deploy.export.predict import ASPECT, PLACES, Answers, classes, sample_frames
 from medvid_deploy.export.stand_ins import Array, Case, Source, find_crop, masks_of, read_images, without_masks
-from medvid_standard._adapting.choosing import adapt_video
-from medvid_standard._adapting.form import is_in_training
-from medvid_standard._adapting.judging import MaskJudge
+from medvid_standard._adapting import adapt_video, create_judge
 
 
 def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Array], overlap: int) -> Answers:
@@ -34,13 +32,11 @@ def answer(model: Any, data: Mapping[str, Array], read: Callable[[list[int]], Ar
     masks = masks_of(info.outputs)
     preview = Preview(type(windows).segment, video, windows) if masks else None
     adaptation = adapt_video(info, video, preview) if info.form else Adaptation()
-    seen = windows.with_adaptation(adaptation).prepare()[0]["video"]
-    found = Answers({}, sample_frames(seen), adaptation.summary)
+    found = Answers({}, _sample_adapted(video, adaptation, info.clip_config()), adaptation.summary)
     if preview:
         blocks = list(preview.segment_all(adaptation))
         maps = model.erase_lesions(masks.name, np.concatenate([block.probabilities for block in blocks]), data)
-        if info.form and not is_in_training(info):
-            judge = MaskJudge(info, video)
+        if info.form and (judge := create_judge(info, video)):
             maps = judge.review(replace(blocks[0], frames=list(range(len(maps))), probabilities=maps)).probabilities
             found = found._replace(doubt=judge.conclude().caution)
         found.arrays[masks.name] = np.concatenate([_restore_masks(maps[block.frames], block) for block in blocks])
@@ -64,6 +60,14 @@ def _describe(model: Any) -> Any:
         clip=SimpleNamespace(streams=list(model.about["streams"])),
         clip_config=lambda: SimpleNamespace(**model.clip),
     )
+
+
+def _sample_adapted(video: Case, adaptation: Adaptation, clip: Any) -> Array:
+    """Return `sample_frames` of the adapted and cropped video. A model with a rate may not analyse these frames."""
+    source: Any = adaptation.streams.get("video", video.streams["video"])
+    crop = None if adaptation.matrix else find_crop(Case({"video": source}, video.frames), clip)
+    frames: Any = _Frames(source, np.arange(video.frames), crop)
+    return sample_frames(frames)
 
 
 def _measure_rate(data: Mapping[str, Array]) -> float | None:

@@ -410,7 +410,8 @@ class Model:
         arrays = self.predict(thinned, overlap)
         for name in (output["name"] for output in self.about["outputs"] if output["of"] == "pixel"):
             arrays[name] = classes(arrays[name], data["video"].shape[1:3])
-        return self.withhold(Answers(arrays, sample_frames(thinned["video"])))
+        numbers = np.arange(len(thinned.get(PLACES, thinned["video"])))
+        return self.withhold(Answers(arrays, read(sample_frames(numbers).tolist())))
 
     def withhold(self, answers: Answers) -> Answers:
         """Put NaN in place of constants, impossible numbers and the numbers of a distrusted video, as medvid does."""
@@ -693,13 +694,21 @@ def load(file: Path, read: Callable[[Path], dict[str, Array]] = read_video) -> d
     return {"video": loaded} if isinstance(loaded, np.ndarray) else dict(loaded)
 
 
+def set_aside(file: Path) -> Path:
+    """Rename a file by adding the first free number, as in answers-1.npz; return its new path."""
+    names = (file.with_stem(f"{file.stem}-{number}") for number in itertools.count(1))
+    return file.rename(next(name for name in names if not name.exists()))
+
+
 def main() -> None:
     """Carry out the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     what = parser.add_mutually_exclusive_group(required=True)
     what.add_argument("frames", nargs="?", type=Path, help="a video, .npy or .npz file")
     what.add_argument("--check", action="store_true", help="compare with the answers of PyTorch in golden.npz")
-    parser.add_argument("--out", type=Path, default=Path("answers.npz"), help="default: answers.npz")
+    parser.add_argument(
+        "--out", type=Path, help="a file to write or replace; default: answers.npz, keeping earlier ones"
+    )
     parser.add_argument("--overlap", type=int, help="frames that neighbouring windows share")
     parser.add_argument("--fps", type=float, help="frames per second, in place of the file's own")
     parser.add_argument("--prepared", action="store_true", help="the video is cropped or preprocessed already")
@@ -714,7 +723,9 @@ def main() -> None:
         apart, allowed = model.check(here / "golden.npz"), model.about["tolerance"]
         print(f"{'ok' if apart <= allowed else 'MISMATCH'}: {apart:.1e} from PyTorch; {allowed:.0e} is allowed")
         sys.exit(int(apart > allowed))
-    out = arguments.out if arguments.out.suffix == ".npz" else Path(f"{arguments.out}.npz")
+    out = arguments.out or Path("answers.npz")
+    if out.suffix != ".npz":
+        out = Path(f"{out}.npz")
     if out.is_dir() or not out.parent.is_dir() or not os.access(out if out.exists() else out.parent, os.W_OK):
         parser.exit(2, f"error: {out} cannot be written. Give --out a file in a folder that exists and is writable.\n")
     if out.resolve() in (arguments.frames.resolve(), (here / "golden.npz").resolve()):
@@ -748,6 +759,8 @@ def main() -> None:
     if cautions := model.cautions(data, answers):
         print(*(f"caution: {text}" for text in cautions), sep="\n", file=sys.stderr)
         found["cautions"] = np.array(cautions)
+    if out.exists() and not arguments.out:  # it may be another video's
+        print(f"kept the earlier {out} as {set_aside(out)}")
     np.savez_compressed(out, **found)  # type: ignore[arg-type]
     print(f"wrote {out}")
 

@@ -17,6 +17,7 @@ from medvid_deploy.export.predict import resize
 __all__ = [
     "Array",
     "Case",
+    "DataError",
     "Source",
     "each_image",
     "find_crop",
@@ -33,6 +34,7 @@ __all__ = [
 ]
 
 Array = np.ndarray[Any, Any]
+DataError = ValueError
 
 
 @dataclass(frozen=True, eq=False)
@@ -96,13 +98,13 @@ def resize_frames(frames: Array, size: tuple[int, int]) -> Array:
     return resize(frames.transpose(0, 3, 1, 2), size).astype(np.uint8)
 
 
-def find_crop(video: Case, clip: Any) -> Any:
+def find_crop(video: Any, clip: Any) -> Any:
     """Return the box around the estimated sector; None if the model does not crop."""
     if clip.fan_crop == "none":
         return None
-    from medvid.media.fan import estimate, looked_at  # only these models need SciPy
+    from medvid.media import fan_box  # only these models need SciPy
 
-    return estimate(read_images(video.streams["video"], looked_at(video.frames)))
+    return fan_box(video, "estimate")
 
 
 def find_pose(video: Case) -> None:

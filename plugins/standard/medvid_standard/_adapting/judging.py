@@ -18,7 +18,7 @@ from medvid_core.inference import Estimate, FrameBlock, Quality
 from medvid_core.models import ModelInfo
 from medvid_core.tasks import masks_of
 from medvid_standard._adapting.appearance import measure_video, spread_frames
-from medvid_standard._adapting.form import Span, read_form
+from medvid_standard._adapting.form import Span, is_in_training, read_form
 from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.quality import Symptoms, apply_penalties, remove_strays, weigh_symptoms
 from medvid_standard._adapting.timeline import FLOW, Timeline, find_timeline
@@ -73,8 +73,13 @@ class _Assessment:
     is_judged: Bools
 
 
+def create_judge(info: ModelInfo, video: Case) -> MaskJudge | None:
+    """Answer the hook ``medvid_judge``. A model that is still in training has nothing to judge by."""
+    return None if is_in_training(info) else MaskJudge(info, video)
+
+
 class MaskJudge:
-    """Estimates the Dice of a video's masks, and names its doubts, for the hook ``medvid_judge``.
+    """Estimates the Dice of a video's masks, and names its doubts.
 
     Only known anatomy, such as a ventricle, must be in one piece, and may leave the view only for a whole stretch. A
     lesion may be absent, or one of several.
