@@ -60,6 +60,11 @@ _LEVEL_FULL = 0.6
 _LEVEL_EMPTY = 0.4
 """The volume levels off where it changes by less than this share of its fastest change, at end diastole and at end
 systole. What a clip may then lack of either costs about 3 points of the ejection fraction."""
+_FEWEST_FOR_FIT = 6
+"""A curve is fitted to a contraction of so many frames."""
+_USUAL_SYSTOLE_S = 0.26
+_ERRORS = 1.0
+"""A clip of this length counts as partial only if that is clear by this multiple of the standard error."""
 
 _Ends = tuple[int, int]
 
@@ -281,9 +286,10 @@ def beat_obstacle(volumes: Floats, seconds: float | None) -> str:
         return Reason.JUMPS
     filled = (volumes - volumes.min()) / np.ptp(volumes)
     margin = float(np.clip(WOBBLE / 100 * volumes.max() / np.ptp(volumes), _NOISE, 0.5))
+    errors = 0 if seconds is not None and seconds < _USUAL_SYSTOLE_S else _ERRORS
     # Filling pauses before the atrium contracts. So a level proves an end of the beat only if a contraction adjoins it.
-    has_diastole = _turns(filled, margin) or _starts_level(filled, _LEVEL_FULL)
-    has_systole = _turns(1 - filled, margin) or _starts_level(1 - filled[::-1], _LEVEL_EMPTY)
+    has_diastole = _turns(filled, margin) or _starts_level(filled, _LEVEL_FULL, errors)
+    has_systole = _turns(1 - filled, margin) or _starts_level(1 - filled[::-1], _LEVEL_EMPTY, errors)
     return "" if has_diastole and has_systole else Reason.PARTIAL
 
 
@@ -293,16 +299,23 @@ def _turns(curve: Floats, margin: float) -> bool:
     return bool(((curve >= 1 - _NOISE) & (curve - np.maximum(before, after) > margin)).any())
 
 
-def _starts_level(curve: Floats, level: float) -> bool:
-    """Whether a curve [T] from 0 to 1 starts at its top, with less than this share of its steepest slope."""
+def _starts_level(curve: Floats, level: float, errors: float) -> bool:
+    """Whether a curve [T] from 0 to 1 may start at its top, with less than this share of its steepest slope.
+
+    What so many standard ``errors`` of the masks can explain is no sign of a partial beat.
+    """
     limb = curve[: np.argmax(curve <= _NOISE) + 1]
-    if curve[:2].max() < 1 - _NOISE or len(limb) < FEWEST_STEPS:
+    if len(limb) < FEWEST_STEPS:
         return False
-    if len(limb) >= 8:  # noise would hide its slope
-        times = np.linspace(-1, 1, len(limb))
-        limb = np.asarray(np.polyval(np.polyfit(times, limb, 3), times), np.float64)
-    changes = -np.diff(limb)
-    return bool(changes[0] < level * changes.max())
+    if len(limb) < _FEWEST_FOR_FIT:
+        changes = -np.diff(limb)
+        return bool(curve[:2].max() >= 1 - _NOISE and changes[0] < level * changes.max())
+    frames = np.arange(len(limb))
+    cubic, covariance = np.polyfit(frames, limb, 3, cov=True)
+    noise = np.std(limb - np.polyval(cubic, frames), ddof=len(cubic))
+    slopes = -np.polyval(np.polyder(cubic), frames)
+    is_at_top = curve[:2].max() + errors * noise >= 1 - _NOISE
+    return bool(is_at_top and slopes[0] - errors * covariance[2, 2] ** 0.5 < level * slopes.max())
 
 
 def duration(case: Case) -> float | None:
