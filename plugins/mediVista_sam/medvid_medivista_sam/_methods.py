@@ -91,6 +91,7 @@ _SECOND_SHORT = replace(
 
 _UNREAD = "the paper's text could not be read, so the recipe is that of its authors' code and configuration"
 _AUGMENTATION = "the augmentation is not published in full: clips are turned, shifted, zoomed and changed in brightness"
+_MISSES = "how its distances treat a missed structure is not known: here it counts as the picture's diagonal"
 
 METHODS = (
     PublishedMethod(
@@ -117,6 +118,7 @@ METHODS = (
             "the blocks are stacked and attend across frames as in its figure, whereas its code uses only the last one",
             "its learning rate is taken to be constant, since the steps of the decay are not published",
             _AUGMENTATION,
+            _MISSES,
         ),
     ),
     PublishedMethod(
@@ -149,6 +151,7 @@ METHODS = (
             "the attention over time is scaled and normalised as usual, which its code omits",
             "training goes on to the end of the schedule, whereas its code stops after three quarters",
             _AUGMENTATION,
+            _MISSES,
         ),
     ),
 )
