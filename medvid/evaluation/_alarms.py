@@ -17,6 +17,7 @@ def find_normal_time(case: ScoredCase, output: str) -> tuple[Bools, Floats]:
     """Return which frames are normal [T], and the borders of all frames in seconds [T+1].
 
     The second before and after an event is left out: its borders are uncertain, and scores rise and fall gradually.
+    Without a frame rate, the seconds are only assumed, and must not reach any result.
     """
     labels = case.label_anomalies(output)
     borders_s = FrameClock(case, len(labels)).assumed_seconds
@@ -24,11 +25,6 @@ def find_normal_time(case: ScoredCase, output: str) -> tuple[Bools, Floats]:
     abnormal_s = times_s[labels > 0]
     is_near_event = abnormal_s.searchsorted(times_s - HOLD_S) < abnormal_s.searchsorted(times_s + HOLD_S)
     return (labels == 0) & ~is_near_event, borders_s
-
-
-def is_timed(case: ScoredCase, output: str) -> bool:
-    """Whether a video states its times. If not, the seconds of `find_normal_time` must not reach any result."""
-    return FrameClock(case, len(case.predicted[output])).seconds is not None
 
 
 def need_alarms(metrics: Sequence[Metric | CaseMetric]) -> list[str]:

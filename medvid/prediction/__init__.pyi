@@ -1,15 +1,8 @@
 """What other packages may import. Each name is loaded when it is first used."""
 
-from ._agreement import find_biases as find_biases
 from ._agreement import warn_of_measurements as warn_of_measurements
 from ._alarm_rule import AlarmRule as AlarmRule
-from ._gate import describe_withheld as describe_withheld
-from ._gate import erase_answers as erase_answers
-from ._gate import find_constants as find_constants
-from ._gate import judge_numbers as judge_numbers
-from ._gate import name_answers as name_answers
-from ._gate import warn_of_constants as warn_of_constants
-from ._gate import withhold_values as withhold_values
+from ._gate import Withheld as Withheld
 from ._lesions import Lesion as Lesion
 from ._order import find_order as find_order
 from ._order import has_segments as has_segments

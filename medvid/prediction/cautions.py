@@ -56,6 +56,9 @@ def remark_on_video(
 
 def remark_on_trust(found: Prediction, difference: str) -> Iterator[Remark]:
     """Yield what speaks against the answers as a whole; ``difference`` is the result of `unlike_training`."""
+    if mode := found.case.unexpected_mode:
+        advice = f"If the model is made for that, write {mode!r} in the column view of a manifest."
+        yield Remark("caution", f"The file shows {mode}. {advice}", withholds=True)
     if difference and found.quality and not found.scored:  # the estimate decides, but it speaks only for masks
         yield Remark("note", note_unlike(difference))
     elif difference:

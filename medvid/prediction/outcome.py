@@ -14,10 +14,10 @@ import numpy as np
 from PIL import Image
 
 from medvid.media.text import read_shown
-from medvid.prediction._agreement import Agreement, find_biases, warn_of_measurements
+from medvid.prediction._agreement import Agreement, warn_of_measurements
 from medvid.prediction._doubts import tabulate_quality
 from medvid.prediction._forecasts import Forecast, read_forecasts
-from medvid.prediction._gate import describe_withheld, erase_answers, judge_numbers, withhold_values
+from medvid.prediction._gate import Withheld
 from medvid.prediction._lesions import Lesion
 from medvid.prediction._measuring import UNLIKE, ask_plugins
 from medvid.prediction._remarks import Kind, Remark, make_remarks
@@ -100,7 +100,7 @@ class Prediction:
     values: tuple[Value, ...] = ()
     events: tuple[Event, ...] = ()
     remarks: tuple[Remark, ...] = ()
-    withheld: Mapping[str, str] = field(default_factory=dict)
+    withheld: Withheld = field(default_factory=Withheld)
 
     def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
         """Return a copy with further remarks, whose texts also join the attribute of their kind."""
@@ -163,21 +163,26 @@ class Prediction:
         areas = (f"area/{name}" for name, pixels in self._count_pixels().items() if pixels.any())
         return warn_of_measurements(self.agreement, [*self.measurements, *areas])
 
-    def withhold_answers(self, constants: Mapping[str, str]) -> Prediction:
-        """Return a copy without the answers that are known to be wrong; ``constants``: see `find_constants`."""
+    def _find_doubt(self, is_distrusted: bool) -> str:
+        """Return what speaks against all numbers and measurements; empty if nothing does."""
+        if mode := self.case.unexpected_mode:
+            return f"the file shows {mode}"
+        return (self.quality.doubt if self.quality else "") or (UNLIKE if is_distrusted else "")
+
+    def withhold_answers(self, constants: Withheld) -> Prediction:
+        """Return a copy without the model's constants, and without the other answers that are known to be wrong."""
         if self.scored is None:
             return self
-        doubt = (self.quality.doubt if self.quality else "") or (UNLIKE if self.is_distrusted else "")
-        judged = judge_numbers(self.scored, self.outputs, doubt)
-        of_video = {name: reason for name, reason in judged.items() if name not in constants}
-        withheld = {**constants, **of_video}
-        scored = erase_answers(self.scored, self.outputs, withheld)
+        judged = Withheld.for_video(self.scored, self.outputs, self._find_doubt(self.is_distrusted))
+        of_video = Withheld({name: reason for name, reason in judged.items() if name not in constants})
+        withheld = Withheld(constants | of_video)
+        scored = withheld.erase_answers(self.scored, self.outputs)
         unusual = [
             f"Check {column.partition('/')[2]}: {cell}."
             for column, cell in case_columns(scored, without_masks(self.outputs)).items()
             if column.startswith("implausible/")
         ]
-        cautions = make_remarks("caution", [*describe_withheld(of_video), *unusual])
+        cautions = make_remarks("caution", [*of_video.describe(), *unusual])
         return replace(self, scored=scored, withheld=withheld).add_remarks(cautions)
 
     def add_measurements(
@@ -186,18 +191,17 @@ class Prediction:
         """Return a copy with what the plugins measure in the masks; see the hook ``medvid_measure``."""
         output = masks_of(self.outputs)
         assert output is not None
-        doubt = self.quality.doubt if self.quality else ""
         masks = PredictedMasks(
             case=self.case,
             output=output,
             read=read_mask,
-            doubt=doubt or (UNLIKE if unlike else ""),
+            doubt=self._find_doubt(unlike),
             quality=self.quality,
             adaptation=blocks.adaptation if blocks else None,
             tracks=blocks.tracks if blocks else None,
         )
-        biases = find_biases(self.agreement)
-        answers = [withhold_values(answer, biases) for answer in ask_plugins(masks, blocks)]
+        biases = Withheld.for_biases(self.agreement)
+        answers = [biases.erase_values(answer) for answer in ask_plugins(masks, blocks)]
         values = [value for answer in answers for value in answer.values]
         events = tuple(event for answer in answers for event in answer.events)
         measured = replace(
@@ -337,8 +341,10 @@ class Prediction:
 
     def _identify_frame(self, frame: int) -> dict[str, Any]:
         case = self.case
-        time_s = case.times_s[frame] if len(case.times_s) else frame / case.fps if case.fps else None
-        return {"case_id": case.case_id, "frame": frame} | ({} if time_s is None else {"time_s": round(time_s, 6)})
+        row: dict[str, Any] = {"case_id": case.case_id, "frame": frame}
+        if case.is_timed:
+            row["time_s"] = round(case.times_s[frame] if len(case.times_s) else frame / (case.fps or np.nan), 6)
+        return row
 
     def _area_columns(self) -> dict[str, Floats]:
         unit = self.area_unit.replace("²", "2")

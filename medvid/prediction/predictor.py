@@ -21,7 +21,7 @@ from medvid.own.models import adapt, bring_for
 from medvid.own.network import Network
 from medvid.prediction._alarm_rule import describe_alarms
 from medvid.prediction._ensemble import Ensemble
-from medvid.prediction._gate import find_constants, warn_of_constants
+from medvid.prediction._gate import Withheld
 from medvid.prediction._order import read_orders
 from medvid.prediction._remarks import make_remarks
 from medvid.prediction._segments import make_timelines
@@ -276,7 +276,7 @@ class Predictor:
     def cautions(self, answers: str = "", *, decides: bool = True) -> tuple[str, ...]:
         """Return why any answer of the model may be wrong; the arguments are those of `notes`."""
         lines = (line for line in self.info.cautions(answers) if decides or line in (SYNTHETIC, POSITION_CAUTION))
-        return (*lines, *warn_of_constants(self.model))
+        return (*lines, *Withheld.for_model(self.model).describe())
 
     def unlike(self, case: Case) -> str:
         """Return the caution for a video that is unlike the model's training pictures; empty for any other."""
@@ -423,7 +423,7 @@ class Predictor:
         found = found.add_remarks(remark_on_model(self.cautions()))
         found = found.add_remarks(remark_on_video(self.model, found, windows.clip, adaptations))
         found = found.add_remarks(remark_on_trust(found, difference))
-        found = found.withhold_answers(find_constants(self.model))
+        found = found.withhold_answers(Withheld.for_model(self.model))
         if found.scored:
             found = replace(found, decisions=Decision.all_for(self.info, found.scored.predicted))
         if read_mask:

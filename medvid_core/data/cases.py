@@ -12,7 +12,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypedDict
 
 import numpy as np
 
@@ -256,6 +256,9 @@ class Case:
         assessment: what the preprocessor that has made this case has found out about the recording.
     """
 
+    MODES: ClassVar[tuple[str, str, str]] = ("spectral Doppler", "M-mode", "a rendering of a volume")
+    """What an ultrasound file may show other than a section of the body."""
+
     case_id: str
     group_id: str
     frames: int
@@ -300,6 +303,17 @@ class Case:
         return self.clips or (self,)
 
     @property
+    def unexpected_mode(self) -> str:
+        """The ultrasound mode that one of its videos shows, unless the data set gives that as its view; else empty."""
+        shown = (video.shows for video in self.videos if video.shows.casefold() != video.view.casefold())
+        return next((each for each in shown if each in self.MODES), "")
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the seconds of its recording are known. No result in seconds may be given otherwise."""
+        return bool(self.fps or self.times_s) and not self.has_playback_rate
+
+    @property
     def shown_aspect(self) -> float:
         """Width over height at which a pixel has its true shape: ``pixel_aspect``, or else what ``spacing`` implies."""
         return self.spacing[1] / self.spacing[0] if self.spacing and self.pixel_aspect == 1 else self.pixel_aspect
@@ -326,7 +340,7 @@ class Case:
 
         It is unknown if the rectangle around them reaches into regions of different scales, or lies outside all.
         """
-        if self.has_changing_scale:
+        if self.has_changing_scale or (self.unexpected_mode and not self.regions):
             return None
         places = places[~np.isnan(places).any(1)]
         if not self.regions or not len(places):

@@ -40,8 +40,8 @@ def with_truth(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str
         true_frames={
             output.name: known for output in outputs if (known := task_of(output).true_frames(case, output)) is not None
         },
-        fps=math.nan if case.fps is None else case.fps,
-        times_s=np.asarray(case.times_s, np.float64) if case.times_s and not case.history else None,
+        fps=case.fps if case.fps and case.is_timed else math.nan,
+        times_s=np.asarray(case.times_s, np.float64) if case.times_s and case.is_timed and not case.history else None,
         spacing=case.spacing_at(_points(case, outputs, arrays)) or (math.nan, math.nan),
         last=last_values(case, outputs),
     )

@@ -3,12 +3,22 @@
 The metrics themselves come from plugins, most from medvid-standard (its folder ``metrics``).
 """
 
-from medvid_core.metrics.base import PLACE, CaseMetric, Metric, ScoredCase, ScoredFrames, confusion, mean, to_classes
-from medvid_core.metrics.base import WEIGHTED as WEIGHTED
+from medvid_core.metrics.base import (
+    PLACE,
+    WEIGHTED,
+    CaseMetric,
+    Metric,
+    ScoredCase,
+    ScoredFrames,
+    confusion,
+    mean,
+    to_classes,
+)
 from medvid_core.metrics.pixels import likeliest
 
 __all__ = [
     "PLACE",
+    "WEIGHTED",
     "CaseMetric",
     "Metric",
     "ScoredCase",

@@ -81,7 +81,7 @@ def test_a_fast_stream_that_starts_black_and_breaks_off_is_adapted(tmp_path):
         raise DataError("It broke off.")
 
     seen = []
-    watch = SimpleNamespace(columns=lambda image: seen.append(image) or {})
+    watch = SimpleNamespace(columns=lambda image: seen.append(image) or {}, look_for_flow=id, unlike="")
     with pytest.raises(DataError, match="broke off"):
         stream(Streamer(make_model(), CPU), frames(), tmp_path / "stream.csv", watch=watch)
     assert [int(row["frame"]) for row in read_rows(tmp_path / "stream.csv")] == [0, 2, 4, 6]

@@ -1,5 +1,6 @@
 """What is known to be wrong reaches neither Python, nor a table, a page or a DICOM report."""
 
+import json
 import math
 from dataclasses import replace
 from pathlib import Path
@@ -7,12 +8,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from medvid.prediction import Predictor, find_biases, find_constants, judge_numbers, predict
+from medvid.prediction import FrameClock, Predictor, Withheld, predict
 from medvid.prediction._ensemble import Ensemble
 from medvid.testing.parity import load_module
+from medvid_core import create_model
 from medvid_core.io import read_rows
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
+from medvid_standard.tools.explain.explain import explain
 
 made = load_module(Path(__file__).with_name("test_results.py"))
 EF = "ejection_fraction_percent"
@@ -48,9 +51,39 @@ def test_only_the_constant_among_several_numbers_is_withheld(tmp_path):
     assert ">nan<" not in page
 
 
+def test_another_mode_gets_no_number_unless_the_manifest_expects_it(tmp_path):
+    model = made.Known(made.EF, ef=[55.0])
+    made.cine(tmp_path / "a.dcm", ImageType=["ORIGINAL", "PRIMARY", "", "0002"])
+    found = Predictor.load(model)(tmp_path / "a.dcm")
+    assert math.isnan(found.numbers["ef"])
+    assert found.row["withheld/ef"] == "the file shows M-mode"
+    (tmp_path / "manifest.csv").write_text("file,view\na.dcm,M-mode\n")
+    assert Predictor.load(model)(tmp_path / "manifest.csv").numbers == pytest.approx({"ef": 55})
+
+
+@pytest.mark.parametrize("keyword", ["CineRate", "RecommendedDisplayFrameRate"])
+def test_a_playback_rate_gives_no_seconds(tmp_path, keyword):
+    made.cine(tmp_path / "a.dcm", FrameTime=None, **{keyword: 10})
+    predictor = Predictor.load(made.Known(made.MASKS))
+    found = predictor(tmp_path / "a.dcm")
+    assert ("time_s" in found.frame_rows[1]) == (keyword == "CineRate")
+    assert (FrameClock.from_case(found.case).seconds is not None) == (keyword == "CineRate")
+    assert predictor(tmp_path / "a.dcm", fps=50).frame_rows[1]["time_s"] == 0.02
+
+
+@pytest.mark.slow
+def test_explain_gives_no_number_that_predict_withholds(tmp_path, capsys):
+    model = create_model("cnn", outputs=(SIZES,), preset="tiny").eval()
+    made.cine(tmp_path / "a.dcm", ImageType=["ORIGINAL", "PRIMARY", "", "0002"])
+    (folder,) = explain(model, tmp_path / "a.dcm", tmp_path / "out", wanted="b")
+    record = json.loads((folder / "explanation.json").read_bytes())
+    assert (record["number"], record["withheld"]) == (None, "the file shows M-mode")
+    assert "b is withheld, because" in capsys.readouterr().err
+
+
 def test_folds_give_a_constant_only_if_all_do():
     folds = [describe(made.Known(SIZES), shrinkage={"size": {"shares": shares}}) for shares in ([0, 0], [0, 1])]
-    assert list(find_constants(Ensemble(folds))) == ["size/a"]
+    assert list(Withheld.for_model(Ensemble(folds))) == ["size/a"]
 
 
 def test_a_study_hides_the_constant_of_its_videos_too(tmp_path):
@@ -85,7 +118,7 @@ def test_probabilities_that_ignore_the_video_give_no_class(tmp_path, task, const
 def test_a_forecast_must_say_more_than_the_last_value(value, withheld):
     last = {"ef": np.array([48.0])}
     scored = ScoredCase(case_id="a", group_id="a", predicted={"ef": np.array([value])}, true={}, last=last)
-    assert list(judge_numbers(scored, [made.EF], "")) == withheld
+    assert list(Withheld.for_video(scored, [made.EF], "")) == withheld
 
 
 @pytest.mark.parametrize(
@@ -93,7 +126,7 @@ def test_a_forecast_must_say_more_than_the_last_value(value, withheld):
     [({"bias": -9, "margin": 3}, True), ({"bias": -9, "margin": 4.5}, False), ({"bias": 4.9, "margin": 0}, False)],
 )
 def test_a_bias_is_proven_by_its_interval(check, is_withheld):
-    assert (EF in find_biases({EF: {"patients": 20, **check}})) == is_withheld
+    assert (EF in Withheld.for_biases({EF: {"patients": 20, **check}})) == is_withheld
 
 
 @pytest.mark.parametrize(

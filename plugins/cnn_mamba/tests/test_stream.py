@@ -87,6 +87,18 @@ def test_a_stream_withholds_a_constant_and_the_numbers_of_strange_frames(images,
     assert found == [(False, False), (True, True), (False, False)]
 
 
+def test_push_withholds_the_numbers_of_strange_frames(images):
+    output = OutputSpec(name="size", task="regression", classes=("size",), center=(5.0,), scale=(1.0,))
+    model = create_model("cnn-mamba", outputs=(output,), preset="tiny").eval()
+    streamer = Streamer(model, torch.device("cpu"))
+    assert streamer.push(images[0])["size"].isfinite().all()
+    streamer._watch.unlike = "Strange."
+    assert streamer.push(images[1])["size"].isnan().all()
+    assert "unlike" in streamer.withheld["size"]
+    streamer.reset()
+    assert streamer.push(images[0])["size"].isfinite().all()
+
+
 def test_the_stream_says_what_the_whole_clip_says(model, images):
     """Scores of every frame, and the class after the last, as `predict` computes them from the clip."""
     from torchvision import tv_tensors
@@ -207,11 +219,8 @@ def test_an_empty_folder_and_a_missing_file(tmp_path):
         list(live_frames("nothing", "no-such-device"))
 
 
-class Slow:
+class Slow(Streamer):
     """A model that takes its time, and one frame's brightness as its answer."""
-
-    def __init__(self, streamer):
-        self.info, self.clip = streamer.info, streamer.clip
 
     def push(self, image, time_s=None):
         time.sleep(0.03)
@@ -219,7 +228,7 @@ class Slow:
 
 
 def test_back_pressure_keeps_every_frame_or_drops_the_oldest(model, tmp_path):
-    slow = Slow(Streamer(model, torch.device("cpu")))
+    slow = Slow(model, torch.device("cpu"))
     dark = np.zeros((30, 4, 4, 3), np.uint8)
     kept = stream(slow, frames_of(dark), tmp_path / "kept.csv", waiting=2)
     assert (kept.frames, kept.predicted, kept.dropped) == (30, 30, 0)

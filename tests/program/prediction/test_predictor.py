@@ -23,7 +23,7 @@ FRAMES = np.random.default_rng(0).integers(0, 256, (5, 36, 44, 3), np.uint8)
 GREY = FRAMES[..., 0]
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "<la>"))
 SICK = OutputSpec(name="sick", task="classification", classes=("normal", "ill"))
-EF = OutputSpec(name="ef", task="regression", classes=("ef",))
+EF = OutputSpec(name="ef", task="regression", classes=("ef",), center=(55.0,), scale=(1.0,))
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("systole", "diastole"))
 TIPS = OutputSpec(name="tips", task="points", classes=("apex", "base"))
 

@@ -82,8 +82,7 @@ class Cine:
     @property
     def unexpected_mode(self) -> str:
         """The mode that it shows, such as M-mode, unless the data set gives that as its view; else empty."""
-        shown = mode(self.header)
-        return "" if shown.casefold() == self.case.view.casefold() else shown
+        return replace(self.case, shows=mode(self.header)).unexpected_mode
 
     @property
     def stage(self) -> str:

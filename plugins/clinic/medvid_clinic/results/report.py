@@ -19,7 +19,7 @@ from pydicom.dataset import Dataset
 from pydicom.sr.codedict import CONCEPTS, codes  # type: ignore[attr-defined]
 from pydicom.sr.coding import Code
 
-from medvid.prediction import find_biases, warn_of_measurements, withhold_values
+from medvid.prediction import Withheld, warn_of_measurements
 from medvid_clinic.measurements import EDV, EF, ESV, METHODS, Quantity, quantity_named
 from medvid_clinic.results.cines import Cine
 from medvid_clinic.results.findings import APICAL, Findings
@@ -208,7 +208,7 @@ def _of_discs(views: Sequence[Entry], algorithm: sr.AlgorithmIdentification, agr
     first = views[0][0]
     last = views[-1][0]
     measured = join_views(np.array(first.beat), np.array(last.beat), in_mm=_in_mm(first, cines[0]))
-    ef, edv, esv = withhold_values(measured, find_biases(agreement, biplane=len(views) > 1)).values
+    ef, edv, esv = Withheld.for_biases(agreement, biplane=len(views) > 1).erase_values(measured).values
     cautions = dict.fromkeys(caution for found, _ in views for caution in found.cautions)
     group = _Group("Measured in masks", cines, algorithm, list(cautions))
     given = []

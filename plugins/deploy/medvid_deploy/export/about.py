@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import asdict, replace
 from typing import Any, cast
 
 import torch
 from torch import nn
 
-from medvid.prediction import WINDOWS, AlarmRule, describe_withheld, find_constants, name_answers
+from medvid.prediction import WINDOWS, AlarmRule, Withheld
 from medvid_core.errors import ConfigError
 from medvid_core.models import ModelInfo, answers_for, describe
 from medvid_core.specs import OutputSpec
@@ -69,8 +68,8 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     if clip["decoder"] and most_frames is not None:
         raise ExportError("its decoder needs a graph that takes clips of any length")
     outputs = [_output(output, info, causal and not windowed) for output in info.outputs]
-    constants = find_constants(model)
-    cautions = [*info.cautions(answers_for({})), *describe_withheld(constants)]
+    constants = Withheld.for_model(model)
+    cautions = [*info.cautions(answers_for({})), *constants.describe()]
     for output, described in zip(info.outputs, outputs, strict=True):
         described["withholding"] = _list_withholding(output, constants)
     is_processed = any(each["blends_passes"] or each["instants"] for each in outputs)
@@ -184,14 +183,14 @@ def _output(output: OutputSpec, info: ModelInfo, causal: bool) -> dict[str, Any]
     }
 
 
-def _list_withholding(output: OutputSpec, constants: Mapping[str, str]) -> list[dict[str, Any]]:
+def _list_withholding(output: OutputSpec, constants: Withheld) -> list[dict[str, Any]]:
     """Return for each answer that may be withheld its name, the reason if it always is, and its possible range."""
     task = task_of(output)
-    if not (task.numeric and task.belongs_to == "clip") and not constants.keys() & name_answers(output):
+    if not (task.numeric and task.belongs_to == "clip") and not constants.select(output):
         return []
     return [
         {"name": name, "constant": constants.get(name, ""), "possible": _find_possible_range(output, column)}
-        for column, name in enumerate(name_answers(output))
+        for column, name in enumerate(Withheld.name_answers(output))
     ]
 
 

@@ -14,11 +14,10 @@ from PIL import Image
 
 from medvid import Prediction
 from medvid.prediction import (
-    describe_withheld,
+    Withheld,
     foreground,
     has_segments,
     make_timelines,
-    name_answers,
     palette,
     read_mask,
     to_hex,
@@ -27,7 +26,7 @@ from medvid.prediction import (
 from medvid_core import Measurements, Value
 from medvid_core.arrays import Array, Floats
 from medvid_core.data import Assessment, Case
-from medvid_core.inference import Predicted, frame_columns
+from medvid_core.inference import Predicted
 from medvid_core.io import read_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
@@ -114,12 +113,11 @@ def pixel_area(predicted: Predicted) -> tuple[float | None, str]:
     return None, next((value.withheld for value in found.values if value.name == "pixel"), Reason.NO_SCALE)
 
 
-def _answer(output: OutputSpec, scored: ScoredCase, withheld: Mapping[str, str]) -> str:
+def _answer(output: OutputSpec, scored: ScoredCase, withheld: Withheld) -> str:
     """Return the task's own words, or else its columns; and bars, if it gives probabilities of classes."""
     task, values = task_of(output), scored.predicted[output.name]
-    reasons = {name: withheld[name] for name in name_answers(output) if name in withheld}
-    if len(reasons) == len(name_answers(output)):
-        return _strong(describe_withheld(reasons))
+    if withheld.covers(output):
+        return _strong(withheld.select(output).describe())
     words = task.words(output, scored) or [
         f"{name}: {number(value) if isinstance(value, float) else value}"
         for name, value in task.columns(output, scored).items()
@@ -148,7 +146,7 @@ def _course(output: OutputSpec, scored: ScoredCase, case: Case) -> str:
         return _over_time({track.title: (track.bands, _colour(0))}, case, "", track.classes)
     if track is not None and track.curve is not None:
         return _over_time({track.title: (track.curve, _colour(0))}, case, track.title)
-    rows = frame_columns(scored, [output])
+    rows = Prediction(case=case, outputs=(output,), scored=scored).frame_rows
     names = (
         [name for name, value in rows[0].items() if isinstance(value, float) and not math.isnan(value)] if rows else []
     )

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction import name_answers
+from medvid.prediction import Withheld
 from medvid_core.arrays import Floats
 from medvid_core.data import Case
 from medvid_core.errors import DataError, counted
@@ -86,7 +86,7 @@ def fit_probe(probe: LinearProbe, session: Session) -> LeftOut:
         line.bias.copy_(torch.tensor(factor * fit.bias))
         line.share.fill_(share)
         if not share:
-            constants += compress(name_answers(output), fit.are_constant)
+            constants += compress(Withheld.name_answers(output), fit.are_constant)
         session.note(f"{output.name}: {said}; {verdict}", "detail")
     network: Any = session.network
     network.medvid = replace(describe(network), constants=tuple(constants))

@@ -12,8 +12,8 @@ import numpy as np
 from scipy.ndimage import maximum_filter1d
 from torch import nn
 
-from medvid.evaluation import find_normal_time, is_timed
-from medvid.prediction import AlarmRule
+from medvid.evaluation import find_normal_time
+from medvid.prediction import AlarmRule, FrameClock
 from medvid_core.arrays import Floats
 from medvid_core.metrics import CaseMetric, ScoredCase
 from medvid_core.models import ModelInfo
@@ -94,7 +94,7 @@ def fit_alarm_curve(cases: Sequence[ScoredCase], output: str) -> AlarmCurve | No
     by the threshold of the others, which shows how much patients differ. Videos without a frame rate count only
     if there are no others, and then support no rate.
     """
-    timed = [case for case in cases if is_timed(case, output)]
+    timed = [case for case in cases if FrameClock(case, len(case.predicted[output])).seconds is not None]
     by_patient, moments, hours = defaultdict[str, list[float]](list), list[float](), 0.0
     for case in timed or cases:
         is_normal, borders_s = find_normal_time(case, output)

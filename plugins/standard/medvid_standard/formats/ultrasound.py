@@ -5,15 +5,14 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING, Any
 
-from medvid_core.data import CineInfo, Region, is_same_scale
+from medvid_core.data import Case, CineInfo, Region, is_same_scale
 from medvid_standard.formats.dicom_elements import SECTORS, STRIPS, element, is_ultrasound, numbers
 from medvid_standard.vocabulary import TERMS, term
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-SPECTRAL, M_MODE, RENDERING = MODES = ("spectral Doppler", "M-mode", "a rendering of a volume")
-"""What an ultrasound file may show other than a section of the body."""
+SPECTRAL, M_MODE, RENDERING = Case.MODES
 
 _M_MODE, _SPECTRAL = STRIPS
 _TISSUE, _COLOUR_FLOW, _CENTIMETRE = 1, 2, 3  # elements of a region, PS3.3 C.8.5.5
@@ -92,7 +91,7 @@ def modality(dataset: Dataset) -> str:
 
 
 def mode(dataset: Dataset) -> str:
-    """Return which of `MODES` an ultrasound file shows, alone or beside a sector; else nothing."""
+    """Return which of `Case.MODES` an ultrasound file shows, alone or beside a sector; else nothing."""
     formats = {region.get("RegionSpatialFormat") for region in dataset.get("SequenceOfUltrasoundRegions") or ()}
     bits = mode_bits(dataset)
     tests = (

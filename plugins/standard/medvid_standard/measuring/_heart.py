@@ -142,7 +142,7 @@ def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.Ventricle) ->
             discs=discs,
             in_mm=not measured.function.edv.reason,
             view=gate.view_of(masks.case),
-            end_s=None if np.isnan(end_s) or masks.case.has_playback_rate else end_s,
+            end_s=end_s if masks.case.is_timed else None,
             strain=100 * (contracted / relaxed - 1),
         )
         beats.append(beat)

@@ -23,7 +23,6 @@ from medvid_core.data import Case
 from medvid_core.errors import counted
 from medvid_core.inference import Estimate, Quality
 from medvid_core.specs import OutputSpec
-from medvid_standard.formats.ultrasound import MODES
 from medvid_standard.measuring._surroundings import find_sector, survey_cine
 from medvid_standard.measuring.beat import (
     FEWEST_FRAMES,
@@ -135,7 +134,7 @@ def view_obstacle(case: Case) -> str:
     """Say why the apical formulas do not apply, as far as files and data set tell; empty if they may."""
     if case.modality not in ("", "US"):
         return Reason.MODALITY
-    if case.shows in MODES:
+    if case.shows in Case.MODES:
         return Reason.MODE
     if view_of(case) not in ("", *APICAL):
         return Reason.VIEW
@@ -153,6 +152,8 @@ def scale_of(case: Case, masks: Iterable[Mask]) -> tuple[tuple[float, float] | N
     """Return mm per pixel (row, column) at the place of some masks [H,W]; or None, and the reason."""
     if case.has_changing_scale:
         return None, Reason.RESCALED
+    if case.unexpected_mode and not case.regions:
+        return None, Reason.MODE
     drawn = np.zeros((1, 1), bool)
     for mask in masks if case.regions else ():
         drawn = drawn | mask

@@ -10,8 +10,8 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation import find_normal_time, is_timed
-from medvid.prediction import AlarmRule
+from medvid.evaluation import find_normal_time
+from medvid.prediction import AlarmRule, FrameClock
 from medvid_core.arrays import Floats
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
@@ -45,7 +45,7 @@ def _count_alarms(case: ScoredCase, output: OutputSpec, rule: AlarmRule | None =
         "false-alarm-time": (normal_s[is_on].sum(), normal_s.sum()),
         "alarm-delay": (sum(delays_s), len(delays_s)),
     }
-    if not is_timed(case, output.name):
+    if FrameClock(case, len(is_on)).seconds is None:
         fractions |= {"false-alarms": (0, 0), "alarm-delay": (0, 0)}
     return np.array([fractions[ratio] for ratio in _RATIOS])
 

@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from medvid import Prediction
-from medvid.prediction import find_biases, warn_of_measurements, withhold_values
+from medvid.prediction import Withheld, warn_of_measurements
 from medvid.system import hash_of
 from medvid_core import Case
 from medvid_core.io import read_json, write_json, write_rows
@@ -33,7 +33,7 @@ def keep_view(prediction: Prediction, folder: Path) -> None:
     study = case.study_id or case.study_uid
     if volume and study and gate.view_of(case) in BIPLANE_VIEWS:
         is_measured = any(isinstance(event, Heartbeat) and event.in_mm for event in prediction.events)
-        biases = find_biases(prediction.agreement, biplane=True)
+        biases = Withheld.for_biases(prediction.agreement, biplane=True)
         given = [f"biplane/{name}" for name in _COLUMNS if name not in biases]
         kept = {
             "study": hash_of([case.group_id, study, case.metadata.get("stage") or _read_stress_stage(case)]),
@@ -92,7 +92,8 @@ def _join(videos: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     row = {each["view"]: each["case_id"] for each in pair} | dict.fromkeys(_COLUMNS)
     if reason := pair[0]["withheld"] or pair[1]["withheld"]:
         return row | {"findings": f"No biplane values: in one view, {reason}.", "cautions": "", "caveats": ""}
-    measured = withhold_values(join_views(*(np.array(each["discs"]) for each in pair)), pair[0].get("biases", {}))
+    biases = Withheld(pair[0].get("biases", {}))
+    measured = biases.erase_values(join_views(*(np.array(each["discs"]) for each in pair)))
     findings = measured.sentences
     if len(videos) > len(pair):
         findings.append("A view has several videos: check that these two are of the same stage of the examination.")

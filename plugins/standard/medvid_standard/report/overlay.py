@@ -14,7 +14,6 @@ from PIL import Image
 from medvid.media import read_shown
 from medvid.prediction import (
     Timeline,
-    describe_withheld,
     foreground,
     has_segments,
     make_timelines,
@@ -264,7 +263,7 @@ def write_predicted(predicted: Predicted) -> None:
         first = [each for each in predicted.decisions if each.rule == predicted.decisions[0].rule]
         positive = ", ".join(each.label for each in first if each.positive) or "none"
         more = [f"positive at {first[0].rule}: {positive}"] if first else []
-        more += describe_withheld(predicted.prediction.withheld) if predicted.prediction else []
+        more += predicted.prediction.withheld.describe() if predicted.prediction else []
         more += ["time-lapse"] * is_long
         write_captioned(folder / VIDEO, case, scored, predicted.outputs, shown, LONGEST if is_long else LARGEST, more)
         _write_poster(read_picture(folder / VIDEO), folder)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from medvid.prediction import judge_numbers
+from medvid.prediction import Withheld
 from medvid_core import Case, OutputSpec
 from medvid_core.inference import Estimate
 from medvid_core.inference.answers import case_columns, with_truth
@@ -83,6 +83,16 @@ def test_a_loop_from_one_r_wave_to_the_next_is_a_whole_beat(rate, fps):
     times = np.arange(0, 60 / rate, 1 / fps)
     volumes = 50 + 70 * volume_curve(times, rate)
     assert beat_obstacle(volumes, times[-1]) == ""
+
+
+@pytest.mark.parametrize("fps", [25, 50])
+@pytest.mark.parametrize(("start", "stop", "least", "most"), [(0, 1, 96, 100), (0, 0.4, 93, 100), (0.2, 0.7, 0, 10)])
+def test_noise_neither_makes_nor_hides_a_partial_beat(fps, start, stop, least, most):
+    """A loop, a half sequence, and a clip that begins in the middle of the contraction."""
+    times = np.arange(start, stop + 0.001, 1 / fps)
+    noise = np.random.default_rng(0).normal(1, 0.015, (100, len(times)))
+    clips = noise * (50 + 70 * volume_curve(times, 60))
+    assert least <= sum(not beat_obstacle(clip, stop - start) for clip in clips) <= most
 
 
 @pytest.mark.parametrize(
@@ -211,7 +221,7 @@ def test_learnt_numbers_are_judged_in_the_unit_of_their_training(name, center, v
     output = OutputSpec(name=name, task="regression", classes=(name,), center=(center,), scale=(1.0,))
     scored = with_truth(case(), [output], {name: torch.tensor([value])})
     assert gate.learnt(output, 0, value).reason == reason
-    assert judge_numbers(scored, [output], "") == ({name: reason} if reason == Reason.IMPOSSIBLE else {})
+    assert Withheld.for_video(scored, [output], "") == ({name: reason} if reason == Reason.IMPOSSIBLE else {})
     columns = case_columns(scored, [output])
     assert reason in task_of(output).cells(output, columns)[1]
     assert (columns[f"predicted/{name}"], columns.get(f"implausible/{name}", "")) == (value, reason)

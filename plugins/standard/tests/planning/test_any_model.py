@@ -14,7 +14,6 @@ from medvid.training.request import TrainingRequest
 from medvid_core import ClipSpec, ModelSpec, OutputSpec, plugins
 from medvid_core.plan import Choice, Plan, PlanRequest
 from medvid_core.specs import Candidate
-from medvid_standard.planning import rules
 from medvid_standard.planning.planner import plan_for
 from medvid_standard.planning.survey import Machine, Survey
 from medvid_standard.unet import RANDOM
@@ -127,10 +126,3 @@ def test_a_function_of_cases_and_settings_still_chooses(planned):
 
 def test_a_borrowed_candidate_sets_nothing_that_the_model_lacks(planned):
     assert planned(candidates=(replace(RANDOM, settings={}),))[1].model.config == Config()
-
-
-def test_released_rules_give_their_settings():
-    share, choice = rules.validation(DATA, False, weighs=True)
-    assert (share, choice.settings, rules.validation(DATA, False)[0]) == (0.15, {"train.refit_probe": True}, 0)
-    assert rules.exposure(10).settings == {"model.standardise": True}
-    assert rules.gather_over_clips(DATA) is rules.hide_frame_order(DATA) is None

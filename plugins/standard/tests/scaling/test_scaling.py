@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from medvid.settings.composition import compose
+from medvid.system._memory import peak_bytes
 from medvid.training.setup import open_session
 from medvid.training.start import Start
 from medvid_core import plugins
@@ -91,7 +92,7 @@ def test_the_memory_of_a_step_is_that_of_its_tensors():
         for _ in range(5):
             (kept + 1).view(10, 100).add_(1)
 
-    assert batch_size.peak_bytes(step, torch.device("cpu")) == 8000
+    assert peak_bytes(step, torch.device("cpu")) == 8000
 
 
 def test_auto_takes_the_largest_batch_that_fits(session, monkeypatch):

@@ -14,7 +14,7 @@ USUAL_RATE = 30.0
 
 def is_timed(work: Work) -> bool:
     """Whether the video states its frame rate, or the times of its frames."""
-    return bool(work.case.fps or work.case.times_s)
+    return work.case.is_timed
 
 
 def read_times(work: Work) -> list[float]:

@@ -16,7 +16,7 @@ import torch.nn.functional as F
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
-from medvid.prediction import Predictor, find_constants, name_answers, note_adapted, unlike_training
+from medvid.prediction import Predictor, Withheld, note_adapted, unlike_training
 from medvid.settings import check_words
 from medvid_core.data import Adaptation, Case, collate, resize_affine, to_device
 from medvid_core.errors import ConfigError, did_you_mean, quoted
@@ -51,7 +51,7 @@ class Explanation:
 
     Attributes:
         question: what was asked.
-        answer: its probability, or the number.
+        answer: its probability, or the number; NaN if it is withheld.
         predicted: whether the question is about the model's prediction, rather than a class asked for by name.
         maps: by stream, float [T,h,w] in model pixels, or fewer for a long recording.
         affine: [3,3], from the pixels of the source to those of the maps.
@@ -63,6 +63,7 @@ class Explanation:
         map_sizes: by stream, frames, height and width of a window's maps before they were enlarged to the size of the
             clip; empty if they were not.
         adaptation: what was done to the video for the network; ``affine`` includes it.
+        withheld: why the answer is not given; empty if it is.
     """
 
     question: Question
@@ -77,6 +78,7 @@ class Explanation:
     gap: float | None = None
     map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
     adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
+    withheld: str = field(default="", kw_only=True)
 
     @property
     def coarse(self) -> list[str]:
@@ -128,9 +130,9 @@ def explain(
     predictor = _one_model(model_or_run)
     info, progress = predictor.info, predictor.progress
     chosen = explained_output(info, output)
-    constants = find_constants(predictor.model)
-    if constants.keys() >= set(name_answers(chosen)):
-        raise ConfigError(f"{chosen.name} has no answer to explain, because {constants[name_answers(chosen)[0]]}.")
+    constants = Withheld.for_model(predictor.model)
+    if constants.covers(chosen):
+        raise ConfigError(f"There is no answer to explain. {' '.join(constants.select(chosen).describe())}")
     if wanted == "" and chosen.task == "regression" and len(chosen.classes) > 1:
         raise ConfigError(
             f"Output {chosen.name!r} has several numbers: say which with --class ({', '.join(chosen.classes)})."
@@ -153,6 +155,8 @@ def explain(
         asked.question = question or predicted_question(chosen, answers.get(chosen.name + WEIGHTED, predicted))
         analysed, windows, _ = thin_video(predictor.model, case, windows)
         found = explain_case(asked, how, analysed, windows, predicted, question is None, progress)
+        withheld = predictor.predict(case, videos.windows).withheld if chosen.task == "regression" else constants
+        found = _withhold_answer(found, withheld)
         progress.say(f"{case.case_id}: {answer_line(found)}{_size_words(found)}")
         for line in _list_notes(case, found):
             progress.say(f"note     {case.case_id}: {line}")
@@ -171,6 +175,13 @@ def _choose_adaptation(predictor: Predictor, case: Case, windows: Windows) -> Ad
     first = next(predictor.masks(case, windows), None) if predictor.info.form or windows.clip.adapt else None
     adaptation = first.adaptation if first and first.adaptation else predictor.adapt(case, windows)[0]
     return replace(adaptation, stretches=())  # an explanation covers the video as a whole
+
+
+def _withhold_answer(found: Explanation, withheld: Withheld) -> Explanation:
+    """Return the explanation without its answer, if ``predict`` does not give that. The maps stay."""
+    names = Withheld.name_answers(found.question.output)
+    reason = withheld.get(names[found.question.number if len(names) > 1 else 0])
+    return replace(found, answer=math.nan, withheld=reason) if reason else found
 
 
 def _list_notes(case: Case, found: Explanation) -> list[str]:
@@ -284,6 +295,8 @@ def _completeness(found: list[Attribution]) -> dict[str, float]:
 def answer_line(found: Explanation) -> str:
     """Return what is explained, in words."""
     question = found.question
+    if found.withheld:
+        return f"{question.output.name}: {question.words} is withheld, because {found.withheld}"
     why = " (predicted)" if found.predicted else ""
     if question.output.task == "regression":
         several = len(question.output.classes) > 1 or question.negated
@@ -380,7 +393,8 @@ def write_explanation(
             "frame_sum": maps.double().flatten(1).sum(1).tolist(),
         }
     times = case.times_of(np.arange(case.frames))
-    value = {"number" if question.output.task == "regression" else "probability": found.answer}
+    kind = "number" if question.output.task == "regression" else "probability"
+    value = {kind: None, "withheld": found.withheld} if found.withheld else {kind: found.answer}
     record = {
         "case_id": case.case_id,
         "frames": case.frames,

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction import AlarmRule, Lesion, Predictor, erase_answers, find_constants, judge_numbers
+from medvid.prediction import AlarmRule, Lesion, Predictor, Withheld
 from medvid_core.arrays import Array
 from medvid_core.data import Batch, Case, normalise, resize_affine, resize_frames, to_device
 from medvid_core.errors import ConfigError
@@ -21,10 +21,12 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.models import USUAL_FPS, describe
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_standard.measuring import Reason
 from medvid_standard.render.draw import with_prediction
 from medvid_standard.tools.stream._adapter import StreamAdapter
 from medvid_standard.tools.stream._lesions import LiveLesions
 from medvid_standard.tools.stream.live import LiveFrame
+from medvid_standard.tools.stream.watch import Watch
 
 ALARM = ":alarm"
 """After the name of an output of anomalies: whether its alarm is on."""
@@ -73,8 +75,7 @@ class Streamer:
         self._makes_one_pass = bool(self.info.rate) or is_of_video or hasattr(model, "revise_answers")
         self._segments_alone = _must_segment_alone(model)
         self._recording: Case | None = None  # it tells the size and shape of a pixel
-        self._constants = find_constants(model)
-        self.withheld = dict(self._constants)
+        self._constants = Withheld.for_model(model)
         self.reset()
 
     def reset(self) -> None:
@@ -84,6 +85,9 @@ class Streamer:
         has_stage = getattr(self.model, "temporal_stage", None) is not None
         self._adapter = StreamAdapter(self.info, self.clip.adapt, has_stage)
         self._held: dict[str, Tensor] = {}
+        self._watch = Watch(self.info)
+        self._cautions: dict[str, str] = {}
+        self.withheld = self._constants
         self._last_high_s: dict[str, float] = {}
         self._frame_numbers = itertools.count()
         masks = masks_of(self.info.outputs)
@@ -128,15 +132,18 @@ class Streamer:
             found = self._analyse(replace(frame, image=image, time_s=time_s))
             alarms = self._raise_alarms(found, frame.number / USUAL_FPS if time_s is None else time_s)
             self._held = self.predictor.calibrated(found) | alarms
-        return self._withhold("")
+            self._watch.look_for_flow(image)
+            self._cautions = self._watch.columns(image if adapter.redrawn is None else adapter.redrawn)
+        return self._withhold()
 
-    def _withhold(self, doubt: str) -> dict[str, Tensor]:
-        """Return a copy of the latest answers, as far as they may be given; see `judge_numbers`."""
+    def _withhold(self) -> dict[str, Tensor]:
+        """Return a copy of the latest answers, as far as they may be given."""
         outputs = [output for output in self.info.outputs if task_of(output).belongs_to == "clip"]
         answers = {output.name: self._held[output.name].numpy() for output in outputs}
         scored = ScoredCase(case_id="", group_id="", predicted=answers, true={})
-        self.withheld = judge_numbers(scored, outputs, doubt) | self._constants
-        given = erase_answers(scored, outputs, self.withheld).predicted
+        doubt = Reason.UNLIKE if self._watch.unlike else ""
+        self.withheld = Withheld(Withheld.for_video(scored, outputs, doubt) | self._constants)
+        given = self.withheld.erase_answers(scored, outputs).predicted
         return {name: torch.as_tensor(given.get(name, value)).clone() for name, value in self._held.items()}
 
     def _switch_state(self, image: Array, own_pass: int) -> None:

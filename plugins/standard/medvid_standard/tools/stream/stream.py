@@ -34,7 +34,6 @@ from medvid_standard._adapting.levels import scale_video
 from medvid_standard._adapting.reading import READING, Reading, harmonise_video
 from medvid_standard._adapting.unusable import list_cautions
 from medvid_standard.datasets.media import locate
-from medvid_standard.measuring import Reason
 from medvid_standard.tools.stream._adapter import Arrival, StreamAdapter
 from medvid_standard.tools.stream._lesions import LesionTable
 from medvid_standard.tools.stream._masks import MASKS, OVERLAY, record_masks
@@ -242,10 +241,10 @@ def stream(
     """
     result = StreamResult() if result is None else result
     line: queue.Queue[Any] = queue.Queue(waiting)
-    adapter = getattr(streamer, "_adapter", None) or StreamAdapter(streamer.info, False)  # a stand-in has none
+    adapter = streamer._adapter
     arrivals = ((adapter.keep_pace(frame), time.perf_counter()) for frame in frames)
     intake = _Intake(adapter.follow(arrivals, note), line, drop, adapter)
-    watch = watch or Watch(streamer.info)
+    streamer._watch = watch or streamer._watch
     masks = masks_of(streamer.info.outputs)
     numbers = [name for output in streamer.info.outputs if output.task == "regression" for name in ends(output)]
     for taken in filter(Path.exists, [path, *map(path.with_name, (MASKS, OVERLAY, Lesion.TABLE) if masks else ())]):
@@ -263,15 +262,10 @@ def stream(
                 begun = time.perf_counter()
                 adapter.admitted = frame
                 found = streamer.push(frame.image, frame.time_s)
-                if isinstance(watch, Watch):  # a stand-in has only the columns
-                    watch.look_for_flow(frame.image)
-                cautions = watch.columns(frame.image if adapter.redrawn is None else adapter.redrawn)
-                if numbers and getattr(watch, "unlike", ""):
-                    found = streamer._withhold(Reason.UNLIKE)
                 predicted = values(streamer.info.outputs, found)
                 for decision in Decision.all_for(streamer.info, found):
                     predicted |= decision.columns
-                reasons = getattr(streamer, "withheld", {})
+                reasons = streamer.withheld
                 withheld = {f"withheld/{name}": reasons.get(name, "") for name in (*numbers, *reasons)}
                 now = time.perf_counter()
                 row = {
@@ -281,7 +275,7 @@ def stream(
                     **withheld,
                     "work_ms": round(1e3 * (now - begun), 3),
                     "latency_ms": round(1e3 * (now - arrived), 3),
-                    **cautions,
+                    **streamer._cautions,
                 }
                 if writer is None:
                     path.parent.mkdir(parents=True, exist_ok=True)
