@@ -26,7 +26,7 @@ def read_earlier_defaults() -> Mapping[str, Mapping[str, Any]]:
 
 def list_missing_settings(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Return the defaults of 0.8.0 for the dotted keys that are missing from the sections of stored settings."""
-    missing = {}
+    missing: dict[str, Any] = {}
     for section in dict.fromkeys(key.partition(".")[0] for key in stored):
         owner = section
         if section in CHOSEN:
