@@ -170,6 +170,7 @@ def pulled(browser, tmp_path_factory) -> Path:
                 picture.save(home / "data" / folder / name / f"{number}.png")
     short = "preset=tiny train.epochs=80 train.evaluate_every=80 optimizer.lr=0.02 split.val=0 clip.size=[64,64]"
     short += " train.lesions=[]"  # this layout is one of nodules, which get a list in place of areas
+    short += " split.keep_shared=true"  # the test clip is the training clip, mirrored
     main(["--model", "unet", "--data", str(home / "data"), *short.split(), "--out", str(home / "run")])
     main(["push", str(home / "run"), str(home / "shared"), "--intended-use", f"Teaching {ODD}"])
     main(["pull", str(home / "shared"), "--out", str(home / "pulled")])
