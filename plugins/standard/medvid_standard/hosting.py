@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 from medvid_core.errors import ConfigError, printable
 
-__all__ = ["create_token", "listen", "on_stop", "protective_headers", "run_server", "stranger", "strip_token"]
+__all__ = ["listen", "on_stop", "protective_headers", "run_server", "stranger"]
 
 
 def listen(host: str, port: int) -> socket.socket:
@@ -31,25 +31,14 @@ def listen(host: str, port: int) -> socket.socket:
         ) from error
 
 
-def create_token() -> str:
-    """Return a secret for the start of a page's path, which keeps out the other users of the machine.
-
-    It is no cookie, since browsers send those to every port of a host, and so to other users' servers.
-    """
-    return secrets.token_urlsafe(24)
-
-
-def strip_token(path: str, token: str) -> str | None:
-    """Return the path of a request without its leading ``/TOKEN``; None if it begins otherwise."""
-    given, _, rest = path[1:].partition("/")
-    return f"/{rest}" if secrets.compare_digest(given.encode(errors="replace"), token.encode()) else None
-
-
-def stranger(headers: Mapping[str, str], loopback: bool = True) -> str:
-    """Return why a request is refused as that of another site in the user's browser; empty if it is not.
+def stranger(path: str, headers: Mapping[str, str], token: str, loopback: bool = True) -> str:
+    """Return why a request is refused as that of another user, or of another site in the browser; empty if it is not.
 
     Args:
+        path: of the request.
         headers: of the request, by their names in lower case.
+        token: the secret with which the path must begin, as in ``/TOKEN/config``; empty for none. It is no cookie,
+            since browsers send those to every port of a host, and so to other users' servers.
         loopback: whether only this machine is served. Other names that resolve to it are then refused too.
     """
     host = headers.get("host", "")
@@ -57,6 +46,9 @@ def stranger(headers: Mapping[str, str], loopback: bool = True) -> str:
         return "Open this page as localhost or 127.0.0.1."
     if "origin" in headers and headers["origin"].partition("://")[2] != host:
         return "Other sites cannot use this page."
+    given_token = path[1:].partition("/")[0]
+    if token and not secrets.compare_digest(given_token.encode(errors="replace"), token.encode()):
+        return "Use the whole address that medvid-run printed when it last started this page."
     return ""
 
 

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.following import sentence
-from medvid_standard.hosting import protective_headers, stranger, strip_token
+from medvid_standard.hosting import protective_headers, stranger
 
 MOST_BYTES = 2**25
 """Length of a request; the runs of a ragged mask on a large frame take a few megabytes."""
@@ -117,12 +117,8 @@ class _Guard:
         await app(scope, receive, with_headers)
 
     def _refusal(self, path: str, headers: Headers) -> Response | None:
-        if reason := stranger(headers):
+        if reason := stranger(path, headers, self.token):
             return PlainTextResponse(reason, 403)
-        if strip_token(path, self.token) is None:
-            return PlainTextResponse(
-                "Open the whole address that medvid-run annotate printed when it last started.", 403
-            )
         if "transfer-encoding" in headers or int(headers.get("content-length", 0)) > MOST_BYTES:
             return PlainTextResponse("The request is too long, or does not state its length.", 413)
         return None

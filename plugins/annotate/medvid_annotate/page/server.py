@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import argparse
 import importlib.util
+import secrets
 import signal
 import socket
 from typing import TYPE_CHECKING
 
 from medvid_core.errors import ConfigError, DataError, printable
 from medvid_core.packages import install_command
-from medvid_standard.hosting import create_token, listen, on_stop, run_server
+from medvid_standard.hosting import listen, on_stop, run_server
 
 if TYPE_CHECKING:
     from medvid_annotate.project import Project
@@ -60,7 +61,7 @@ def show(project: Project, listener: socket.socket) -> None:
         raise DataError(f"{project.folder.source} holds no video that can be shown.")
     project.tracker.load()  # it may ask in the terminal before it downloads
     editor = Editor(project)
-    token = create_token()
+    token = secrets.token_urlsafe(24)
     address = f"http://127.0.0.1:{listener.getsockname()[1]}/{token}/"
     try:
         run_server(application(editor, token), listener, f"page     {address} (keep it to yourself; Ctrl-C stops it)")

@@ -17,7 +17,7 @@ from medvid.cli import add_options
 from medvid_core.errors import ConfigError
 from medvid_core.packages import install_command
 from medvid_deploy.serve.limits import FRAMES_AT_RATE, Limits
-from medvid_standard.hosting import create_token, listen
+from medvid_standard.hosting import listen
 
 PASSWORD = "MEDVID_SERVE_PASSWORD"
 _EXPOSED = (
@@ -90,7 +90,7 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid_deploy.serve.server import serve
 
     password = os.environ.get(PASSWORD) or (secrets.token_urlsafe(12) if arguments.password else "")
-    token = "" if password else create_token()
+    token = "" if password else secrets.token_urlsafe(24)
     with listen(arguments.host, arguments.port) as listener:
         host, port = listener.getsockname()[:2]
         address = ipaddress.ip_address(host)

@@ -18,7 +18,7 @@ from medvid_deploy.serve.api.exchange import Exchange
 from medvid_deploy.serve.api.openapi import PREFIX
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.uploads import Message, Receive, Send, remove_empty_folders, with_own_name
-from medvid_standard.hosting import protective_headers, stranger, strip_token
+from medvid_standard.hosting import protective_headers, stranger
 
 App = Callable[[Message, Receive, Send], Awaitable[None]]
 
@@ -30,7 +30,6 @@ _READ = re.compile(
 _SMALL = 2**16
 """Bytes of an event, and of what a browser wraps around an upload."""
 _SOURCES = "data: blob: 'unsafe-inline' 'unsafe-eval'"
-_NO_TOKEN = "Use the whole address that medvid-run serve printed when it last started."
 
 
 @dataclass(frozen=True)
@@ -59,10 +58,11 @@ class Guard:
         """Refuse a request, or pass it on."""
         if scope["type"] == "lifespan":
             return await self.app(scope, receive, send)
-        own_path = strip_token(scope["path"], self.token) if self.token else scope["path"]
-        path = own_path or scope["path"]
+        path = scope["path"]
+        if self.token:
+            path = path.removeprefix(f"/{self.token}") or "/"
         exchange = Exchange({**scope, "path": path}, receive, send)
-        refusal = self._stranger(exchange.headers) if own_path else (403, _NO_TOKEN)
+        refusal = self._stranger(scope["path"], exchange.headers)
         if self.api and PREFIX in path:
             return await (exchange.refuse(*refusal) if refusal else self.api(exchange))
         refusal = refusal or self._unknown(scope["method"], path, exchange.headers)
@@ -100,9 +100,9 @@ class Guard:
             if not broken_off:  # a visitor who leaves during an upload is no error
                 raise
 
-    def _stranger(self, headers: Mapping[str, str]) -> tuple[int, str] | None:
-        """Refuse other sites that are open in the user's browser, also under a name that resolves to this machine."""
-        if reason := stranger(headers, self.loopback):
+    def _stranger(self, path: str, headers: Mapping[str, str]) -> tuple[int, str] | None:
+        """Refuse other sites that are open in the user's browser, and whoever lacks the token or the password."""
+        if reason := stranger(path, headers, self.token, self.loopback):
             return 403, reason
         if self.password and not secrets.compare_digest(_password(headers), self.password.encode()):
             return 401, "This page needs its password."

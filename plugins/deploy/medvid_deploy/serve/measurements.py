@@ -32,7 +32,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 from medvid_standard.measuring import Reason
-from medvid_standard.render import INK, UNDEFINED, esc, in_legend, number, plot, shortened, table, tag
+from medvid_standard.render import INK, esc, in_legend, number, plot, shortened, table, tag
 from medvid_standard.vocabulary import term
 
 MOST = 8
@@ -166,7 +166,7 @@ def _areas(predicted: Predicted, masks: OutputSpec) -> str:
     rows = []
     for name, (areas, colour) in curves.items():
         shown = areas[areas > 0]
-        ends = [f"{end(shown):,.{digits}f}" if len(shown) else UNDEFINED for end in (np.min, np.max)]
+        ends = [f"{end(shown):,.{digits}f}" if len(shown) else number(math.nan) for end in (np.min, np.max)]
         chip = tag("i", "", class_="chip", style=f"background: {colour}")
         cells = "".join(tag("td", cell) for cell in (*ends, str(len(shown))))
         rows.append(tag("tr", tag("th", chip + esc(name), scope="row") + cells))
