@@ -173,7 +173,7 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
             "train.refit_probe=false, and also with train.temporal_steps=0 if the model has a decoder."
         )
     accelerator = Predictor.load(loaded).accelerator
-    plan = plan_evaluation(loaded, data, "val", settings, ())
+    plan = plan_evaluation(loaded, data, "val", [*settings, "split.keep_shared=true"], ())  # they are not new
     check_processes_have_same_data(accelerator, plan.index.cases)
     if any(plan.parts.get(case.case_id) != "val" for case in plan.cases):
         raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")

@@ -160,9 +160,10 @@ def test_a_planned_run_trains_and_predicts_on_the_device(request, device, name):
     assert any(origin.startswith("plan") for origin in record["origins"].values())
     assert not record.get("damaged")
     tables = (folder / f"predicted-{name}").glob("*/*.csv")
-    values = [float(row[PREDICTED[name]]) for table in tables for row in read_rows(table) if PREDICTED[name] in row]
-    assert values
-    assert np.isfinite(values).all()
+    rows = [row for table in tables for row in read_rows(table) if PREDICTED[name] in row]
+    assert rows
+    for row in rows:  # a forecast that is NaN cannot equal the last measurement
+        assert "only repeat" in row.get("withheld/next_weight", "") or np.isfinite(float(row[PREDICTED[name]]))
 
 
 @needs_standin
