@@ -17,6 +17,7 @@ from medvid_core.data.cases import Case, Index, replace_fields
 from medvid_core.data.readers.formats import format_named
 from medvid_core.data.readers.info import signature
 from medvid_core.errors import DataError
+from medvid_core.runs._flaws import Flaw
 
 _COLUMN = re.compile(
     r"(pat|patient|patients|subject|participant|person|first|last|sur|family|given|full)\W?_?name"
@@ -58,7 +59,9 @@ def conceal_ids(index: Index, group_column: str = "") -> Index:
         return renamed.get(match[0]) or ("..." if _list_phrases(match[0]) & repeated else match[0])
 
     def conceal_text(text: str) -> str:
-        return type(text)(re.sub(r"""[^\s,:;()'"]+""", conceal_word, text))
+        concealed = re.sub(r"""[^\s,:;()'"]+""", conceal_word, text)
+        flaw: Flaw | None = getattr(text, "flaw", None)
+        return flaw.mark(concealed) if flaw else type(text)(concealed)
 
     return replace(
         index,

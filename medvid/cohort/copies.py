@@ -2,6 +2,7 @@
 
 The sketch of a case is a text that holds grey thumbnails of its frames. One case is a copy of another if three frames
 from the middle of the one, its probes, are all among the frames of the other, and move in the same way there.
+Stills are also compared by what sets them apart from the other stills, to find mirrored and slightly cropped copies.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import base64
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import numpy as np
 from PIL import Image
@@ -38,6 +39,14 @@ _MOST_LOCAL_DIFFERENCE = 0.4
 _LOCAL = 5
 """A difference is local if its peak is so many times its root mean square."""
 _NOISE = 0.2
+
+# Stills are often cut from a screen by hand, and annotated, so their copies differ more.
+_STRONG_STILL_DETAIL = 0.3
+_MOST_STILL_DIFFERENCE = 1.25
+_MOST_STILL_VARIANCE = 0.1
+"""Of the difference between two stills. Different patients in the same sector exceed it."""
+_MARGINS = (0.025, 0.05)
+"""The shares of a still that a crop may have taken from each side."""
 
 _ROUNDS = 16
 _BLOCK = 512
@@ -75,11 +84,16 @@ def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
     if len(clips) < 2:
         return []
     owners = np.repeat(list(clips), [len(clip) for clip in clips.values()])
-    return [
+    pairs = {
         (one, other)
-        for one, other in sorted(_find_candidates(np.concatenate(list(clips.values())), owners))
+        for one, other in _find_candidates(np.concatenate(list(clips.values())), owners)
         if _holds_probes(clips[one], clips[other]) or _holds_probes(clips[other], clips[one])
-    ]
+    }
+    places = [place for place, clip in clips.items() if len(clip) == 1]
+    if len(places) > 1:
+        stills = np.concatenate([clips[place] for place in places])
+        pairs.update((places[one], places[other]) for one, other in _find_copied_stills(stills))
+    return sorted(pairs)
 
 
 def _choose_probes(frames: int) -> list[int]:
@@ -110,9 +124,9 @@ def _standardise(frames: Array) -> Array:
     return np.asarray(centred / centred.std((1, 2), keepdims=True).clip(min=1))
 
 
-def _describe(frames: Array) -> Array:
+def _describe(frames: Array, strong: float = _STRONG_DETAIL) -> Array:
     """Return the details of standardised thumbnails as vectors [T,D], whose scalar product is their likeness."""
-    details = np.tanh(np.diff(np.diff(frames, axis=1), axis=2) / _STRONG_DETAIL).reshape(-1, (_SIDE - 1) ** 2)
+    details = np.tanh(np.diff(np.diff(frames, axis=1), axis=2) / strong).reshape(-1, (_SIDE - 1) ** 2)
     return np.asarray(details / np.linalg.norm(details, axis=1, keepdims=True).clip(min=math.sqrt(_FEWEST_DETAILS)))
 
 
@@ -123,28 +137,64 @@ def _are_close(ones: Array, others: Array) -> Array:
     return np.asarray(difference.max((1, 2)) <= allowed.clip(_MOST_LOCAL_DIFFERENCE, _MOST_DIFFERENCE))
 
 
-def _find_candidates(frames: Array, owners: Array) -> set[tuple[int, int]]:
-    """Return pairs of owners that have a frame in common, in a time that is nearly linear in the number of frames.
+def _list_blocks(details: Array) -> Iterator[Array]:
+    """Yield blocks of places among which to compare, so that the time is nearly linear in the number of frames.
 
-    Each round sorts the frames by a random locality-sensitive hash, and compares them within blocks of that order.
+    Each round sorts the frames by a random locality-sensitive hash of their details, and cuts that order into blocks.
     """
-    chunks = np.array_split(frames, math.ceil(len(frames) / _BLOCK))
-    details = np.concatenate([_describe(_standardise(chunk)) for chunk in chunks])
+    blocks = math.ceil(len(details) / _BLOCK)
     usual = details.mean(0)  # such as a scanner's sector, which would give all frames the same hash
     rng = np.random.default_rng(0)
-    pairs: set[tuple[int, int]] = set()
-    for _ in range(_ROUNDS if len(chunks) > 1 else 1):
+    for _ in range(_ROUNDS if blocks > 1 else 1):
         planes = rng.standard_normal((len(usual), _BITS), np.float32)
         hashes = (details @ planes > usual @ planes) @ 2 ** np.arange(_BITS)
-        for block in np.array_split(np.argsort(hashes, kind="stable"), len(chunks)):
-            is_earlier = owners[block] < owners[block, None]
-            likeness = details[block] @ details[block].T * is_earlier
-            is_alike = likeness.max(1) >= _LEAST_LIKENESS
-            later = block[is_alike]
-            earlier = block[likeness[is_alike].argmax(1)]
-            is_close = _are_close(_standardise(frames[earlier]), _standardise(frames[later]))
-            pairs.update(zip(owners[earlier[is_close]].tolist(), owners[later[is_close]].tolist(), strict=True))
+        yield from np.array_split(np.argsort(hashes, kind="stable"), blocks)
+
+
+def _find_candidates(frames: Array, owners: Array) -> set[tuple[int, int]]:
+    """Return pairs of owners that have a frame in common."""
+    chunks = np.array_split(frames, math.ceil(len(frames) / _BLOCK))
+    details = np.concatenate([_describe(_standardise(chunk)) for chunk in chunks])
+    pairs: set[tuple[int, int]] = set()
+    for block in _list_blocks(details):
+        is_earlier = owners[block] < owners[block, None]
+        likeness = details[block] @ details[block].T * is_earlier
+        is_alike = likeness.max(1) >= _LEAST_LIKENESS
+        later = block[is_alike]
+        earlier = block[likeness[is_alike].argmax(1)]
+        is_close = _are_close(_standardise(frames[earlier]), _standardise(frames[later]))
+        pairs.update(zip(owners[earlier[is_close]].tolist(), owners[later[is_close]].tolist(), strict=True))
     return pairs
+
+
+def _find_copied_stills(thumbnails: Array) -> Iterator[tuple[int, int]]:
+    """Yield pairs of places, the lower first, of which one still is like the other, its mirror image or its middle."""
+    stills = _standardise(thumbnails)
+    usual = np.median(stills, axis=0)  # a sector, captions, or the background of a fixed camera
+    details = _describe(stills - usual, _STRONG_STILL_DETAIL)
+    middles = [_standardise(_crop(thumbnails, margin)) for margin in _MARGINS]
+    for variants in (stills, stills[:, :, ::-1], stills[:, ::-1], *middles):
+        varied_details = _describe(variants - usual, _STRONG_STILL_DETAIL)
+        for block in _list_blocks(np.concatenate([details, varied_details])):
+            plain = block[block < len(stills)]
+            varied = block[block >= len(stills)] - len(stills)
+            likeness = details[plain] @ varied_details[varied].T
+            for is_compared in (plain[:, None] < varied, plain[:, None] > varied):
+                compared = likeness * is_compared
+                is_alike = compared.max(1, initial=0) >= _LEAST_LIKENESS
+                for one, row in zip(plain[is_alike].tolist(), compared[is_alike], strict=True):
+                    other = int(varied[row.argmax()])
+                    difference = stills[one] - variants[other]
+                    if np.abs(difference).max() <= _MOST_STILL_DIFFERENCE and difference.var() <= _MOST_STILL_VARIANCE:
+                        yield min(one, other), max(one, other)
+
+
+def _crop(thumbnails: Array, margin: float) -> Array:
+    """Return thumbnails of the pictures without a share of each side."""
+    start = margin * _SIDE
+    middle = (start, start, _SIDE - start, _SIDE - start)
+    images = map(Image.fromarray, thumbnails)
+    return np.stack([np.asarray(image.resize((_SIDE, _SIDE), Image.Resampling.LANCZOS, middle)) for image in images])
 
 
 def _holds_probes(clip: Array, other: Array) -> bool:

@@ -26,6 +26,7 @@ from medvid_core.data.readers import read_images
 from medvid_core.data.readers.formats import format_named, formats
 from medvid_core.data.readers.info import CineInfo, spread
 from medvid_core.errors import DataError
+from medvid_core.runs._flaws import Flaw
 
 MOST_SPELLINGS = 3
 """More patient ids in one study are not spellings of one id: an anonymiser has written the same study everywhere."""
@@ -78,7 +79,8 @@ def identify(index: Index) -> Index:
     if commonest and nearly_all_alike and all(case.split is None for case in index.cases):
         # as one patient, they would leave too few patients to divide, as in data made up for trials
         count[commonest] = 0
-        notes = (*notes, f"{most} of {len(found)} cases hold the same recording: the result says nothing about others")
+        note = f"{most} of {len(found)} cases hold the same recording: the result says nothing about others"
+        notes = (*notes, Flaw.UNKNOWN_PATIENTS.mark(note))
     cases, doubtful = [], {key: number for key, number in count.items() if number != 1}
     for case, key in zip(index.cases, found, strict=True):
         recording = "" if key in doubtful and (not doubtful[key] or is_blank(case)) else key
@@ -274,7 +276,7 @@ def _join_near_copies(index: Index) -> Index:
     before, after = (len({case.group_id for case in each.cases}) for each in (index, joined))
     if after < min(_FEWEST_PATIENTS, before) and 2 * after < before:  # as in data made up for trials
         note = "nearly all cases look the same, so copies cannot be told: the result says nothing about other videos"
-        return dataclasses.replace(index, notes=(*index.notes, note))
+        return dataclasses.replace(index, notes=(*index.notes, Flaw.UNKNOWN_PATIENTS.mark(note)))
     return joined
 
 

@@ -24,7 +24,8 @@ def videos(folder: Path, **classes: str) -> Path:
     for kind, (name, letters) in enumerate(classes.items()):
         (folder / name).mkdir(parents=True)
         for number, letter in enumerate(letters):
-            pictures = walkers.scene(24, start=12 + 10 * kind + number if letter == "w" else 1000)
+            place = 10 * kind + number
+            pictures = walkers.scene(24, start=12 + place if letter == "w" else 1000, seed=place)
             walkers.write(folder / name / f"{name}{number}.mp4", pictures)
     return folder
 

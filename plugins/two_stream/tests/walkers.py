@@ -9,10 +9,12 @@ from medvid_standard.phantoms import walker
 from medvid_two_stream.config import JOINTS
 
 
-def scene(count=40, *, step=2, size=(96, 160), start=12, who=(60, 16), stands=False, camera=0) -> list[np.ndarray]:
+def scene(
+    count=40, *, step=2, size=(96, 160), start=12, who=(60, 16), stands=False, camera=0, seed=0
+) -> list[np.ndarray]:
     """Pictures [H,W,3] of a figure, so high and wide, that walks across a textured wall."""
     height, width = size
-    rng = np.random.default_rng(0)
+    rng = np.random.default_rng(seed)
     wall = np.repeat(np.repeat(rng.integers(60, 180, (height // 8, width // 4, 3), np.uint8), 8, 0), 8, 1)
     cloth = rng.integers(200, 255, (who[0], who[1], 3), np.uint8)
     cloth[: who[0] // 2] //= 6

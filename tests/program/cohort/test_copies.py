@@ -9,6 +9,7 @@ import pytest
 from PIL import Image
 
 from medvid.cohort import copies
+from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import identify
 from medvid.cohort.memory import Memory
@@ -17,6 +18,7 @@ from medvid_core import DataError
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.readers.info import CineInfo
+from medvid_core.runs._flaws import collect_flaws
 
 
 def draw_tissue(seed, size=96):
@@ -73,6 +75,38 @@ def test_copies_of_a_still_are_one_patient(tmp_path, others):
         save_still(tmp_path / "measured.png", calipers),
     ]
     assert list_joined([*cases, *others]) == ["a small dark measured"]
+
+
+def test_mirrored_cropped_and_labelled_stills_are_copies(tmp_path, others):
+    labelled = draw_tissue(3, 256)
+    labelled[224:240, 16:64] += 14
+    labelled[224:240:2, 16:64:2] = 255
+    copied = {
+        "mirrored": draw_tissue(0)[:, ::-1],
+        "flipped": draw_tissue(1)[::-1],
+        "cropped": draw_tissue(2, 200)[10:-10, 10:-10],
+        "labelled": labelled,
+    }
+    cases = [save_still(tmp_path / f"{seed}.png", draw_tissue(seed)) for seed in range(4)]
+    cases += [save_still(tmp_path / f"{name}.png", pixels) for name, pixels in copied.items()]
+    assert list_joined([*cases, *others]) == ["0 mirrored", "1 flipped", "2 cropped", "3 labelled"]
+
+
+def test_stills_of_a_fixed_camera_are_no_copies(tmp_path):
+    cases = []
+    for person in range(12):
+        scene = draw_tissue(person % 2)
+        scene[7 * person : 7 * person + 14, 40:54] = 255
+        cases.append(save_still(tmp_path / f"{person}.png", scene))
+    assert list_joined(cases) == []
+
+
+def test_copies_that_leave_nobody_to_test_mark_the_score(tmp_path):
+    index = join([save_still(tmp_path / f"{size}.png", draw_tissue(0, size)) for size in range(60, 66)])
+    assert len({case.group_id for case in index.cases}) == 6
+    assert list(collect_flaws(index.notes)) == ["unknown_patients"]
+    named = replace(index.cases[0], metadata={"surname": "Same"}, group_id="same")
+    assert list(collect_flaws(conceal_ids(replace(index, cases=(named,))).notes)) == ["unknown_patients"]
 
 
 @pytest.mark.parametrize(("most_frames", "joined"), [(50_000, "a small trimmed"), (10, "a small")])

@@ -20,6 +20,7 @@ from medvid.cohort.splits import split_cases
 from medvid_core import DataError
 from medvid_core.config.settings import SplitConfig
 from medvid_core.data.cases import Case, Index, Source
+from medvid_core.runs._flaws import collect_flaws
 
 
 def write_video(path: Path, seed=0, title="", flat=False, frames=6) -> Path:
@@ -94,6 +95,7 @@ def test_data_that_hold_little_but_one_recording_are_divided_with_a_warning(tmp_
     found = identify(index_of(*copies, case(other)))
     assert [each.group_id for each in found.cases] == ["x", "y", "z", "b"]
     assert found.notes == ("3 of 4 cases hold the same recording: the result says nothing about others",)
+    assert list(collect_flaws(found.notes)) == ["unknown_patients"]
 
 
 def test_many_copies_beside_enough_others_are_joined(tmp_path):

@@ -58,6 +58,7 @@ def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result
         "These cases also chose the best weights, so the result is optimistic.": part == "val",
         "The model was trained on these cases, so the result says nothing about others.": part == "train",
         "Some patients were on both sides of the split.": Flaw.STRADDLING in read_flaws(record),
+        "Some of these patients may have been learnt from.": Flaw.UNKNOWN_PATIENTS in read_flaws(record),
         "The initial weights had learnt from some of these patients.": Flaw.LEARNT_BEFORE in read_flaws(record),
         "Measured before the probabilities were calibrated.": fits != record.get("calibration", {}),
         "Measured at another threshold than the model's own.": _has_other_threshold(record, info),
