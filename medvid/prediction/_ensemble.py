@@ -92,7 +92,7 @@ def _filled(entries: Mapping[str, str], others: Mapping[str, str]) -> dict[str, 
 
 def _shape(info: ModelInfo) -> dict[str, object]:
     """Return what models must share to be averaged: what they predict, how clips are read, and initial weights."""
-    own = ("name", "version", "config", "fps", "outputs", "calibration", "shrinkage", *OF_TRAINING)
+    own = ("name", "version", "config", "added_settings", "fps", "outputs", "calibration", "shrinkage", *OF_TRAINING)
     clip = {item.name: getattr(info, item.name) for item in dataclasses.fields(info) if item.name not in own}
     clip["pooling"] = {**info.pooling, "fitted": ""}
     clip["preprocess"] = {name: value for name, value in info.preprocess.items() if value}  # older files lack new keys
