@@ -14,6 +14,7 @@ from medvid.cohort._new_data import NewData
 from medvid.cohort.index import index_data
 from medvid.cohort.memory import Memory
 from medvid.settings._defaults import default_settings
+from medvid.settings._exceptions import EXCEPTIONS, list_exceptions
 from medvid.settings.datasets import datasets_for, located
 from medvid.settings.layers import user_settings
 from medvid.settings.parsing import parse_overrides
@@ -41,12 +42,15 @@ class Inheritance:
     def __init__(self, info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> None:
         stored = user_settings((), config_file)
         self._info, self._words, self._given = info, settings, parse_overrides(settings)
+        self._exceptions = list_exceptions(config_file)
         self.layout = str(stored.get("dataset.name", ""))
         defaults = default_settings({"dataset.name": self.layout})
         self._of_run = {
             key.removeprefix("dataset."): tuple(value) if isinstance(value, list) else value
             for key, value in stored.items()
-            if key.startswith("dataset.") and key not in self._given and value != defaults.get(key, value)
+            if key.startswith("dataset.")
+            and key not in (*self._given, *EXCEPTIONS)
+            and value != defaults.get(key, value)
         }
         self._place, home = str(data or self._given.get("dataset.root") or ""), stored.get("dataset.root")
         self._is_home = bool(self._place and home) and os.path.realpath(self._place) == os.path.realpath(str(home))
@@ -63,8 +67,9 @@ class Inheritance:
     def read_copy(self, compose: Compose, runs: Sequence[StoredRun]) -> tuple[ResolvedConfig, Index] | None:
         """Read data in another place as in training, if the runs know most of their recordings; else return None."""
         memories = [Memory.from_dict(run.identities) for run in runs if self.is_elsewhere and run.identities]
+        words = [*self._exceptions, *self.list_words()]
         with suppress(ConfigError, DataError):  # what cannot be read as the run's data were is no copy of them
-            if memories and (composed := compose(self.list_words())).config.dataset.name == self.layout:
+            if memories and (composed := compose(words)).config.dataset.name == self.layout:
                 index = index_data(composed)
                 unlabelled = {name for run in runs for name in {*run.unlabelled} - {*run.splits.get("train", ())}}
                 pairs = (pair for memory in memories for pair in memory.same_recordings(index.cases).items())

@@ -181,9 +181,11 @@ def find_earlier_test(composed: ResolvedConfig, cases: Sequence[Case]) -> frozen
     is_same_place = os.path.realpath(config.data_root) == os.path.realpath(stored.get("dataset.root") or os.devnull)
     is_same_rule = all(stored.get(f"split.{name}") == getattr(config.split, name) for name in _TEST_SETTINGS)
     tested = frozenset(earlier.splits.get("test", ()) if is_same_rule else ())
-    if is_same_place or not tested:
+    if not tested:
         return tested
     names = Memory.from_dict(earlier.identities).same_recordings(cases) if earlier.identities else {}
+    if is_same_place:  # some ids may have become pseudonyms
+        return tested | {case_id for case_id, name in names.items() if name in tested}
     has_all = tested.issubset(names.values())
     return frozenset(case_id for case_id, name in names.items() if has_all and name in tested)
 

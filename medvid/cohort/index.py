@@ -58,8 +58,7 @@ def index_data(composed: ResolvedConfig) -> Index:
     """Index the data set that a run's settings name, as `index_dataset` does. Plan and training share the result."""
     config = composed.config
     root = located(config.data_root) if config.data_root else None
-    keep_ids = config.split.keep_ids and NewData.get_current() is None  # a run keeps only those of its own data
-    arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled, keep_ids
+    arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled, config.split.keep_ids
     return reused(arguments, lambda: index_dataset(*arguments))
 
 

@@ -127,10 +127,9 @@ def select_cases(
     known = _known(composed, loaded, cases)
     notes = [f"the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}"] if loaded.runs else []
     notes += known.notes
-    given = parse_overrides(settings)
-    keeps_learnt = "split.keep_shared" in given and composed.config.split.keep_shared
+    keeps_learnt = composed.config.split.keep_shared
     if known.own:
-        if any(key.startswith("split.") and key != "split.keep_shared" for key in given):
+        if any(key.startswith("split.") and key != "split.keep_shared" for key in parse_overrides(settings)):
             raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
         part, found = _of_the_run(known, cases, split, notes)
         keeps_learnt = composed.config.split.allows_shared or part != "test"

@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from medvid.settings._exceptions import drop_exceptions
 from medvid.settings._method import add_method, find_method
 from medvid.settings.datasets import choose_dataset, located
 from medvid.settings.layers import Layers, user_layers
@@ -108,6 +109,7 @@ def compose(
     weights: Weights | None = None,
     plan: Plan | None = None,
     command: str = "",
+    is_resumed: bool = False,
 ) -> ResolvedConfig:
     """Merge all layers into one validated configuration.
 
@@ -120,6 +122,7 @@ def compose(
         weights: the published weights that the run starts from.
         plan: what was chosen from the data; with one, the preset is ``auto``.
         command: the command whose own defaults apply, see ``ModelSpec.implies``.
+        is_resumed: whether the file's run goes on, so that the data are its own, wherever they lie.
 
     Raises:
         ConfigError: an unknown key, a bad value, or a choice that does not exist.
@@ -133,6 +136,8 @@ def compose(
     named_dataset = user.get("dataset.name")
     if named_dataset is not None and registry.find("dataset", str(named_dataset)).spec is not dataset_spec:
         user.drop("dataset", str(config_file))  # the file's settings belong to another data set
+    if config_file is not None and not is_resumed:
+        drop_exceptions(user, config_file, root)
     usual_preset = FULL_PRESET if data or root or user.get("dataset.name") else DEFAULT_PRESET
     preset = str(user.get("preset") or (usual_preset if plan is None else AUTO_PRESET))
     if preset == AUTO_PRESET and can_be_planned(model_spec) and plan is None:

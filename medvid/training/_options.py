@@ -8,6 +8,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Self
 
+from medvid.settings._exceptions import EXCEPTIONS
 from medvid.settings._words import as_word
 from medvid.settings.composition import can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
@@ -126,9 +127,7 @@ class TrainingOptions:
 
     def compose(self, weights: Weights | None, plan: Plan | None, command: str = "") -> ResolvedConfig:
         """Return all settings of a run that has these weights and this plan; see `medvid.settings.composition`."""
-        # the file of an earlier run keeps the ids of that run's data, and of no others
-        words = ["split.keep_ids=false", *self.settings] if self.config and self.data else self.settings
-        return compose(plugins.registry(), self.model, self.data, words, self.config, weights, plan, command)
+        return compose(plugins.registry(), self.model, self.data, self.settings, self.config, weights, plan, command)
 
     def compose_resumed(self, run: Path) -> ResolvedConfig:
         """Return the settings of a stopped run, with the few that may change."""
@@ -146,7 +145,7 @@ class TrainingOptions:
             raise ConfigError(f"{for_run(run)} There is no {config_file}.")
         # data that have moved are the same data set, whatever else might read the folder
         moved = [as_word("dataset.root", self.data)] if self.data else []
-        return compose(plugins.registry(), overrides=[*self.settings, *moved], config_file=config_file)
+        return compose(plugins.registry(), overrides=[*self.settings, *moved], config_file=config_file, is_resumed=True)
 
 
 def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str]:
@@ -165,6 +164,7 @@ def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str
     if stored.get("train.method") and not given.keys() & {"preset", "train.method"}:
         kept.append("train.method")
     origins, chosen = earlier.record.get("origins") or {}, {key.partition(".")[0] for key in given}
+    kept = [key for key in kept if key not in EXCEPTIONS or origins.get(key) == "command line"]
     if origins.get("train.lesions") == "command line" and "train.lesions" not in given:
         kept.append("train.lesions")
     for section in {"loss", "metrics", "augment"} - chosen:

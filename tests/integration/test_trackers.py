@@ -168,7 +168,15 @@ def test_settings_that_may_name_patients_or_places_are_kept_back(monkeypatch, tm
         "model.kinds": '["deep", "wide"]',
     }
     assert of["dataset"] == {"dataset.name": "some-plugin/dataset", "dataset.width": 4, "dataset.bias": True}
-    assert of["split"] == {"split.val": 0.15, "split.test": 0.2, "split.seed": 0, "split.attempts": 10, "split.fold": 1}
+    assert of["split"] == {
+        "split.val": 0.15,
+        "split.test": 0.2,
+        "split.seed": 0,
+        "split.attempts": 10,
+        "split.fold": 1,
+        "split.keep_ids": False,
+        "split.keep_shared": False,
+    }
     assert {key for key in found if "." not in key} == {"preset", "seed", "metrics", "outputs"}
     assert found["optimizer.lr_scale"] == '{"frames.encoder": 0.1}'
     assert found["optimizer.lr"] == 1e-4

@@ -11,7 +11,7 @@ from itertools import repeat
 from pathlib import Path
 from typing import Any, Literal
 
-from medvid.cohort import CaseFiles, conceal_id, conceal_ids, write_paths
+from medvid.cohort import CaseFiles, conceal_ids, pseudonym, write_paths
 from medvid.system import hash_of
 from medvid_annotate.classes import add_class, limit_drawings
 from medvid_annotate.drawings import Drawing, Size
@@ -132,7 +132,8 @@ class Project:
     def list_chosen(self) -> list[Video]:
         """Return the videos that ``only`` names, or all."""
         by_id = {video.case.case_id: video for video in self.videos.values()}
-        only = [name if name in by_id or conceal_id(name) not in by_id else conceal_id(name) for name in self._only]
+        concealed = {name: pseudonym("patient", name) for name in self._only if name not in by_id}
+        only = [concealed[name] if concealed.get(name) in by_id else name for name in self._only]
         if unknown := next((name for name in only if name not in by_id), ""):
             raise DataError(f"--only {unknown}: there is no such video.{did_you_mean(unknown, by_id)}")
         return [by_id[name] for name in dict.fromkeys(only)] or list(self.videos.values())

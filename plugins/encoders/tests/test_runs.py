@@ -78,7 +78,9 @@ def test_pretraining_leaves_out_test_patients_and_starts_a_probe(echonet, capsys
     run("pretrain", "--data", echonet, "--out", "first", *TINY)
     assert sum(record("first")["dataset"]["cases"].values()) == 3
     assert Path("first/reconstruction.webp").is_file()
-    run("pretrain", "--data", "echonet/Videos", "--weights", "first/encoder.safetensors", "--out", "more", *QUICK)
+    for number in range(10, 15):
+        write_video(f"unlabelled/{number}.avi", number, size=112)
+    run("pretrain", "--data", "unlabelled", "--weights", "first/encoder.safetensors", "--out", "more", *QUICK)
     advice = "".join(capsys.readouterr()).rpartition("next     medvid-run ")[2].splitlines()[0]
     run(*advice.replace("LABELLED", echonet).split(), "--out", "probe", "train.save=trained", *QUICK)
     run("import", "more/encoder.safetensors", "--model", "probe")

@@ -5,13 +5,17 @@ import shutil
 
 import numpy as np
 import pytest
+import yaml
 from PIL import Image
 
 import medvid
 from medvid.cli.main import main
 from medvid.cohort._lineage import Lineage
 from medvid.cohort.splits import split_cases
-from medvid_core import Case, StoredRun
+from medvid.settings import compose
+from medvid.training._options import list_data_settings
+from medvid.training.request import TrainingRequest
+from medvid_core import Case, StoredRun, plugins
 from medvid_core.config import SplitConfig
 from medvid_core.errors import DataError
 from medvid_core.runs._flaws import collect_flaws
@@ -115,3 +119,52 @@ def test_patients_of_pretraining_stay_out_of_the_test(tmp_path):
     run = medvid.train("probe", data, words, weights=first / "encoder.safetensors", out=tmp_path / "second")
     assert list_numbers(run.splits["test"]) == list_numbers(first.splits["test"]) | {8, 9}
     assert any(note.startswith("only 3 of 10 patients are tested") for note in run.notes)
+
+
+@pytest.fixture
+def earlier(tmp_path):
+    """A run's settings as releases up to 0.8.0 wrote them, and a second hospital."""
+    data = write_hospital(tmp_path / "north", range(4))
+    write_hospital(tmp_path / "south", range(4, 8))
+    stored = json.loads(json.dumps(compose(plugins.registry(), "cnn", str(data), QUICK).config.to_dict()))
+    del stored["split"]["keep_shared"], stored["split"]["keep_ids"], stored["dataset"]["accept_guesses"]
+    run = StoredRun(tmp_path / "run")
+    run.path.mkdir()
+    (run / run.CONFIG).write_text(yaml.safe_dump(stored))
+    (run / run.RECORD).write_text("{}")
+    return run
+
+
+def list_exceptions(composed):
+    config = composed.config
+    return [config.split.keep_shared, config.split.keep_ids, config.dataset.config.accept_guesses]
+
+
+def test_the_exceptions_of_a_run_hold_for_its_own_data_only(earlier, tmp_path):
+    def read(data, *words):
+        return list_exceptions(compose(plugins.registry(), None, data, words, earlier.config_file))
+
+    south = str(tmp_path / "south")
+    assert read(None) == read(str(tmp_path / "north")) == [True, True, True]
+    assert read(south) == read(None, f"dataset.root={south}") == [False, False, False]
+    assert read(south, "split.keep_shared=true") == [True, False, False]
+    assert list_exceptions(TrainingRequest(data=south).compose_resumed(earlier.path)) == [True, True, True]
+
+
+def test_training_from_a_run_inherits_only_the_exceptions_that_its_user_made(earlier):
+    def inherit():
+        words = list_data_settings(earlier.path, None, {})
+        return list_exceptions(compose(plugins.registry(), "cnn", None, words))
+
+    assert inherit() == [False, False, False]
+    (earlier / earlier.RECORD).write_text(json.dumps({"origins": {"split.keep_ids": "command line"}}))
+    assert inherit() == [False, True, False]
+
+
+@pytest.mark.slow
+def test_a_run_on_a_published_split_is_scored_elsewhere_on_new_patients_only(tmp_path):
+    data = write_hospital(tmp_path / "north", range(8))
+    run = medvid.train("cnn", data, [*QUICK, "split.keep_shared=true"], out=tmp_path / "run")
+    learnt = min(list_numbers(run.splits["train"]))
+    scored = medvid.evaluate(run, write_hospital(tmp_path / "south", [learnt, 20, 21, 22]), ["evaluate.overlays=0"])
+    assert list_numbers(row["case_id"] for row in scored.table()) == {20, 21, 22}

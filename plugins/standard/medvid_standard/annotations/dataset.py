@@ -94,7 +94,7 @@ class AnnotationsConfig(TagConfig):
 
     OF_FOLDER = frozenset(
         ("annotations", "classes", "labels", "unmarked", "mask_nonzero", "mask_empty", "mask_first_frame", "stills")
-    ) | {"timeline_fps", "accept_guesses"}
+    ) | {"timeline_fps"}
 
 
 class Outlines(str):

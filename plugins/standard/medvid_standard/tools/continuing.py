@@ -79,7 +79,7 @@ def as_begun(directory: Path, plugins: Registry, words: Sequence[str]) -> Resolv
     file = directory / StoredRun.CONFIG
     written = read_config_file(file)
     newer = {key: value for key, value in read_settings(directory).items() if key not in written}
-    return compose(plugins, overrides=[*_words(newer), *words], config_file=file)
+    return compose(plugins, overrides=[*_words(newer), *words], config_file=file, is_resumed=True)
 
 
 def places(composed: ResolvedConfig) -> list[str]:

@@ -178,15 +178,15 @@ def _plans(
     untyped = {key: "default" for key in defaults if key.startswith(("dataset.", "split."))}
     for row in rows:
         with_words = functools.partial(compose, plugins, row.model, weights=row.settled.listed, plan=row.settled.plan)
-        info = check_data(with_words(overrides=[*row.settings, *shared]), plugins)
-        check_model(info)
-        predicted[row.name] = info.outputs
         asked = {
             runs_of(out, row.name) / f"seed{seed}": with_words(overrides=[*row.settings, *shared, f"seed={seed}"])
             for seed in range(start, start + seeds)
         }
         asked = {place: replace(each, origins={**each.origins, **untyped}) for place, each in asked.items()}
         plans[row.name] = continued(asked, plugins, say)
+        info = check_data(next(iter(plans[row.name].values())), plugins)
+        check_model(info)
+        predicted[row.name] = info.outputs
         for directory, plan in plans[row.name].items():
             check_settings(directory, plan, PLACES, row.settled.begun_from())
             if has_moved(directory, plan):

@@ -57,7 +57,7 @@ class MaskConfig:
 
     OF_FOLDER = frozenset(
         ("classes", "mask_values", "mask_nonzero", "mask_ignore", "mask_sparse", "mask_empty", "mask_first_frame")
-    ) | {"accept_guesses"}
+    )
 
 
 @dataclass(frozen=True)

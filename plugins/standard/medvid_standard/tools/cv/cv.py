@@ -147,11 +147,13 @@ def cross_validate(
     with reserved(create_accelerator(), out or usual_folder(first.model.name, first.dataset.name)) as folder:
         for begun in StoredRun.find(folder):
             begun.require_resumable()
-            first.config.split.keep_ids = read_config_file(begun / StoredRun.CONFIG).get("split.keep_ids", False)
+            stored = read_config_file(begun / StoredRun.CONFIG)  # the folds name the cases as they were then read
+            first.config.split.keep_ids = stored.get("split.keep_ids", False)
             dataset = first.config.dataset
-            if getattr(dataset.config, "stills", False) is None:  # the folds name the cases as they were then read
-                stills = read_config_file(begun / StoredRun.CONFIG).get("dataset.stills")
-                dataset.config = dataclasses.replace(dataset.config, stills=stills)
+            if getattr(dataset.config, "stills", False) is None:
+                dataset.config = dataclasses.replace(dataset.config, stills=stored.get("dataset.stills"))
+            if stored.get("dataset.accept_guesses") and hasattr(dataset.config, "accept_guesses"):
+                dataset.config = dataclasses.replace(dataset.config, accept_guesses=True)
         divided = agree_on_folds(folder, first, options.folds, plugins, progress)
         folds = divided.folds
         used = range(len(folds.test) if options.max_folds is None else min(options.max_folds, len(folds.test)))
