@@ -122,17 +122,18 @@ def _make_card(folder: Path, row: Mapping[str, str], caution: str, plays: bool, 
     overlay = _show_overlay(folder, row["case_id"], plays and not is_still) if has_overlay else ""
     numbers = _list_numbers(row, shows_areas=not row.get("lesion_count") or (folder / "areas.svg").is_file())
     stored = read_values(folder)
-    values = [(value.title, value.describe()) for value in stored]
+    findings = row.get("findings") or ""  # they give each reason once, with all values that it withholds
+    values = [(each.title, each.describe()) for each in stored if not each.withheld or each.withheld not in findings]
     doubts = " ".join(dict.fromkeys(value.caution for value in stored if value.caution))
     origin = [("Adapted", row.get("adapted")), ("Model", row["model"] if names_model else "")]
     words = [
         tag("h3", esc(row["case_id"])),
-        tag("p", esc(row["findings"]), class_="answer") if row.get("lesion_count") else "",
+        tag("p", esc(findings), class_="answer") if row.get("lesion_count") else "",
         caution and tag("p", esc(caution), class_="bad"),
         facts([*values, *numbers, *measured, *origin]),
         doubts and tag("p", esc(doubts), class_="bad"),
         tag("p", tag("strong", esc(row["caveats"]))) if row.get("caveats") else "",
-        tag("p", esc(row["findings"])) if row.get("findings") and not row.get("lesion_count") else "",
+        tag("p", esc(findings)) if findings and not row.get("lesion_count") else "",
         playback,
         _show_legend(folder) if playback and not overlay else "",
         assessment,

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from medvid_core import Value
+from medvid_core import Measurements, Value
 from medvid_standard.report._assessment import write_values
 from medvid_standard.report._gallery import write_gallery
 
@@ -53,3 +53,11 @@ def test_doubt_shows_in_the_table_and_no_cautioned_case_counts_as_without(page, 
     assert list_cases("2 cases without a further caution") == ["sound", "cut"]
     lines.get_by_role("link", name="shaky").click()
     assert "The masks are doubtful." in page.locator(":target").inner_text()
+
+
+def test_a_reason_that_withholds_several_values_is_said_once(tmp_path):
+    values = [Value(name, title=name, withheld="the steps are merged") for name in ("Cadence", "Step time")]
+    write_values([*values, Value("lean", 4, title="Lean")], tmp_path)
+    row = {"case_id": "a", "folder": ".", "findings": " ".join(Measurements(values).sentences)}
+    html = write_gallery(tmp_path, [row], [], {}).read_text("utf-8")
+    assert [html.count(words) for words in ("steps are merged", "Cadence", "Step time", "Lean")] == [1, 1, 1, 1]
