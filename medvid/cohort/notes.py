@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from medvid_core.data.cases import Case
-from medvid_core.errors import counted, few
+from medvid_core.errors import DataError, counted, few
 
 
 class Remark(str):
@@ -27,6 +27,14 @@ class Guess(str):
     """
 
     __slots__ = ()
+
+
+def refuse_guesses(notes: Iterable[str], settings: object) -> None:
+    """Raise a DataError if any note is a `Guess`, unless the data set's ``settings`` accept these."""
+    guesses = [note for note in notes if isinstance(note, Guess)]
+    if guesses and not getattr(settings, "accept_guesses", True):
+        causes = "; ".join(guesses)
+        raise DataError(f"The data are ambiguous: {causes}. To read them as guessed, set dataset.accept_guesses=true.")
 
 
 def case_notes(cases: Iterable[Case]) -> list[str]:

@@ -42,10 +42,12 @@ def checked(
     if codes := _codes(kept.values()):
         rows = [row for row, value in kept.items() if value in codes]
         text = f"{_shown(kept, rows)} far from all other values: if that means unknown, empty these cells"
-        may_be_measured = all(-10 < code < 0 for code in codes) and codes != {-1}
-        column.note(text if may_be_measured else Guess(text))
+        column.note(text if _may_be_measured(codes, set(kept.values()) - codes) else Guess(text))
     elif known is None and (rows := _fractions(kept)):
-        column.note(Guess(f"{_shown(kept, rows)} may be fractions among percentages: use one unit in the whole column"))
+        text = f"{_shown(kept, rows)} may be fractions among percentages: use one unit in the whole column"
+        percentages = [value for value in kept.values() if value >= 1]
+        is_skewed = max(percentages) > _NARROW * min(percentages)  # as volumes are, of which some are tiny
+        column.note(text if is_skewed else Guess(text))
     elif known is None and (rows := _strays(kept)):
         column.note(f"{_shown(kept, rows)} far from all other values: check these cells for their unit and sign")
     elif known is None and (rows := _slips(kept)):
@@ -113,6 +115,13 @@ def _codes(values: Iterable[float]) -> set[float]:
     low, high = min(others), max(others)
     reach = max(3 * (high - low), abs(low), abs(high))
     return {code for code in codes if not low - reach <= code <= high + reach or (code < 0 <= low and high >= 10)}
+
+
+def _may_be_measured(codes: set[float], others: set[float]) -> bool:
+    """Whether codes are as likely to be real: small losses, or 99 among other numbers of two digits."""
+    if all(-10 < code < 0 for code in codes):
+        return codes != {-1}
+    return all(0 < code < 100 for code in codes) and max(others) >= 10
 
 
 def _strays(values: Mapping[int, float]) -> list[int]:

@@ -220,10 +220,9 @@ def _text_lines(path: Path, text: str, wanted: Mapping[str, Sequence[str]], note
 
 
 def _swallows_rows(cells: Sequence[str], separator: str) -> bool:
-    """Whether a cell holds what looks like whole rows, as between two ditto marks."""
-    return any(
-        ("\n" in cell or cell.endswith(separator)) and cell.count(separator) >= max(1, len(cells) - 1) for cell in cells
-    )
+    """Whether a cell holds what looks like whole rows, as between two ditto marks. Commas of prose do not count."""
+    suspects = (cell for cell in cells if "\n" in cell or cell.endswith(separator))
+    return any(cell.count(separator) - cell.count(f"{separator} ") >= max(1, len(cells) - 1) for cell in suspects)
 
 
 def _separator(path: Path, text: str, wanted: Mapping[str, Sequence[str]]) -> str:
@@ -256,7 +255,8 @@ def _best_sheet(path: Path, data: bytes, wanted: Mapping[str, Sequence[str]], no
     if sheet.hidden:
         notes.append(Remark(f"{path.name}: hidden or filtered rows are read too: {rows_named(sheet.hidden)}"))
     if sheet.struck:
-        notes.append(Guess(f"{path.name}: cells that are struck out are read too: {rows_named(sheet.struck)}"))
+        cause = f"{path.name}: cells that are struck out are read too: {rows_named(sheet.struck)}"
+        notes.append(Guess(f"{cause}. Delete what is not meant"))
     return sheet.lines
 
 

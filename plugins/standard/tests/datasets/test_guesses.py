@@ -10,11 +10,13 @@ import yaml
 from PIL import Image
 
 import medvid
-from medvid.cohort import NewData, Remark, index_data
+from medvid.cohort import NewData, index_data
+from medvid.cohort.index import open_data
 from medvid.settings import compose
 from medvid_core import OutputSpec, plugins
 from medvid_core.data import read_masks
 from medvid_core.errors import DataError
+from medvid_standard.annotated import AnnotatedFolder
 
 RANDOM = np.random.default_rng(0)
 SIDE = 32
@@ -179,13 +181,56 @@ def test_a_pattern_in_a_manifest_may_not_catch_the_mask_of_another_row(tmp_path)
         medvid.open_dataset(tmp_path)
 
 
-def test_a_second_mask_with_a_bare_number_is_a_doubt(tmp_path):
+def test_a_second_mask_with_a_bare_number_needs_a_clear_name(tmp_path):
     write_picture(tmp_path / "images/a.png")
     write_mask(tmp_path / "masks/a.png")
     write_mask(tmp_path / "masks/a_2.png", 2)
-    (note,) = medvid.open_dataset(tmp_path).notes
-    assert "of a removed picture" in note
-    assert not isinstance(note, Remark)
+    with pytest.raises(DataError, match=r"of a removed picture.*a_2\.png.*NAME_mask_2"):
+        medvid.open_dataset(tmp_path)
+    (tmp_path / "masks/a_2.png").rename(tmp_path / "masks/a_mask_2.png")
+    assert list_rows(medvid.open_dataset(tmp_path).cases[0]) == {0: [1, 2]}
+
+
+@pytest.mark.parametrize(("drawn", "is_clear"), [((1, 6), False), ((2, 3), True)])
+def test_empty_masks_around_single_frames_need_their_meaning(tmp_path, drawn, is_clear):
+    for row, name in enumerate("abcdef"):
+        write_video(tmp_path / f"{name}.mkv", 8)
+        for frame in range(8):
+            write_mask(tmp_path / f"{name}_mask/{frame}.png", row, values=(255 * (frame in drawn),))
+
+    def count_labelled(*settings):
+        data = open_data(compose(plugins.registry(), "unet", str(tmp_path), ["preset=tiny", *settings]))
+        return {case.mask_count for case in data.index.cases}
+
+    if is_clear:
+        assert count_labelled() == {8}
+    else:
+        with pytest.raises(DataError, match=r"36 of 48 masks are empty.*mask_sparse=true.*mask_empty=absent"):
+            count_labelled()
+    assert count_labelled("dataset.mask_sparse=true") == {2}
+    assert count_labelled("dataset.mask_empty=absent") == {8}
+
+
+def test_annotate_starts_from_no_guess_but_goes_on_with_its_own_folder(tmp_path):
+    (data := tmp_path / "data").mkdir()
+    write_numbered(data, (3, 8))
+    folder = AnnotatedFolder(tmp_path / "out", data, settings=["dataset.mask_sparse=true"])
+    with pytest.raises(DataError, match="from 0 or from 1"):
+        folder.list_source()
+    folder.videos["a"] = {"case_id": "a", "recording": ""}
+    assert folder.list_source().cases[0].labelled == (3, 8)
+
+
+@pytest.mark.parametrize("mask", ["frame_{}", "mask_{}"])
+@pytest.mark.parametrize(("frames", "drawn"), [((0, 7, 30, 31), (0, 7, 30, 31)), (range(1, 9), (1, 2, 3))])
+def test_masks_that_have_the_numbers_of_their_pictures_are_no_guess(tmp_path, mask, frames, drawn):
+    for number in frames:
+        write_picture(tmp_path / f"a/frame_{number}.png")
+    for row, number in enumerate(drawn, 1):
+        write_mask(tmp_path / f"masks/{mask.format(number)}.png", row)
+    (tmp_path / "manifest.csv").write_text("file,mask\na,masks\n")
+    (case,) = medvid.open_dataset(tmp_path, mask_sparse=True).cases
+    assert list_rows(case) == {frame: [frame + 1] for frame in range(len(drawn))}
 
 
 def test_a_row_that_is_struck_out_is_not_learnt_from_unasked(tmp_path):
@@ -245,3 +290,43 @@ def test_a_table_with_a_doubtful_row_is_read_once_that_is_gone(tmp_path, columns
         medvid.open_dataset(tmp_path, targets=["score"])
     (tmp_path / "manifest.csv").write_text("\n".join(rows[:-1]))
     assert len(medvid.open_dataset(tmp_path, targets=["score"]).cases) == 3
+
+
+def open_table(root, columns, cells):
+    """Open a manifest with a video of 4 s for each row of cells."""
+    for number in range(len(cells)):
+        write_video(root / f"{number}.mkv", 20, fps=5)
+    rows = [f"{number}.mkv,{cell}" for number, cell in enumerate(cells)]
+    (root / "manifest.csv").write_text("\n".join([f"file,{columns}", *rows]))
+    return medvid.open_dataset(root, **({"targets": ["score"]} if "score" in columns else {}))
+
+
+@pytest.mark.parametrize(
+    ("columns", "ambiguous", "cause", "clear"),
+    [
+        ("score", ["0", "2", "4", "99"], "99 in row 5 far from", ["5", "12", "20", "99"]),
+        ("score", ["30", "45", "61", "-1"], "-1 in row 5 far from", ["-3", "0", "12", "-1"]),
+        ("score", ["41", "52", "47", "0.4"], "fractions among", ["7", "22", "60", "0.4"]),
+        ("score,comment", ["41,", "52,5", "47,", "44,"], "decimal comma", ["41,", "52.5,", "47,", "44,"]),
+        ("score,site", ["41,x", '52,"', '47,"', "44,y"], "quotation marks", ["41,x", '52,"x, y,\nand z, too"', "47,x"]),
+        ("score,fps", ["41,0.2", "52,0.2"], "give frames per second", ["41,5", "52,5"]),
+        ("frame_labels", ["0-1:rest 2-3:walk"], "write them as 4s-9s", ["0s-2s:rest 2s-4s:walk"]),
+    ],
+)
+def test_a_table_is_refused_only_if_it_is_ambiguous(tmp_path, columns, ambiguous, cause, clear):
+    with pytest.raises(DataError, match=f"ambiguous.*{cause}"):
+        open_table(tmp_path, columns, ambiguous)
+    assert len(open_table(tmp_path, columns, clear).cases) == len(clear)
+
+
+def test_points_in_a_corner_are_no_percent_if_others_lie_beyond(tmp_path):
+    def count_cases(*places):
+        for number, place in enumerate(places):
+            Image.fromarray(RANDOM.integers(20, 200, (320, 320), np.uint8)).save(tmp_path / f"{number}.png")
+            (tmp_path / f"{number}.csv").write_text(f"frame,name,x,y\n0,tip,{place},{place}\n")
+        (tmp_path / "manifest.csv").write_text("file,points\n0.png,0.csv\n1.png,1.csv\n")
+        return len(medvid.open_dataset(tmp_path).cases)
+
+    with pytest.raises(DataError, match="must be pixels"):
+        count_cases(40, 70)
+    assert count_cases(40, 250) == 2

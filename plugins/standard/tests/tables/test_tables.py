@@ -268,7 +268,8 @@ def test_workbooks_of_other_programs(changes):
 
 def test_struck_and_damaged_workbooks():
     path = workbook([["file"], ["a"]], lambda sheet: setattr(sheet["A2"], "font", openpyxl.styles.Font(strike=True)))
-    assert open_table(path).notes == ["manifest.xlsx: cells that are struck out are read too: row 2"]
+    (note,) = open_table(path).notes
+    assert note == "manifest.xlsx: cells that are struck out are read too: row 2. Delete what is not meant"
     with pytest.raises(DataError, match="is damaged"):
         open_table(edited(path, ("</sheetData>", "")))
 

@@ -22,6 +22,7 @@ from medvid_standard.datasets._manifest.manifest_rows import SPLITS, manifests_i
 from medvid_standard.datasets._masks.joined_masks import join_masks
 from medvid_standard.datasets._masks.mask_names import (
     describe_foreign_masks,
+    describe_spare_masks,
     find_owners,
     find_owners_by_number,
     find_suffix,
@@ -80,7 +81,8 @@ def index(root: Path | None, config: VideosConfig) -> Index:
         )
     suffixes = {find_suffix(path, mask) for path, own in masks.items() for mask in own}
     settled, cases, skipped, notes = plan(config), [], dict[str, str](), list[str]()
-    notes += describe_foreign_masks([path for folder in folders for path in (*folder.pictures, *folder.videos)], masks)
+    pictures = [path for folder in folders for path in (*folder.pictures, *folder.videos)]
+    notes += describe_foreign_masks(pictures, masks) or describe_spare_masks(masks)
     has_organs = any(map(names_organ, settled.classes))  # healthy people have them too
     healthy = Remark(_HEALTHY) if any(map(names_lesion, settled.classes)) else f"{_HEALTHY}. {_IF_ORGAN}"
     for case, media in _list_cases(root, folders, config, skipped, notes):

@@ -114,7 +114,8 @@ class PointColumn:
         if marks := column.of_row(number, case.frames, clip, table).get(self.output.name):
             size = image_size(case.streams["video"])
             if may_be_percent(file.places.values(), file.size or size, alone=self.largest > 100):
-                notes.append(Guess("no point has an x or y above 100: they must be pixels, not percent of the picture"))
+                text = "no point has an x or y above 100: they must be pixels, not percent of the picture"
+                notes.append(text if self.largest > 100 else Guess(text))  # one video's points may lie in a corner
             marks = keep_in_picture(_resized(marks, file.size or size, size, where, notes), size, where, notes)
         return replace(case, points={self.output.name: marks} if marks else {}, notes=(*case.notes, *notes))
 

@@ -113,7 +113,8 @@ def _spans(column: TableColumn) -> dict[int, float]:
             "years are known, call the column 'visit_time (years)'; if they are days, 'visit_time (days)'."
         )
     if not unit and {-99, -999, -9999, 9999, 99999} & set(values.values()):
-        column.note(Guess("a code such as -99 or 9999 is taken for days: empty the cell if the time is unknown"))
+        remedy = "empty the cell if the time is unknown, or else call the column 'visit_time (days)'"
+        column.note(Guess(f"a code such as -99 or 9999 is taken for days: {remedy}"))
     return {row: value * _SECONDS[unit or "days"] for row, value in values.items()}
 
 

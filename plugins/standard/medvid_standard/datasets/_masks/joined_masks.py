@@ -11,13 +11,12 @@ import numpy as np
 from medvid.cohort import NewData, Remark
 from medvid_core.arrays import Array
 from medvid_core.data import UNLABELLED, Case, Source, image_size, read_masks
-from medvid_standard.datasets._masks.mask_names import find_suffix, has_mask_word, split_words
+from medvid_standard.datasets._masks.mask_names import find_suffix, split_words
 from medvid_standard.datasets._masks.masks import MaskPlan
 from medvid_standard.formats.placed_masks import Stack
 
 READER = f"{__name__}:read_mask_union"
 _JOINED = Remark("several mask files of one picture are joined: if they are versions of one outline, keep only one")
-_UNMARKED = "several mask files of one picture are joined: remove any that is a second version, or of a removed picture"
 
 
 @dataclass(frozen=True)
@@ -47,8 +46,7 @@ def join_masks(case: Case, masks: Sequence[Sequence[Path]], plan: MaskPlan, all_
         note = f"the masks called {' and '.join(kinds)} are joined: name those that are classes in dataset.classes"
         case = replace(case, notes=(*case.notes, note))
     if len({(frame, suffixes[path]) for path, frame in frames.items()}) < len(frames):
-        are_marked = all(suffix or has_mask_word(path.stem) for path, suffix in suffixes.items())
-        case = replace(case, notes=(*case.notes, _JOINED if are_marked else _UNMARKED))
+        case = replace(case, notes=(*case.notes, _JOINED))
     if not are_named and max(map(len, masks), default=0) == 1:
         source = plan.source("frames", tuple(str(own[0]) if own else "" for own in masks))
     else:

@@ -79,6 +79,22 @@ def describe_foreign_masks(pictures: Sequence[Path], masks: Mapping[Path, Iterab
     return [Guess(text)] if foreign else []
 
 
+def describe_spare_masks(masks: Mapping[Path, Sequence[Path]]) -> list[str]:
+    """Return a guess for a mask such as ``a_2`` beside ``a``: it may show a second lesion, or a removed picture's."""
+    spare = []
+    for picture, own in masks.items():
+        words = strip_roles(stem(picture))
+        bare = [mask for mask in own if not has_mask_word(stem(mask)) and not find_suffix(picture, mask)]
+        numbered = [mask for mask in bare if strip_roles(stem(mask)) != words]
+        if len(numbered) < len(bare):
+            spare += [mask.name for mask in numbered]
+    text = (
+        f"masks with a further number may be of a removed picture, and would be joined to another: {few(spare, 3)}. "
+        "Remove them, or call a further mask of NAME.png NAME_mask_2.png"
+    )
+    return [Guess(text)] if spare else []
+
+
 def _list_starts(name: str) -> list[str]:
     """Return a name, and what precedes each of its separators, the longest first."""
     return [name[: gap.start()] for gap in re.finditer(r"[-_. ]|$", name)][::-1]
