@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 from collections.abc import Mapping, Sequence
-from statistics import fmean, mean
+from statistics import fmean, geometric_mean, mean
 
 from torch import nn
 
@@ -47,7 +47,8 @@ class Ensemble(nn.ModuleList):
                 alarms[name]["false_alarms_per_hour"] = sum(rule["false_alarms_per_hour"] for rule in rules)
                 alarms[name]["is_armed"] = all(rule.get("is_armed", True) for rule in rules)
         lesions = _average_lesions([each.lesions for each in (first, *others)])
-        first = dataclasses.replace(first, alarms=alarms, alarm_curves={}, lesions=lesions)
+        class_weights = _average_class_weights([each.class_weights for each in (first, *others)])
+        first = dataclasses.replace(first, alarms=alarms, alarm_curves={}, lesions=lesions, class_weights=class_weights)
         if any(each.depends_on_position for each in others):
             first = dataclasses.replace(first, depends_on_position=True)
         for other in others:
@@ -83,6 +84,15 @@ def _average_lesions(fits: Sequence[Mapping[str, float]]) -> dict[str, float]:
     """Return `ModelInfo.lesions`. If each model's probability passes its own threshold, their mean passes the mean."""
     values = {key: [fit.get(key, 0.0) for fit in fits] for each in fits for key in each}
     return {key: max(own) if key == "had_empty_frames" else mean(own) for key, own in values.items()}
+
+
+def _average_class_weights(fits: Sequence[Mapping[str, tuple[float, ...]]]) -> dict[str, tuple[float, ...]]:
+    """Return `ModelInfo.class_weights`. Each fold has its own, and a model without any has weights of 1."""
+    ones = {name: (1.0,) * len(weights) for fit in fits for name, weights in fit.items()}
+    return {
+        name: tuple(map(geometric_mean, zip(*(fit.get(name, ones[name]) for fit in fits), strict=False)))
+        for name in ones
+    }
 
 
 def _filled(entries: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:

@@ -86,6 +86,12 @@ def test_folds_give_a_constant_only_if_all_do():
     assert list(Withheld.for_model(Ensemble(folds))) == ["size/a"]
 
 
+def test_folds_are_corrected_for_their_mean_class_weights():
+    output = OutputSpec(name="x", task="classification", classes=("a", "b"))
+    folds = [describe(made.Known(output), class_weights=weights) for weights in ({}, {"x": (1.0, 9.0)})]
+    assert Ensemble(folds).medvid.class_weights["x"] == pytest.approx((1, 3))
+
+
 def test_a_study_hides_the_constant_of_its_videos_too(tmp_path):
     model = describe(made.Known(made.EF, ef=[55.0]), shrinkage={"ef": {"shares": [0]}})
     for number in (1, 2):
