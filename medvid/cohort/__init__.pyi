@@ -8,7 +8,6 @@ from .changes import CaseFiles as CaseFiles
 from .concealing import conceal_id as conceal_id
 from .concealing import conceal_ids as conceal_ids
 from .contents import Content as Content
-from .contents import list_optional_classes as list_optional_classes
 from .contents import read_in_parallel as read_in_parallel
 from .contents import stat_file as stat_file
 from .contents import warn_of_empty_masks as warn_of_empty_masks

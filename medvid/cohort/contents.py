@@ -88,6 +88,11 @@ class Content:
         return MaskScanner(cases, outputs).scan()
 
     @staticmethod
+    def list_optional_classes(outputs: Sequence[OutputSpec]) -> frozenset[str]:
+        """Return the classes that may be missing from the training cases; see `medvid_core.tasks.Task.optional`."""
+        return frozenset(f"{output.name}: {name}" for output in outputs for name in task_of(output).optional)
+
+    @staticmethod
     def is_scribbled(mask: Array) -> bool:
         """Whether some pixels of a mask are labelled, but only a few."""
         return bool(0 < np.mean(mask != UNLABELLED) < _SCRIBBLED_SHARE)
@@ -323,8 +328,3 @@ def _find_classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) 
         )
 
     return map(named, *(map(tuple, map(task.classes_in, cases, itertools.repeat(output))) for output, task in asked))
-
-
-def list_optional_classes(outputs: Sequence[OutputSpec]) -> frozenset[str]:
-    """Return the classes that may be missing from the training cases; see `medvid_core.tasks.Task.optional`."""
-    return frozenset(f"{output.name}: {name}" for output in outputs for name in task_of(output).optional)

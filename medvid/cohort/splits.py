@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from medvid.cohort._lineage import Lineage, find_earlier_test
-from medvid.cohort.contents import MOST_MASKS, Content, list_optional_classes
+from medvid.cohort.contents import MOST_MASKS, Content
 from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
 from medvid.cohort.strata import Cohort, groups_of, kinship, separate_patients
@@ -303,7 +303,9 @@ def describe_missing_classes(
     held = {part: _find_patients_by_class(cases, contents) for part, cases in splits.items()}
     some = any(content.annotated > MOST_MASKS for content in contents.values())
     seen = f" in the {MOST_MASKS} masks of each video that were looked at" if some else ""
-    names, exempt, found = list_classes(outputs), list_optional_classes(outputs), []
+    names = list_classes(outputs)
+    exempt = Content.list_optional_classes(outputs)
+    found = []
     for part, advice in _ADVICE.items():
         lacked = [name for name in names if name not in held[part] and not (part == "train" and name in exempt)]
         if not splits[part] or not lacked:

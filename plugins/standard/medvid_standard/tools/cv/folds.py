@@ -17,7 +17,6 @@ from medvid.cohort import (
     fingerprint,
     fixes_parts,
     index_data,
-    list_optional_classes,
     plan_preparation,
     prepare_index,
     write_paths,
@@ -141,7 +140,7 @@ def _divided(
         learnt = PlanAndWeights(composed.weights_file).find_learnt(index.cases, config.data_root, count)
         folds = make_folds(folded, outputs, known, count, config.split, held_out, left_out, by_model, learnt)
         _write(path, folds)  # even if they are refused: then they can be edited
-    check_classes(folds, contents, str(source), list_optional_classes(outputs))
+    check_classes(folds, contents, str(source), Content.list_optional_classes(outputs))
     if source != path:
         _write(path, folds)
     unusable = [case for case in index.cases if case.case_id not in contents]
