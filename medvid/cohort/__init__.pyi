@@ -32,7 +32,6 @@ from .notes import Guess as Guess
 from .notes import Remark as Remark
 from .notes import UnlabelledRemark as UnlabelledRemark
 from .notes import case_notes as case_notes
-from .notes import refuse_guesses as refuse_guesses
 from .preparation import PreparedCases as PreparedCases
 from .preparation import plan_preparation as plan_preparation
 from .preparation import prepare_index as prepare_index

@@ -23,7 +23,7 @@ from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.identity import identify, is_keyed
 from medvid.cohort.known_files import load_facts, remembering_files, store_facts
-from medvid.cohort.notes import case_notes, refuse_guesses
+from medvid.cohort.notes import Guess, case_notes
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.reuse import reused
 from medvid.cohort.splits import (
@@ -93,7 +93,7 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
     index = replace(index, notes=(*index.notes, *case_notes(index.cases)))
     new = NewData.get_current()
     if new is None or new.outputs:  # videos that are only predicted on need no labels
-        refuse_guesses(index.notes, settings)
+        Guess.refuse_any(index.notes, settings)
     if unlabelled and spec.unlabelled:
         return _identify_with_unlabelled(index, all_videos=resolve(spec.unlabelled)(root, settings))
     return identify(index)
@@ -206,7 +206,7 @@ def open_data(
         notes += mask_notes(usable, drawn_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
         notes += warn_of_partial_classes(index.cases, contents, outputs, config.train.partial_classes)
-        refuse_guesses(notes, config.dataset.config)
+        Guess.refuse_any(notes, config.dataset.config)
     else:
         splits = {part: list(map(drop_masks, cases)) for part, cases in splits.items()}
 

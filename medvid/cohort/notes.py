@@ -28,13 +28,14 @@ class Guess(str):
 
     __slots__ = ()
 
-
-def refuse_guesses(notes: Iterable[str], settings: object) -> None:
-    """Raise a DataError if any note is a `Guess`, unless the data set's ``settings`` accept these."""
-    guesses = [note for note in notes if isinstance(note, Guess)]
-    if guesses and not getattr(settings, "accept_guesses", True):
-        causes = "; ".join(guesses)
-        raise DataError(f"The data are ambiguous: {causes}. To read them as guessed, set dataset.accept_guesses=true.")
+    @staticmethod
+    def refuse_any(notes: Iterable[str], settings: object) -> None:
+        """Raise a DataError if any note is a guess, unless the data set's ``settings`` accept these."""
+        causes = "; ".join(note for note in notes if isinstance(note, Guess))
+        if causes and not getattr(settings, "accept_guesses", True):
+            raise DataError(
+                f"The data are ambiguous: {causes}. To read them as guessed, set dataset.accept_guesses=true."
+            )
 
 
 def case_notes(cases: Iterable[Case]) -> list[str]:

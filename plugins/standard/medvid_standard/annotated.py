@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from medvid.cohort import NewData, UnlabelledRemark, case_notes, refuse_guesses
+from medvid.cohort import NewData, UnlabelledRemark, case_notes, Guess
 from medvid.settings import compose_data, datasets_for
 from medvid.system import safe_names
 from medvid_core.data import UNLABELLED, Case, Index, Source, read_masks
@@ -175,7 +175,7 @@ class AnnotatedFolder:
             if every is None or NOTHING_TO_LEARN not in str(error):
                 raise
             return every
-        self._refuse_guesses([*index.notes, *case_notes(index.cases)], config)
+        self._Guess.refuse_any([*index.notes, *case_notes(index.cases)], config)
         if every is None:
             if not any(isinstance(reason, UnlabelledRemark) for reason in index.skipped.values()):
                 return index
@@ -198,13 +198,13 @@ class AnnotatedFolder:
         if spec.name != "annotations":
             return None
         videos = dataset.chosen_videos(self.source, config, skipped)
-        self._refuse_guesses(case_notes(video.case for video in videos), config)
+        self._Guess.refuse_any(case_notes(video.case for video in videos), config)
         return videos
 
-    def _refuse_guesses(self, notes: Sequence[str], config: object) -> None:
+    def _Guess.refuse_any(self, notes: Sequence[str], config: object) -> None:
         """Refuse an ambiguous source, unless this folder already holds masks of it."""
         if not self.videos:
-            refuse_guesses(notes, config)
+            Guess.refuse_any(notes, config)
 
     def read_prompts(self, cases: Sequence[Case]) -> dict[str, tuple[Prompt, ...]]:
         """Return the prompts of each case that has any; classes that only they name are added.

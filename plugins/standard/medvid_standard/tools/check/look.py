@@ -9,13 +9,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.cohort import (
+    Guess,
     Remark,
     UnlabelledRemark,
     case_notes,
     find_loose_videos,
     index_dataset,
     read_in_parallel,
-    refuse_guesses,
     try_splitting,
     warn_of_empty_masks,
 )
@@ -108,7 +108,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     notes = [*doubts, *(note for note in index.notes if isinstance(note, Remark)), *_on_privacy(seen)]
     notes += ["at most three frames of each video were checked"] if quick else []
     try:
-        refuse_guesses(doubts, config)
+        Guess.refuse_any(doubts, config)
         notes += _remarks(index, usable, quick)
     except DataError as error:
         problems.append(str(error))
