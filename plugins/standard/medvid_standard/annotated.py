@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from medvid.cohort import NewData, UnlabelledRemark, case_notes, Guess
+from medvid.cohort import Guess, NewData, UnlabelledRemark, case_notes
 from medvid.settings import compose_data, datasets_for
 from medvid.system import safe_names
 from medvid_core.data import UNLABELLED, Case, Index, Source, read_masks
@@ -175,7 +175,7 @@ class AnnotatedFolder:
             if every is None or NOTHING_TO_LEARN not in str(error):
                 raise
             return every
-        self._Guess.refuse_any([*index.notes, *case_notes(index.cases)], config)
+        self._refuse_guesses([*index.notes, *case_notes(index.cases)], config)
         if every is None:
             if not any(isinstance(reason, UnlabelledRemark) for reason in index.skipped.values()):
                 return index
@@ -198,10 +198,10 @@ class AnnotatedFolder:
         if spec.name != "annotations":
             return None
         videos = dataset.chosen_videos(self.source, config, skipped)
-        self._Guess.refuse_any(case_notes(video.case for video in videos), config)
+        self._refuse_guesses(case_notes(video.case for video in videos), config)
         return videos
 
-    def _Guess.refuse_any(self, notes: Sequence[str], config: object) -> None:
+    def _refuse_guesses(self, notes: Sequence[str], config: object) -> None:
         """Refuse an ambiguous source, unless this folder already holds masks of it."""
         if not self.videos:
             Guess.refuse_any(notes, config)
