@@ -15,7 +15,7 @@ import numpy as np
 from measuring import table
 from PIL import Image, ImageDraw, ImageFont
 
-from medvid.media import black_out, find_text
+from medvid.media import Text
 from medvid_core.arrays import Array, Bools
 from medvid_core.data import read_images
 from medvid_standard.datasets.media import locate
@@ -41,8 +41,8 @@ STYLES = (
 
 def find_hidden(video: Array) -> Bools:
     """Return the pixels that are blacked out in all frames [T,H,W,3]."""
-    lines = find_text(list(video))
-    return np.all([black_out(np.maximum(frame, 1), lines) == 0 for frame in video], axis=(0, 3))
+    text = Text.find(list(video))
+    return np.all([text.black_out(np.maximum(frame, 1)) == 0 for frame in video], axis=(0, 3))
 
 
 def read_samples(path: Path) -> Array:

@@ -39,7 +39,6 @@ from .preparation import streams_at_hand as streams_at_hand
 from .pseudonyms import KEY_FILE as KEY_FILE
 from .pseudonyms import is_pseudonym as is_pseudonym
 from .pseudonyms import key_fingerprint as key_fingerprint
-from .pseudonyms import other_key as other_key
 from .pseudonyms import pseudonym as pseudonym
 from .pseudonyms import write_paths as write_paths
 from .splits import fixes_parts as fixes_parts

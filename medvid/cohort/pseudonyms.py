@@ -74,16 +74,6 @@ def key_fingerprint() -> str:
         return ""
 
 
-def other_key(one: str | None, other: str | None) -> str:
-    """Return a sentence for an error about different data if the fingerprints of two keys differ; else nothing."""
-    if one == other:
-        return ""
-    return (
-        f" The pseudonym keys differ too ({one or 'none'} and {other or 'none'}): if cases are named by pseudonyms, "
-        f"use one manifest or one key ({KEY_FILE})."
-    )
-
-
 def key_file() -> Path:
     """Return where the key is kept.
 

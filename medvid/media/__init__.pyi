@@ -5,12 +5,7 @@ from .containers import decoder_limits as decoder_limits
 from .containers import live_stream as live_stream
 from .containers import stream_of as stream_of
 from .fan import fan_box as fan_box
-from .morphology import dilation as dilation
-from .morphology import erosion as erosion
-from .morphology import gradient as gradient
-from .morphology import maximum as maximum
+from .marks import Marks as Marks
 from .text import Text as Text
-from .text import black_out as black_out
-from .text import find_text as find_text
 from .text import hide_text as hide_text
 from .text import read_shown as read_shown

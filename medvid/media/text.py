@@ -46,7 +46,7 @@ _ALIKE = 0.4
 
 
 @dataclass(frozen=True, eq=False)
-class Text:
+class _Line:
     """A line of text in a video.
 
     Attributes:
@@ -65,9 +65,35 @@ class Text:
         return bool(np.vdot(self.look, patch) >= _ALIKE * np.vdot(self.look, self.look))
 
 
+@dataclass(frozen=True)
+class Text:
+    """The lines of text in a video."""
+
+    lines: tuple[_Line, ...] = ()
+
+    @staticmethod
+    def find(images: Sequence[Array]) -> Text:
+        """Find the text in some frames [H,W,3]: what all show, however busy its ground, and what one shows."""
+        alike = [image for image in images if image.shape == images[0].shape]
+        lasting = _find_lines(functools.reduce(np.minimum, alike), functools.reduce(np.maximum, alike), _CLUTTERED)
+        lines = [_Line(line.box) if all(map(line.is_in, alike)) else line for line in lasting]
+        for image in images[::2] if len(images) > 1 else ():
+            rest = Text(tuple(lines)).black_out(image)
+            lines += _find_lines(rest, rest, _CLUTTERED / 2)  # each search may err, so these are stricter
+        return Text(tuple(lines))
+
+    def black_out(self, image: Array) -> Array:
+        """Return a copy of a frame [H,W,3] without the lines that it shows."""
+        shown = image.copy()
+        for line in self.lines:
+            if line.is_in(image):
+                line.box.cut(shown.transpose(2, 0, 1))[:] = 0
+        return shown
+
+
 class _Hidden(NamedTuple):
     original: Source
-    lines: tuple[Text, ...]
+    text: Text
 
 
 def read_shown(case: Case, frames: Sequence[int]) -> Array:
@@ -79,48 +105,29 @@ def hide_text(case: Case) -> Case:
     """Return a case whose video is read with its text blacked out; the same case if it shows none."""
     source = case.streams["video"]
     version = os.path.getmtime(source.paths[0]) if source.paths and os.path.exists(source.paths[0]) else 0
-    if not (lines := _find_in_video(source, case.frames, version)):
+    text = _find_in_video(source, case.frames, version)
+    if not text.lines:
         return case
-    hidden = replace(source, reader=f"{__name__}:read_hidden", options=_Hidden(source, lines))
+    hidden = replace(source, reader=f"{__name__}:read_hidden", options=_Hidden(source, text))
     return replace(case, streams={**case.streams, "video": hidden})
 
 
 def read_hidden(source: Source, frames: Sequence[int]) -> Array:
     """Read the frames of a video that `hide_text` has returned."""
-    original, lines = source.options
-    return np.array([black_out(image, lines) for image in read_images(original, frames)], np.uint8)
-
-
-def black_out(image: Array, lines: Sequence[Text]) -> Array:
-    """Return a copy of a frame [H,W,3] without those of some lines that it shows."""
-    shown = image.copy()
-    for line in lines:
-        if line.is_in(image):
-            line.box.cut(shown.transpose(2, 0, 1))[:] = 0
-    return shown
+    original, text = source.options
+    return np.array([text.black_out(image) for image in read_images(original, frames)], np.uint8)
 
 
 @functools.lru_cache(maxsize=256)
-def _find_in_video(source: Source, frames: int, version: float) -> tuple[Text, ...]:
+def _find_in_video(source: Source, frames: int, version: float) -> Text:
     samples = []
     for frame in sorted({round(place) for place in np.linspace(0, frames - 1, _SAMPLES)}):
         with suppress(DataError):  # a damaged frame need not be among those that are shown
             samples.append(read_images(source, [frame])[0])
-    return find_text(samples or list(read_images(source, [0])))
+    return Text.find(samples or list(read_images(source, [0])))
 
 
-def find_text(images: Sequence[Array]) -> tuple[Text, ...]:
-    """Find the text in some frames [H,W,3] of a video: what all show, however busy its ground, and what one shows."""
-    alike = [image for image in images if image.shape == images[0].shape]
-    lasting = _find_lines(functools.reduce(np.minimum, alike), functools.reduce(np.maximum, alike), _CLUTTERED)
-    lines = [Text(line.box) if all(map(line.is_in, alike)) else line for line in lasting]
-    for image in images[::2] if len(images) > 1 else ():
-        rest = black_out(image, lines)
-        lines += _find_lines(rest, rest, _CLUTTERED / 2)  # each search may err, so these are stricter
-    return tuple(lines)
-
-
-def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterator[Text]:
+def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterator[_Line]:
     """Yield the lines of coloured, white and dark letters, given the extremes of each pixel over time [H,W,3]."""
     coloured = functools.reduce(np.maximum, darkest.transpose(2, 0, 1))
     white = functools.reduce(np.minimum, darkest.transpose(2, 0, 1))
@@ -132,7 +139,7 @@ def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterat
             for small in _find_bright_lines(reduced, most_clutter):
                 box = Box(*(side * 2**halvings for side in small))
                 patch = box.cut(channels).astype(np.float32)
-                yield Text(box, patch - patch.mean((1, 2), keepdims=True))
+                yield _Line(box, patch - patch.mean((1, 2), keepdims=True))
 
 
 def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:

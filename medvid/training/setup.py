@@ -306,8 +306,8 @@ def build_learner(
     optional = composed.method.short.settings.get("optimizer.lr_scale", ()) if composed.method else ()
     is_selection = config.train.trainable != "all"
     record = StoredRun(start.directory).training_record if start.past else {}
-    metrics = metric_names(config.metrics, info.outputs, cases)
-    metrics = choose_first_metric(metrics, composed, info.outputs, () if start.past or is_trial else cases, record)
+    named = metric_names(config.metrics, info.outputs, cases)
+    metrics = choose_first_metric(named, composed, info.outputs, () if start.past or is_trial else cases, record)
     return Learner(
         network=model,
         info=info,

@@ -215,7 +215,7 @@ class Project:
         """Return the mask of a frame if a person has settled every class on it, apart from some ``unknown`` ones."""
         drawing = self.drawing(video, frame)
         if drawing is None or drawing.is_complete:
-            return drawing and drawing.mask
+            return drawing.mask if drawing else None
         outlined = drawing.find_outlined(len(self.classes))
         if (source := self.source_drawing(video, frame)) and not source.is_complete:  # its outlines may lack an object
             own = self.store(video).read_drawing(frame)

@@ -5,7 +5,7 @@ import pytest
 from PIL import Image, ImageDraw
 from scipy import ndimage
 
-from medvid.media import black_out, find_text, hide_text, read_shown
+from medvid.media import Text, hide_text, read_shown
 from medvid.media.fan import fan_mask
 from medvid_core.data import Case, Source, read_images
 
@@ -24,8 +24,8 @@ def tissue(frames):
 
 
 def shown(video):
-    lines = find_text(list(video))
-    return np.stack([black_out(image, lines) for image in video])
+    text = Text.find(list(video))
+    return np.stack([text.black_out(image) for image in video])
 
 
 def case_of(folder, video):
@@ -69,7 +69,7 @@ def test_tissue_and_an_ecg_stay():
     canvas = Image.new("1", SIZE[::-1])
     ImageDraw.Draw(canvas).line([(x, 210 if x % 48 == 24 else 228) for x in range(0, 200, 2)], fill=1)
     video[:, np.asarray(canvas)] = (0, 255, 0)
-    assert find_text(list(video)) == find_text([video[0]]) == ()
+    assert Text.find(list(video)).lines == Text.find([video[0]]).lines == ()
 
 
 def test_a_case_is_shown_without_its_text_but_read_with_it(tmp_path):

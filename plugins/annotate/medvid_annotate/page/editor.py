@@ -174,7 +174,7 @@ class Editor:
             hints = [mark for mark in (drawing.marks if drawing else ()) if mark.label == label and mark.is_hint]
             is_unknown = mask is None or (label in unknown and label not in mask)
             pixels = drawn.get(label, None if is_unknown else mask == label)
-            runs = None if pixels is None else to_runs(pixels)
+            runs = None if pixels is None else to_runs(np.asarray(pixels))
             if label not in drawn and not hints:
                 runs = found.get((frame, label), runs)
             clicks = (each for mark in hints for each in zip(mark.points, mark.positive, strict=True))

@@ -55,7 +55,7 @@ class Warp:
             frame = cv2.bitwise_and(frame, frame, mask=inside)
         frame = self.move(frame)
         frame = cv2.cvtColor(frame, cv2.COLOR_GRAY2RGB) if self.to_grey else frame
-        return np.asarray(resize_frames(frame[None], self.size))[0].transpose(1, 2, 0)
+        return np.asarray(resize_frames(frame[None], self.size)[0]).transpose(1, 2, 0)
 
     def move(self, image: Array, interpolation: int = cv2.INTER_LINEAR, fill: int = 0) -> Array:
         """Return an image [H,W] or [H,W,C] that covers the video's frame, moved onto the canvas."""

@@ -45,7 +45,7 @@ def _find_weights(session: Session, output: OutputSpec) -> Floats:
     if session.state.step and task.belongs_to == "frame" and clip.sampling == "random" and clip.rare_share:
         seen = (1 - clip.rare_share) * seen + clip.rare_share * _count_shares(output, _draw_rare_clips(session, output))
     assumed: Floats = (seen * weights) ** share  # the probe takes all classes to be equally common
-    return assumed / assumed.sum() / prior
+    return np.asarray(assumed / assumed.sum() / prior)
 
 
 def _get_network_share(session: Session, output: OutputSpec) -> float:

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from medvid.cohort import other_key
+from medvid.cohort import KEY_FILE
 from medvid.settings import default_settings, read_config_file
 from medvid_core.errors import CheckpointError, DataError, counted
 from medvid_core.io import checkpoint
@@ -232,7 +232,7 @@ def check_comparable(runs: Sequence[FinishedRun]) -> None:
     """
     first = runs[0]
     for run in runs[1:]:
-        keys = other_key(first.record.get("key_fingerprint"), run.record.get("key_fingerprint"))
+        keys = describe_other_key(first.record.get("key_fingerprint"), run.record.get("key_fingerprint"))
         keys = "" if StoredRun.is_synthetic(first.data) or StoredRun.is_synthetic(run.data) else keys
         for what, mine, other in _compared(first, run):
             if mine != other:
@@ -360,3 +360,13 @@ def _what_differs(recipes: Sequence[Mapping[str, Any]]) -> list[str]:
     known = sorted({key for recipe in recipes for key in recipe})
     keys = [key for key in known if any(recipe.get(key) != recipes[0].get(key) for recipe in recipes)]
     return [", ".join(f"{key}={recipe.get(key)}" for key in keys) for recipe in recipes]
+
+
+def describe_other_key(one: str | None, other: str | None) -> str:
+    """Return a sentence for an error about different data if the fingerprints of two keys differ; else nothing."""
+    if one == other:
+        return ""
+    return (
+        f" The pseudonym keys differ too ({one or 'none'} and {other or 'none'}): if cases are named by pseudonyms, "
+        f"use one manifest or one key ({KEY_FILE})."
+    )

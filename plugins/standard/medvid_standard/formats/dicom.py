@@ -19,13 +19,14 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 import numpy as np
 
 from medvid.cohort import PlainInfo, key_fingerprint, recall
+from medvid.media import Marks
 from medvid.media.fan import looked_at
 from medvid_core.arrays import Array
 from medvid_core.data import CineInfo, Signature, check_range, signature, spread
 from medvid_core.errors import ConfigError, DataError, UnavailableError, raise_if_unavailable, retry_reads
 from medvid_standard.formats import dicom_frames, ultrasound
 from medvid_standard.formats import dicom_header as header
-from medvid_standard.formats.burned_in import UNSAFE, Marks, find_marks
+from medvid_standard.formats.dicom_elements import text
 from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.dicom_pixels import (
     Window,
@@ -277,13 +278,13 @@ def _marks(*files: Signature) -> Marks | None:
         dataset, _ = _parsed(*files[0])
         frames = _frames(dataset)
         if frames == len(files) == 1 and header.is_screenshot(dataset):
-            raise DataError(f"The DICOM file is a screenshot: {UNSAFE}")
+            raise DataError(f"The DICOM file is a screenshot: {Marks.UNSAFE}")
         if not header.is_ultrasound(dataset) or max(dataset.Rows, dataset.Columns) <= _TOO_SMALL_FOR_TEXT:
             return None
         regions, strips = (header.region_boxes(dataset, kinds) for kinds in (header.SECTORS, header.STRIPS))
     images = [read_as_recorded(path, looked_at(frames), first) for path, _, _ in files]
     alike = [each for each in images if each.shape == images[0].shape]
-    return find_marks(np.concatenate(alike) if len(alike) > 1 else alike[0], regions, strips)
+    return Marks.find(np.concatenate(alike) if len(alike) > 1 else alike[0], regions, strips)
 
 
 def read_identifiers(path: str) -> list[str]:
@@ -293,7 +294,7 @@ def read_identifiers(path: str) -> list[str]:
         DataError: if the file is missing or not a DICOM file.
     """
     with _opened(path, header.IDENTIFIERS) as (dataset, _):
-        return [header.text(dataset, keyword) for keyword in header.IDENTIFIERS]
+        return [text(dataset, keyword) for keyword in header.IDENTIFIERS]
 
 
 def read_as_recorded(path: str, frames: Sequence[int], window_of: str = "") -> Array:

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from medvid.media import Marks
 from medvid_core.data import Case
 from medvid_core.errors import DataError, counted, few
 from medvid_standard.formats import dicom, series
 from medvid_standard.formats import dicom_header as header
-from medvid_standard.formats.burned_in import Marks
 from medvid_standard.formats.detect import clip_reader
 
 SAMPLE = 24

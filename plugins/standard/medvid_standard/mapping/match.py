@@ -15,8 +15,8 @@ from medvid_core.data import Case, Index
 from medvid_core.errors import ConfigError, DataError, counted, did_you_mean, few
 from medvid_core.evaluation import CaseRow, build_metrics, metric_names
 from medvid_core.inference import INTERVAL
-from medvid_core.plugins import registry
 from medvid_core.metrics import WEIGHTED
+from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import task_of
 from medvid_standard.mapping.kinds import TRUTH, Masks, Numbers, comparable, kind_of, renumbered

@@ -156,7 +156,7 @@ class FalseLesions(_LesionRatio):
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the candidates, and the duration of each frame, which is 0 in a still and NaN without a frame rate."""
         last = frames.case.frames - 1 if frames.case else 1
-        duration_s = np.ptp(find_seconds(frames.case, np.array([0, last]))) / max(1, last)
+        duration_s = float(np.ptp(find_seconds(frames.case, np.array([0, last])))) / max(1, last)
         if frames.case and not frames.case.is_timed:
             duration_s = math.nan
         durations = {f"{self.name}/durations": torch.full(frames.labelled.shape, duration_s, dtype=torch.float64)}

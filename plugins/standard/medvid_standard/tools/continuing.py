@@ -9,7 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort import CaseFiles, Memory, key_fingerprint, other_key
+from medvid.cohort import CaseFiles, Memory, key_fingerprint
 from medvid.cohort import fingerprint as fingerprint_of
 from medvid.settings import as_word, compose, read_config_file
 from medvid.training import PRECISIONS
@@ -19,7 +19,7 @@ from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.io import read_json, write_json
 from medvid_core.plugins import Registry
 from medvid_core.runs import StoredRun
-from medvid_standard.analysis.finished import TRACKERS, read_settings
+from medvid_standard.analysis.finished import TRACKERS, describe_other_key, read_settings
 
 PLACES = ("dataset.root", "split.file", "cache")
 """Settings that say where files are. They may change, if what the files hold is the same."""
@@ -111,7 +111,7 @@ def check_same_data(directory: Path, fingerprint: str, cases: Sequence[Case]) ->
                 f"{directory} took masks for drawn that medvid now knows to be model-labelled, so its scores cannot "
                 "be joined with new ones. Choose another --out; add evaluate.model_labelled=true to score all masks."
             )
-        keys = "" if run.synthetic else other_key(record.get("key_fingerprint"), key_fingerprint())
+        keys = "" if run.synthetic else describe_other_key(record.get("key_fingerprint"), key_fingerprint())
         raise DataError(
             f"{directory} was trained on different data: cases or their annotations have changed since. "
             f"Restore the data, or choose another --out.{keys}"

@@ -9,7 +9,7 @@ from PIL import Image, ImageDraw
 from pydicom import uid
 
 import medvid_core
-from medvid.media import read_shown
+from medvid.media import Marks, read_shown
 from medvid.prediction.clips import plan_clips
 from medvid.testing.parity import load_module
 from medvid_core.data.loader import load_sample
@@ -21,7 +21,6 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_standard.datasets.media import locate
 from medvid_standard.formats import dicom
-from medvid_standard.formats.burned_in import find_marks
 from medvid_standard.formats.dicom_notes import notes
 from medvid_standard.formats.joined import join
 
@@ -170,7 +169,7 @@ def test_no_pixel_of_a_real_sector_is_changed(pattern):
         case = locate(path.parent, path.name).case("a")
         source, frames = case.streams["video"], dicom.looked_at(case.frames)
         before = read_images(replace(source, as_recorded=True), frames)
-        after = read_images(source, frames) if path.suffix == ".dcm" else find_marks(before).black_out(before.copy())
+        after = read_images(source, frames) if path.suffix == ".dcm" else Marks.find(before).black_out(before.copy())
         inside = Image.new("1", before.shape[2:0:-1])
         ImageDraw.Draw(inside).polygon([(x * inside.width, y * inside.height) for x, y in OUTLINES[pattern]], fill=1)
         assert not (before != after)[:, np.asarray(inside)].any(), path
@@ -179,4 +178,4 @@ def test_no_pixel_of_a_real_sector_is_changed(pattern):
         if "dicom_cine" in pattern:
             name = letters((4, 30), before.shape[1:3])
             before[:, name] = 200
-            assert not find_marks(before).black_out(before)[:, name].any()
+            assert not Marks.find(before).black_out(before)[:, name].any()

@@ -139,9 +139,9 @@ def _list_measurements(info: ModelInfo, predicted: Predicted, found: Prediction)
                 reason = found.withheld.get(name, "" if math.isfinite(value) else Reason.NO_ANSWER)
                 yield _describe_value(output, Value(output.classes[number], value, unit, withheld=reason))
     source = masks_of(predicted.outputs) or predicted.outputs[0]
-    for value in found.values:
-        if value.title:
-            yield _describe_value(source, value, warn_of_measurements(info.agreement, [value.column]))
+    for measured in found.values:
+        if measured.title:
+            yield _describe_value(source, measured, warn_of_measurements(info.agreement, [measured.column]))
 
 
 def _describe_value(output: OutputSpec, value: Value, unproven: Sequence[str] = ()) -> schema.Measurement:

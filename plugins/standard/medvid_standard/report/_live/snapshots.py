@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 from PIL import Image, ImageDraw
 
-from medvid.media import black_out, find_text, hide_text, read_shown
+from medvid.media import Text, hide_text, read_shown
 from medvid.prediction import palette
 from medvid_core.data import UNLABELLED, Case, ClipKey, Sample
 from medvid_core.errors import DataError
@@ -67,7 +67,7 @@ class TrainingPictures:
         shades = sample["video"][frame].permute(1, 2, 0).numpy() * spec.std + spec.mean
         image = np.rint(shades.clip(0, 1) * np.full(3, 255)).astype(np.uint8)
         if self.session.clips.framing is not None:
-            image = black_out(image, find_text([image]))
+            image = Text.find([image]).black_out(image)
         image = resize_image(image, fitted_size(image.shape[0], image.shape[1], _SIDE, _SIDE))
         index = int(sample["frame_index"][frame])
         words = [phases.get(index, f"frame {index}")]

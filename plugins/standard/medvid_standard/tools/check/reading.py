@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from medvid.cohort import Content
+from medvid.media import Marks
 from medvid.media.video import list_keyframes
 from medvid_core.data import UNLABELLED, Case, image_size, read_case_masks, read_images
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.lookalikes import looks_like_mask
-from medvid_standard.formats.burned_in import Marks
 from medvid_standard.formats.dicom_notes import marks_of
 
 AT_ONCE = 100_000_000

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.media import Text, black_out, find_text
+from medvid.media import Text
 from medvid.prediction import save_mask
 from medvid_core.arrays import Array
 from medvid_core.specs import OutputSpec
@@ -31,16 +31,17 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
     (folder / MASKS).mkdir(parents=True)
     first: list[tuple[LiveFrame, Array]] = []  # it waits for the second frame, which tells the frame rate
     searched: deque[Array] = deque(maxlen=2)
-    lines: list[Text] = []
+    text = Text()
 
     def record(frame: LiveFrame, mask: Array) -> None:
+        nonlocal text
         unfinished = folder / MASKS / ".next.png"  # a program that watches the folder never reads half a file
         save_mask(mask, unfinished, len(output.classes), output.classes)
         unfinished.replace(folder / MASKS / f"{frame.number:06}.png")
         if not first or overlay.frames % _SEARCHED == _SEARCHED - 1:
             searched.appendleft(frame.image.copy())
-            lines[:] = find_text(searched)
-        frame = replace(frame, image=black_out(frame.image, lines))
+            text = Text.find(searched)
+        frame = replace(frame, image=text.black_out(frame.image))
         if not first:
             first.append((frame, mask))
             return

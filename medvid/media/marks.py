@@ -9,19 +9,18 @@ from __future__ import annotations
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import ClassVar
 
 import numpy as np
 from PIL import Image, ImageDraw
 from scipy import ndimage
 from scipy.spatial import ConvexHull
 
-from medvid.media import dilation, erosion, gradient, maximum
 from medvid.media.fan import parts_of, solid_part
+from medvid.media.morphology import dilation, erosion, gradient, maximum
 from medvid_core.arrays import Array, Bools
 from medvid_core.data import Box
 from medvid_core.errors import DataError
-
-UNSAFE = "names in it cannot be blacked out. To use it, check it yourself and save it as PNG."
 
 _CELLS = 200
 """Most cells along the longer side of the picture in which the sector is found."""
@@ -55,9 +54,45 @@ class Marks:
         text_outside: whether some of what is hidden looks like a line of letters.
     """
 
+    UNSAFE: ClassVar[str] = "names in it cannot be blacked out. To use it, check it yourself and save it as PNG."
+
     packed: bytes
     share: float
     text_outside: bool
+
+    @staticmethod
+    def find(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box] = ()) -> Marks:
+        """Find the marks in some frames of one clip.
+
+        Args:
+            images: uint8 [T,H,W,3], spread over the clip.
+            regions: where the header says that the sector is. Empty if unknown.
+            strips: where it says that M-mode or a Doppler spectrum is; these are never hidden.
+
+        Raises:
+            DataError: there are marks, but neither movement nor regions to tell them from tissue.
+        """
+        grey = np.stack([_brightest_channel(image) for image in images])  # blue letters are as bright as white
+        size, brightest, darkest = grey.shape[1:], grey.max(0), grey.min(0)
+        contrast = gradient(darkest, size=3 if max(size) < 1000 else 5)
+        still = brightest - darkest <= np.maximum(_STILL, contrast // _FLICKER)
+        declared = _inside(regions, size) if regions else np.ones(size, bool)
+        marks = still & (contrast > _SHARP) & (darkest > _SHARP)
+        marks &= maximum(marks & _upright(darkest), 9)  # with the rest of each letter
+        sector, moves = _sector(grey, declared)
+        sector |= _inside(strips, size)
+        lines = _lines(still & (darkest > 2 * _BRIGHT))
+        hidden = _blocks(marks, sector)
+        if not moves:  # tissue stands still too: within the regions, only what looks like letters is hidden
+            if not regions and not strips and (hidden.any() or lines.any()):
+                cause = "Nothing moves in the picture, and its header does not say where the sector is"
+                raise DataError(f"{cause}: {Marks.UNSAFE}")
+            hidden = _blocks(marks, sector | _inside(regions, size)) | _blocks(lines, sector)
+        return Marks(
+            packed=zlib.compress(np.packbits(hidden).tobytes()),
+            share=float(hidden.mean()),
+            text_outside=bool(((lines | _lines(hidden & (darkest > _BRIGHT))) & hidden).any()),
+        )
 
     def black_out(self, images: Array) -> Array:
         """Black out the marks in frames of the clip, uint8 [T,H,W,3], in place; return the frames."""
@@ -65,39 +100,6 @@ class Marks:
         hidden = np.unpackbits(np.frombuffer(zlib.decompress(self.packed), np.uint8), count=height * width)
         images *= np.stack([1 - hidden.reshape(height, width)] * 3, axis=-1)
         return images
-
-
-def find_marks(images: Array, regions: Sequence[Box] = (), strips: Sequence[Box] = ()) -> Marks:
-    """Find the marks in some frames of one clip.
-
-    Args:
-        images: uint8 [T,H,W,3], spread over the clip.
-        regions: where the header says that the sector is. Empty if unknown.
-        strips: where it says that M-mode or a Doppler spectrum is; these are never hidden.
-
-    Raises:
-        DataError: there are marks, but neither movement nor regions to tell them from tissue.
-    """
-    grey = np.stack([_brightest_channel(image) for image in images])  # blue letters are as bright as white
-    size, brightest, darkest = grey.shape[1:], grey.max(0), grey.min(0)
-    contrast = gradient(darkest, size=3 if max(size) < 1000 else 5)
-    still = brightest - darkest <= np.maximum(_STILL, contrast // _FLICKER)
-    declared = _inside(regions, size) if regions else np.ones(size, bool)
-    marks = still & (contrast > _SHARP) & (darkest > _SHARP)
-    marks &= maximum(marks & _upright(darkest), 9)  # with the rest of each letter
-    sector, moves = _sector(grey, declared)
-    sector |= _inside(strips, size)
-    lines = _lines(still & (darkest > 2 * _BRIGHT))
-    hidden = _blocks(marks, sector)
-    if not moves:  # tissue stands still too: within the regions, only what looks like letters is hidden
-        if not regions and not strips and (hidden.any() or lines.any()):
-            raise DataError(f"Nothing moves in the picture, and its header does not say where the sector is: {UNSAFE}")
-        hidden = _blocks(marks, sector | _inside(regions, size)) | _blocks(lines, sector)
-    return Marks(
-        packed=zlib.compress(np.packbits(hidden).tobytes()),
-        share=float(hidden.mean()),
-        text_outside=bool(((lines | _lines(hidden & (darkest > _BRIGHT))) & hidden).any()),
-    )
 
 
 def _brightest_channel(image: Array) -> Array:
