@@ -142,7 +142,6 @@ def _calibrate_classes(predictor: Predictor, data: str | None, settings: Sequenc
         raise ConfigError(f"{predictor.stored.home} predicts no classes, grades or labels of whole cases: {remedy}.")
     aims = replace(aims, prevalence={_respell_class(name, outputs): share for name, share in aims.prevalence.items()})
     aims.check(outputs)
-    settings = [*settings, "split.keep_shared=true"]  # the model knows its validation patients
     return with_calibration(predictor.info, *score_validation(predictor.uncalibrated().stored, data, settings), aims)
 
 
