@@ -2,7 +2,6 @@
 
 from ._new_data import NewData as NewData
 from ._omitted import interleave_patients as interleave_patients
-from ._steps import plan_steps as plan_steps
 from ._unlabelled import index_unlabelled as index_unlabelled
 from .changes import CaseFiles as CaseFiles
 from .concealing import conceal_id as conceal_id
@@ -33,9 +32,9 @@ from .notes import Remark as Remark
 from .notes import UnlabelledRemark as UnlabelledRemark
 from .notes import case_notes as case_notes
 from .preparation import PreparedCases as PreparedCases
+from .preparation import plan_clip_steps as plan_clip_steps
 from .preparation import plan_preparation as plan_preparation
 from .preparation import prepare_index as prepare_index
-from .preparation import streams_at_hand as streams_at_hand
 from .pseudonyms import KEY_FILE as KEY_FILE
 from .pseudonyms import is_pseudonym as is_pseudonym
 from .pseudonyms import key_fingerprint as key_fingerprint

@@ -8,11 +8,13 @@ from typing import Any, Protocol, cast
 
 from accelerate import Accelerator
 
+from medvid.cohort._steps import plan_steps
 from medvid.cohort.splits import check_classes_left
 from medvid.system.header import prepare_lines
 from medvid_core.config.resolved import ResolvedConfig
 from medvid_core.config.settings import NO_PREPROCESSOR, Chosen
 from medvid_core.data.cases import Case, Index
+from medvid_core.data.streams import Step
 from medvid_core.plugins import Registry
 from medvid_core.runtime.progress import Progress
 from medvid_core.specs import OutputSpec, PreprocessorSpec, resolve
@@ -84,14 +86,17 @@ def plan_preparation(registry: Registry, chosen: Chosen, streams: Sequence[str])
     return cast(Preparation, build(registry.find("preprocessor", chosen.name).full_name, chosen.config, streams))
 
 
-def streams_at_hand(preparation: Preparation | None, cases: Iterable[Case]) -> set[str]:
-    """Return the streams that all cases have once they are prepared."""
+def plan_clip_steps(
+    registry: Registry, needed: Sequence[str], preparation: Preparation | None, cases: Iterable[Case]
+) -> list[Step]:
+    """Return the steps that give each clip the streams that not all cases have once they are prepared."""
     if preparation is None:
         kinds = {tuple(case.streams) for case in cases}
     else:
         kinds = {tuple(name for name, source in case.streams.items() if source.kind == "numbers") for case in cases}
     found = list(map(set, kinds))
-    return (set.intersection(*found) if found else set()).union(() if preparation is None else preparation.provides)
+    at_hand = set.intersection(*found) if found else set()
+    return plan_steps(registry, needed, at_hand.union(() if preparation is None else preparation.provides))
 
 
 def prepare_index(

@@ -22,7 +22,6 @@ from .colours import foreground as foreground
 from .colours import palette as palette
 from .colours import to_hex as to_hex
 from .loading import combine_initial_weights as combine_initial_weights
-from .predictor import WINDOWS as WINDOWS
 from .predictor import Predictor as Predictor
 from .writing import predict as predict
 from .writing import read_mask as read_mask

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from medvid.cohort._steps import plan_steps
-from medvid.cohort.preparation import Preparation, plan_preparation, streams_at_hand
+from medvid.cohort.preparation import Preparation, plan_clip_steps, plan_preparation
 from medvid_core.config.sections import build_section
 from medvid_core.config.settings import NO_PREPROCESSOR, Chosen, ClipConfig
 from medvid_core.data.cases import Case
@@ -45,7 +44,7 @@ def plan_clips(
         MedvidError: nothing provides a stream that the model reads; or as `plan_preparation`.
     """
     preparation = plan_preparation(plugins, chosen_by(info, plugins), info.clip.streams)
-    steps = plan_steps(plugins, info.clip.streams, streams_at_hand(preparation, cases))
+    steps = plan_clip_steps(plugins, info.clip.streams, preparation, cases)
     spec = plugins.get(ModelSpec, info.name)
     framing = resolve(spec.framing)(build_section(spec.config, "model", info.config)) if spec.framing else None
     return ClipPlan(config, info.clip, steps, framing, cache), preparation

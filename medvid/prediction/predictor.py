@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Self, cast
+from typing import Any, ClassVar, Self, cast
 
 import torch
 from accelerate import Accelerator
@@ -69,9 +69,6 @@ from medvid_core.runtime.progress import Progress
 from medvid_core.specs import OutputSpec, load_module
 from medvid_core.tasks import masks_of, without_masks
 
-WINDOWS = 4
-"""Windows of a video computed together."""
-
 CROP, ADAPT = "clip.fan_crop", "clip.adapt"
 CLIP_WORDS = tuple(f"{key}=" for key in (CROP, ADAPT, STAGE, "clip.windows", "clip.overlap"))
 """The settings of clips that may differ between training and prediction."""
@@ -89,6 +86,9 @@ class Predictor:
         loaded: the model's files; None if it was given as a module.
         path: by which they were named.
     """
+
+    BATCH_SIZE: ClassVar[int] = 4
+    """The windows of a video that are computed together, by default."""
 
     model: nn.Module
     accelerator: Accelerator
@@ -312,7 +312,7 @@ class Predictor:
         *,
         settings: GivenSettings = (),
         overlap: int = 0,
-        batch_size: int = WINDOWS,
+        batch_size: int = BATCH_SIZE,
         cache: Path | str = "",
     ) -> Videos:
         """Find videos, as the model reads them. They are prepared when they are first needed.

@@ -36,6 +36,7 @@ def test_an_earlier_cv_goes_on_with_its_clips(medvid, tmp_path):
     config, record = tmp_path / "cv/fold0/config.yaml", tmp_path / "cv/fold0/run.json"
     settings, about = yaml.safe_load(config.read_text("utf-8")), json.loads(record.read_text("utf-8"))
     del settings["dataset"]["stills"], settings["train"]["lesions"], about["origins"]["dataset.stills"]
+    del settings["format"]
     config.write_text(yaml.safe_dump(settings), "utf-8")
     record.write_text(json.dumps(about), "utf-8")
     medvid(*command)

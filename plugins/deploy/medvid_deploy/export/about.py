@@ -9,7 +9,7 @@ from typing import Any, cast
 import torch
 from torch import nn
 
-from medvid.prediction import WINDOWS, AlarmRule, Withheld
+from medvid.prediction import AlarmRule, Predictor, Withheld
 from medvid_core.errors import ConfigError
 from medvid_core.models import ModelInfo, answers_for, describe
 from medvid_core.specs import OutputSpec
@@ -102,7 +102,7 @@ def metadata(model: nn.Module, most_frames: int | None) -> dict[str, Any]:
     return {
         "format": FORMAT if is_corrected or any(steps.values()) else version,
         **steps,
-        "batch_size": WINDOWS,
+        "batch_size": Predictor.BATCH_SIZE,
         "streaming": info.spec.streaming,
         "split": is_split(model),
         "model": info.name,

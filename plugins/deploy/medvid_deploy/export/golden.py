@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.prediction import WINDOWS, Predictor
+from medvid.prediction import Predictor
 from medvid.testing import samples
 from medvid_core.arrays import Array
 from medvid_core.data import Case, ClipPlan, Source, collate, read_images, read_stream
@@ -118,7 +118,7 @@ def predict_as_usual(model: nn.Module, case: Case, overlap: int) -> dict[str, Ar
     clip = info.clip_config(overlap=0 if has_stage(model) else overlap)
     if info.fan_crop == "mask":  # the user crops, and gives --prepared
         clip = replace(clip, fan_crop="none")
-    found = predictor.predict(case, Windows(_Uncached(clip, info.clip), WINDOWS, predictor.device))
+    found = predictor.predict(case, Windows(_Uncached(clip, info.clip), predictor.BATCH_SIZE, predictor.device))
     values = dict(found.scored.predicted) if found.scored else {}
     return {name: np.asarray(values.get(name, found.masks)) for name in _name_arrays(info)}
 

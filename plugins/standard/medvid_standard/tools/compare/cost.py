@@ -26,7 +26,7 @@ import psutil
 import torch
 from torch import nn
 
-from medvid.cohort import plan_preparation, plan_steps, streams_at_hand
+from medvid.cohort import plan_clip_steps, plan_preparation
 from medvid.prediction import Predictor
 from medvid.system import Share, create_accelerator, measure_process_peak_mib
 from medvid_core.data import Batch, ClipPlan, Sample, collate, to_device
@@ -249,7 +249,7 @@ def own_sample(directory: Path) -> Sample:
     composed, case = find_own_case(directory)
     clip, spec, evaluate = composed.config.clip, composed.input_spec, composed.config.evaluate
     preparation = plan_preparation(registry(), composed.config.preprocess, spec.streams)
-    steps = plan_steps(registry(), spec.streams, streams_at_hand(preparation, [case]))
+    steps = plan_clip_steps(registry(), spec.streams, preparation, [case])
     if preparation is not None:
         config = composed.config
         prepared = preparation.prepare(
