@@ -157,7 +157,7 @@ def test_the_server_takes_long_recordings_for_a_model_with_a_rate(rate, options,
     served = []
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(server, "on_stop", lambda *_: None)
-    monkeypatch.setattr(server, "_application", lambda trial, top: served.append(trial.limits.frames))
+    monkeypatch.setattr(server, "_application", lambda trial, *_: served.append(trial.limits.frames))
     monkeypatch.setattr(server, "run_server", lambda *_: None)
     save_model(build(DECODER, rate=rate), tmp_path / "model.safetensors")
     main(["serve", str(tmp_path / "model.safetensors"), "--port", "0", *options])
