@@ -172,10 +172,11 @@ def select_cases(
 
 def _explain_nothing_left(loaded: Loaded, is_own: bool) -> DataError:
     elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
+    namesakes = "" if is_own else " If other people merely have the same ids, rename them in the manifest."
     return DataError(
         f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on patients "
         f"with their ids: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
-        f"({'--split all' if is_own else 'split.keep_shared=true'})."
+        f"({'--split all' if is_own else 'split.keep_shared=true'}).{namesakes}"
     )
 
 

@@ -26,7 +26,7 @@ def write_clips(root: Path, patients: int, seed: int) -> None:
     mask, rows = np.pad(np.full((16, 32), 255, np.uint8), 8), ["file,mask,group_id"]
     for patient, name in enumerate("abcde"[:patients], 1):
         file = f"videos/{name}.mp4" if patient == 1 else f"frames/{name}"
-        rows.append(f"{file},masks/{name},patient{patient}")
+        rows.append(f"{file},masks/{name},patient{10 * seed + patient}")
         (root / "masks" / name).mkdir(parents=True)
         for number in range(3):
             Image.fromarray(mask).save(root / f"masks/{name}/{number:04d}.png")
