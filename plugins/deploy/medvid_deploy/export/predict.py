@@ -65,7 +65,7 @@ ARCHIVE = "adapting.zip"
 """The copies of medvid's own modules that adapt a video and judge its masks."""
 
 _OTHER_PIXELS = 0.01
-"""The share of the pixels of masks that rounding may change, since an untrained network is undecided everywhere."""
+"""The share of pixels whose class may differ in a check: where two classes are equally likely, rounding decides."""
 
 
 class Answers(NamedTuple):
@@ -401,9 +401,9 @@ class Model:
         def read(frames: list[int]) -> Array:
             places = data[PLACES][frames] if PLACES in data else np.array(frames)
             if file is None or PLACES not in data or (np.searchsorted(data[PLACES], places.round()) == frames).all():
-                return data["video"][places.astype(int)]
+                return np.asarray(data["video"][places.astype(int)])
             wanted, order = np.unique(frames, return_inverse=True)
-            return read_video(file, lambda number, _: number in wanted, wanted[-1] + 1)["video"][order]
+            return np.asarray(read_video(file, lambda number, _: number in wanted, wanted[-1] + 1)["video"][order])
 
         if self.answering:
             return self.withhold(self.answering.answer(self, thinned, read, overlap))

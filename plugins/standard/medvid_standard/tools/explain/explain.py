@@ -282,7 +282,7 @@ def _all_frames(blend: Blend, case: Case, stride: int) -> Tensor:
     return found
 
 
-def _completeness(found: list[Attribution]) -> dict[str, float]:
+def _completeness(found: list[Attribution]) -> dict[str, Any]:
     """Return what was attributed and what should have been; empty for methods that promise no sum."""
     pairs = [(one.attributed, one.difference) for one in found if one.attributed is not None]
     known = [(attributed, difference) for attributed, difference in pairs if difference is not None]
