@@ -491,7 +491,7 @@ def test_any_value_of_any_key_is_taken_or_refused_in_words(key, text):
         assert "${" not in str(value)
         assert not isinstance(value, float) or not math.isnan(value)
     back = OmegaConf.to_container(OmegaConf.create(format_config(config)))
-    assert back == config.to_dict()
+    assert back == {"format": 1, **config.to_dict()}
 
 
 def test_paths_with_spaces_and_umlauts(tmp_path, vtus):

@@ -25,7 +25,7 @@ from medvid_core.tasks import masks_of
 class _Uncached(ClipPlan):
     """A plan that leaves the user's cache of features alone."""
 
-    def of(self, network: object) -> ClipPlan:
+    def adapt_to(self, network: object) -> ClipPlan:
         return self
 
 
