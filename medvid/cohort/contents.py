@@ -17,7 +17,6 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from medvid.cohort.notes import Guess
 from medvid.system._hashes import hash_of, reader_name
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
@@ -35,7 +34,6 @@ MOST_MASKS = 500
 _SCRIBBLED_SHARE = 0.25
 """A mask with a smaller share of labelled pixels is taken for scribbles."""
 _FRAMES_AT_ONCE = 32
-_VIDEOS_COMPARED = 5
 _THREADS = 8
 
 
@@ -277,10 +275,7 @@ def _estimate_empty_share(content: Content) -> float:
 
 
 def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], settings: object) -> list[str]:
-    """Return a warning if most masks are empty, unless the data set's ``settings`` say that this is meant.
-
-    It is a `Guess` if the others look like single drawn frames. An object that comes and goes stays for a while.
-    """
+    """Return a warning if most masks are empty, unless the data set's ``settings`` say that this is meant."""
     seen = [contents[case.case_id] for case in cases if case.case_id in contents]
     count = sum(content.annotated for content in seen if content.presence)
     empty = round(sum(content.annotated * _estimate_empty_share(content) for content in seen if content.presence))
@@ -291,28 +286,8 @@ def warn_of_empty_masks(cases: Sequence[Case], contents: Mapping[str, Content], 
         f". If those frames were not drawn, set dataset.{'mask_empty=unlabelled' if some else 'mask_sparse=true'}; if "
         "it is absent, dataset.mask_empty=absent"
     )
-    said = f"{empty:,} of {count:,} masks are empty"
-    meaning = ", which means that the object is absent"
-    if not hasattr(settings, "mask_empty"):
-        return [said + meaning]
-    filled = [case for case in cases if case.case_id in contents and contents[case.case_id].filled]
-    may_refuse = not getattr(settings, "accept_guesses", True)
-    if may_refuse and filled and all(map(_has_lone_masks, filled[:_VIDEOS_COMPARED])):
-        return [Guess(f"{said}, and the object never stays for two frames in a row{remedy}")]
-    return [said + meaning + remedy]
-
-
-def _has_lone_masks(case: Case) -> bool:
-    """Whether every frame of a video has a mask, and no two in a row hold an object."""
-    if case.labelled is not None or case.frames < 4:
-        return False
-    size = frame_size(case)
-    for start in range(0, case.frames - 1, _FRAMES_AT_ONCE):
-        masks, _ = read_case_masks(case, range(start, min(start + _FRAMES_AT_ONCE + 1, case.frames)), size)
-        is_filled = ((masks != 0) & (masks != UNLABELLED)).any((1, 2))
-        if (is_filled[1:] & is_filled[:-1]).any():
-            return False
-    return True
+    said = f"{empty:,} of {count:,} masks are empty, which means that the object is absent"
+    return [said + remedy if hasattr(settings, "mask_empty") else said]
 
 
 def _find_classes_of_each(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> Iterator[frozenset[str]]:

@@ -206,7 +206,6 @@ def open_data(
         notes += mask_notes(usable, drawn_only)
         notes += warn_of_empty_masks(index.cases, contents, config.dataset.config)
         notes += warn_of_partial_classes(index.cases, contents, outputs, config.train.partial_classes)
-        Guess.refuse_any(notes, config.dataset.config)
     else:
         splits = {part: list(map(drop_masks, cases)) for part, cases in splits.items()}
 

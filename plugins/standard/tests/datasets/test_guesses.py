@@ -11,7 +11,6 @@ from PIL import Image
 
 import medvid
 from medvid.cohort import NewData, index_data
-from medvid.cohort.index import open_data
 from medvid.settings import compose
 from medvid_core import OutputSpec, plugins
 from medvid_core.data import read_masks
@@ -189,26 +188,6 @@ def test_a_second_mask_with_a_bare_number_needs_a_clear_name(tmp_path):
         medvid.open_dataset(tmp_path)
     (tmp_path / "masks/a_2.png").rename(tmp_path / "masks/a_mask_2.png")
     assert list_rows(medvid.open_dataset(tmp_path).cases[0]) == {0: [1, 2]}
-
-
-@pytest.mark.parametrize(("drawn", "is_clear"), [((1, 6), False), ((2, 3), True)])
-def test_empty_masks_around_single_frames_need_their_meaning(tmp_path, drawn, is_clear):
-    for row, name in enumerate("abcdef"):
-        write_video(tmp_path / f"{name}.mkv", 8)
-        for frame in range(8):
-            write_mask(tmp_path / f"{name}_mask/{frame}.png", row, values=(255 * (frame in drawn),))
-
-    def count_labelled(*settings):
-        data = open_data(compose(plugins.registry(), "unet", str(tmp_path), ["preset=tiny", *settings]))
-        return {case.mask_count for case in data.index.cases}
-
-    if is_clear:
-        assert count_labelled() == {8}
-    else:
-        with pytest.raises(DataError, match=r"36 of 48 masks are empty.*mask_sparse=true.*mask_empty=absent"):
-            count_labelled()
-    assert count_labelled("dataset.mask_sparse=true") == {2}
-    assert count_labelled("dataset.mask_empty=absent") == {8}
 
 
 def test_annotate_starts_from_no_guess_but_goes_on_with_its_own_folder(tmp_path):

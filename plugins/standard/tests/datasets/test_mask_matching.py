@@ -548,8 +548,6 @@ def test_the_check_doubts_mostly_empty_masks(tmp_path):
     assert "18 of 30 masks are empty" in (text := said())
     assert "dataset.mask_sparse=true" in text
     assert "safe" not in text
-    assert "never stays for two frames in a row" in text
-    assert "ambiguous" not in said("dataset.accept_guesses=true")
     assert "on 12 of the frames; the others are unlabelled" in (text := said("dataset.mask_sparse=true"))
     assert text.endswith("Training is safe.")
     assert said("dataset.mask_empty=absent").endswith("Training is safe.")
