@@ -45,6 +45,8 @@ _STRONG_STILL_DETAIL = 0.3
 _MOST_STILL_DIFFERENCE = 1.25
 _MOST_STILL_VARIANCE = 0.1
 """Of the difference between two stills. Different patients in the same sector exceed it."""
+_LEAST_TEXTURE = 1 / 3
+"""The share of a still that must have strong details. Plain shapes on a flat ground are alike without being copies."""
 _MARGINS = (0.025, 0.05)
 """The shares of a still that a crop may have taken from each side."""
 
@@ -89,7 +91,7 @@ def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
         for one, other in _find_candidates(np.concatenate(list(clips.values())), owners)
         if _holds_probes(clips[one], clips[other]) or _holds_probes(clips[other], clips[one])
     }
-    places = [place for place, clip in clips.items() if len(clip) == 1]
+    places = [place for place, clip in clips.items() if len(clip) == 1 and _has_texture(clip)]
     if len(places) > 1:
         stills = np.concatenate([clips[place] for place in places])
         pairs.update((places[one], places[other]) for one, other in _find_copied_stills(stills))
@@ -165,6 +167,11 @@ def _find_candidates(frames: Array, owners: Array) -> set[tuple[int, int]]:
         is_close = _are_close(_standardise(frames[earlier]), _standardise(frames[later]))
         pairs.update(zip(owners[earlier[is_close]].tolist(), owners[later[is_close]].tolist(), strict=True))
     return pairs
+
+
+def _has_texture(thumbnails: Array) -> bool:
+    details = np.diff(np.diff(_standardise(thumbnails), axis=1), axis=2)
+    return bool((np.abs(details) > _STRONG_DETAIL).mean() >= _LEAST_TEXTURE)
 
 
 def _find_copied_stills(thumbnails: Array) -> Iterator[tuple[int, int]]:
