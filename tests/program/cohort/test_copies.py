@@ -101,6 +101,13 @@ def test_stills_of_a_fixed_camera_are_no_copies(tmp_path):
     assert list_joined(cases) == []
 
 
+def test_plain_shapes_on_opposite_sides_are_no_mirrored_copies(tmp_path, others):
+    rows, columns = np.mgrid[:48, :48]
+    disc = np.uint8(240 * (np.hypot(rows - 20, columns - 14) < 10))
+    cases = [save_still(tmp_path / "left.png", disc), save_still(tmp_path / "right.png", disc[:, ::-1])]
+    assert list_joined([*cases, *others]) == []
+
+
 def test_copies_that_leave_nobody_to_test_mark_the_score(tmp_path):
     index = join([save_still(tmp_path / f"{size}.png", draw_tissue(0, size)) for size in range(60, 66)])
     assert len({case.group_id for case in index.cases}) == 6
