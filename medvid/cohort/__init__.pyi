@@ -8,7 +8,6 @@ from .concealing import conceal_id as conceal_id
 from .concealing import conceal_ids as conceal_ids
 from .contents import Content as Content
 from .contents import read_in_parallel as read_in_parallel
-from .contents import stat_file as stat_file
 from .contents import warn_of_empty_masks as warn_of_empty_masks
 from .fingerprints import fingerprint as fingerprint
 from .folds import Folds as Folds
@@ -26,6 +25,7 @@ from .index import scan_contents as scan_contents
 from .index import try_splitting as try_splitting
 from .known_files import PlainInfo as PlainInfo
 from .known_files import recall as recall
+from .known_files import stat_file as stat_file
 from .memory import Memory as Memory
 from .notes import Guess as Guess
 from .notes import Remark as Remark

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort.contents import stat_file
+from medvid.cohort.known_files import stat_file
 from medvid.system._hashes import hash_of
 from medvid_core.data.cases import Case
 from medvid_core.models.build import sha256

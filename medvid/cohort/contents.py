@@ -9,7 +9,6 @@ from __future__ import annotations
 import functools
 import hashlib
 import itertools
-import os
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from medvid.cohort.known_files import stat_file
 from medvid.system._hashes import hash_of, reader_name
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
@@ -202,15 +202,6 @@ class MaskScanner:
                 known = seen.shares, seen.presence, seen.annotated, seen.digest, seen.key, seen.problem, seen.filled
                 seen = Content(classes, *known)
             yield seen
-
-
-def stat_file(path: str) -> tuple[int, int]:
-    """Return size and modification time of a file; zeros if there is none."""
-    try:
-        found = os.stat(path)
-    except OSError:
-        return 0, 0
-    return found.st_size, found.st_mtime_ns
 
 
 def read_in_parallel(read: Callable[[Case], T], cases: Sequence[Case]) -> Iterator[T]:

@@ -15,8 +15,8 @@ from collections.abc import Iterator, Sequence
 import numpy as np
 from PIL import Image
 
-from medvid.cohort.contents import read_in_parallel, stat_file
-from medvid.cohort.known_files import recall
+from medvid.cohort.contents import read_in_parallel
+from medvid.cohort.known_files import recall, stat_file
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size, read_images

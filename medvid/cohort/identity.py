@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from medvid.cohort.copies import find_copies, sketch_cases
 from medvid.cohort.known_files import recall
 from medvid.cohort.notes import Remark
 from medvid.cohort.pseudonyms import is_pseudonym
@@ -267,6 +266,8 @@ def _pair_aliases(cases: Sequence[Case]) -> Iterator[tuple[Case, Case]]:
 
 def _join_near_copies(index: Index) -> Index:
     """Sketch the videos, and join near copies. Packed data were joined before, and generated videos have no files."""
+    from medvid.cohort.copies import find_copies, sketch_cases  # it imports torch, which listing cases does not need
+
     if index.synthetic or not any(case.streams["video"].paths for case in index.cases):
         return index
     sketches = sketch_cases(index.cases)

@@ -121,3 +121,12 @@ class PlainInfo(NamedTuple):
         notes = (*(Remark(note) if note in self.remarks else note for note in self.info.notes), *more_notes)
         times_s = Stamps(self.info.times_s, *self.header_fps) if self.header_fps else self.info.times_s
         return replace(self.info, notes=notes, times_s=times_s)
+
+
+def stat_file(path: str) -> tuple[int, int]:
+    """Return size and modification time of a file; zeros if there is none."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return 0, 0
+    return found.st_size, found.st_mtime_ns

@@ -126,6 +126,7 @@ def test_normal_videos_train_no_supervised_model(folder, tmp_path):
 @pytest.mark.slow
 def test_from_a_folder_to_an_alarm(folder, tmp_path):
     settings = {"preset": "auto", "model.encoder": "none", "evaluate.changed_cases": 0, "evaluate.overlays": 0}
+    settings["train.false_alarms_per_hour"] = 3600  # videos without a frame rate support no lower one
     run = medvid.train("cnn-mamba", folder, settings, out=tmp_path / "run")
     predictor = medvid.Predictor.load(run)
     step_back = film([0.5] * 60 + [-1] * 10 + [0.5] * 30, seed=9)
@@ -175,7 +176,8 @@ def test_the_folds_of_a_cv_learn_from_labels_of_videos(folder, tmp_path):
     assert all(fold.gains[4] > 0 for fold in predictor.model)  # the speed to the left
     found = predictor(film([0.5] * 60 + [-1] * 10 + [0.5] * 30, seed=9), fps=25)
     assert 60 <= found.scored.predicted["anomaly"].argmax() < 70
-    assert any(each.label == "abnormal" for each in found.segments["anomaly"])
+    assert {each.label for each in found.segments["anomaly"]} == {"unusual"}  # too little video for an alarm
+    assert any(each.start_frame <= 65 <= each.end_frame for each in found.segments["anomaly"])
 
 
 @pytest.mark.slow
