@@ -55,7 +55,8 @@ def _count_agreement(rows: Sequence[CaseRow], output: OutputSpec) -> tuple[Float
     for case in (row.scored for row in rows if row.scored):
         if (true := case.true_frames.get(output.name, case.true.get(output.name))) is None:
             continue
-        predicted, known = np.atleast_2d(case.get_weighted(output.name)), ~np.isnan(np.ravel(true))
+        predicted = np.atleast_2d(case.get_weighted(output.name))
+        known = ~np.isnan(np.ravel(true))
         if not task.exclusive:
             truths.append(np.nan_to_num(true)[None])
             answers.append(((predicted > 0.5) & known).astype(float))

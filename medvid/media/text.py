@@ -28,17 +28,21 @@ from medvid_core.errors import DataError
 _SAMPLES = 5
 """Frames of a video that are searched together; every other one is also searched by itself."""
 
-_STROKE, _LOWEST, _HIGHEST = 7, 5, 24
+_STROKE = 7
+_LOWEST = 5
+_HIGHEST = 24
 """In pixels: strokes and the gaps between letters are narrower than the first; words are between the others in height.
 Larger letters are found in the halved picture."""
 
 _SMALLEST = 96
 """Pixels of the shorter side below which a picture is not halved: whole objects would pass for letters."""
 
-_CONTRAST, _SHARP = 50, 25
+_CONTRAST = 50
+_SHARP = 25
 """In grey values: least contrast of a letter; least mean step along the rows of a word, unless its ground is plain."""
 
-_PLAIN, _CLUTTERED = 0.03, 0.2
+_PLAIN = 0.03
+_CLUTTERED = 0.2
 """Contrast above and below a word, as a share of its own: of a plain ground, and the most that is accepted."""
 
 _ALIKE = 0.4

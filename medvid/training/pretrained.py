@@ -147,7 +147,8 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
         tensors = load_model(weights).state_dict()
     trained = model
     if isinstance(header.get("model"), dict):
-        ours, theirs = describe(model), ModelInfo.from_header(header)
+        ours = describe(model)
+        theirs = ModelInfo.from_header(header)
         normalised_as(model, theirs.clip.mean, theirs.clip.std)
         if theirs.spec is ours.spec and not are_alike(ours.outputs, theirs.outputs):
             trained = build_for(ours, theirs.outputs)

@@ -184,7 +184,8 @@ def _frame(line: Cells) -> int:
 def _join(parts: Sequence[tuple[npt.NDArray[np.int64], ScoredCase]], names: Sequence[str]) -> ScoredCase:
     """Join the parts of a case, each with the numbers of its frames; ``names`` are the outputs that frames have."""
     frames, cases = zip(*parts, strict=True)
-    order, first = np.concatenate(frames).argsort(kind="stable"), parts[0][1]
+    order = np.concatenate(frames).argsort(kind="stable")
+    first = parts[0][1]
     keys = [key for key in first.predicted if key.removesuffix(WEIGHTED) in names]
     predicted = {name: np.concatenate([case.predicted[name] for case in cases])[order] for name in keys}
     true = {name: np.concatenate([case.true_frames[name] for case in cases])[order] for name in first.true_frames}

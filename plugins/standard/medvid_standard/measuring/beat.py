@@ -48,7 +48,8 @@ _IN_ONE_PIECE = 0.75
 """Only the largest piece of a mask is measured: it must hold this share of the area."""
 _CUT = 0.4
 """A mask is cut off if it lies along a border for this share of the square root of its area."""
-_SYSTOLE_S, FEWEST_FRAMES = 0.15, 5
+_SYSTOLE_S = 0.15
+FEWEST_FRAMES = 5
 """No systole is shorter, and no cine has fewer frames."""
 FEWEST_STEPS = 3
 """In a cine, end systole is at least so many frames away from end diastole."""

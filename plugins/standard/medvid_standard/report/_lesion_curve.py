@@ -40,7 +40,8 @@ def show_lesion_curve(run: RunData) -> list[str]:
         found, marked = add_up(rows, _FOUND), add_up(rows, _MARKED)
         false = add_up(rows, _FALSE, None if divisor == "minute" else len(rows))
         if found[0] > 0:
-            own, title = (false[-1], found[-1]), counted(len(rows), "still" if divisor == "still" else "video")
+            own = (false[-1], found[-1])
+            title = counted(len(rows), "still" if divisor == "still" else "video")
             plot = figures.plot_froc(false[-2::-1], found[-2::-1], own, (unit, "share of lesions found"), title)
             places = figures.few(int(np.count_nonzero(found[:-1])), 8)
             cells = [[f"{THRESHOLDS[n]:g}", *(number(each[n], 2) for each in (found, false, marked))] for n in places]
