@@ -7,7 +7,7 @@ import math
 from collections import ChainMap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from typing import Any
 
 import numpy as np
@@ -63,6 +63,14 @@ class FinishedRun:
         """What the record says about the data."""
         found: Mapping[str, Any] = self.record.get("dataset") or {}
         return found
+
+    @property
+    def data_name(self) -> str:
+        """What titles call its data: the folder that holds them, without its path, or else the built-in data set."""
+        root = str(self.data.get("root") or "")
+        place = PureWindowsPath(root)  # it splits at the separators of all systems
+        is_file = place.suffix[1:].isalpha() and not Path(root).is_dir()
+        return (place.parent.name if is_file else place.name) or place.name or str(self.data.get("name"))
 
     @property
     def metrics(self) -> dict[str, bool]:

@@ -20,7 +20,7 @@ from medvid_core.io.tables import write_rows
 
 def write_comparison(found: Comparison, out: Path) -> None:
     """Write ``comparison.json``, ``.csv``, ``.md``, ``.tex`` and ``.html`` to a folder, replacing older ones."""
-    title = f"{counted(len(found.rows), 'model')} on {found.first_run.data.get('name')}"
+    title = f"{counted(len(found.rows), 'model')} on {found.first_run.data_name}"
     notes = list(map(str, found.notes))
     tables = list_tables(found)
     colours = [to_hex(colour) for colour in palette(len(found.rows) + 1)[1:]]  # the first is the background's

@@ -104,7 +104,7 @@ def list_tables(found: Comparison) -> list[Table]:
 def _tabulate_results(found: Comparison) -> Table:
     run = found.first_run
     lead = (
-        f"{describe_cases(found)}, {run.record.get('split')} part of {run.data.get('name')}. In brackets the 95 % "
+        f"{describe_cases(found)}, {run.record.get('split')} part of {run.data_name}. In brackets the 95 % "
         "interval over patients."
     )
     if any(len(entry.runs) > 1 for entry in found.rows):
@@ -131,7 +131,7 @@ def tabulate_headline(found: Comparison) -> Table:
         ]
         columns["p"] = [format_p_value(each.p_holm) if each else "" for each in differences]
     lines = [list(line) for line in zip(*columns.values(), strict=True)]
-    legend = f"{describe_cases(found)} of {found.first_run.data.get('name')}; in brackets the 95 % interval."
+    legend = f"{describe_cases(found)} of {found.first_run.data_name}; in brackets the 95 % interval."
     if any(differences):
         legend += f" Differences are from {found.reference}; p is corrected for their number."
     return Table("Result", list(columns), lines, after=legend)

@@ -40,7 +40,7 @@ def write_cv(found: CrossValidation) -> None:
     _write_confusions(found)
 
     joined = found.joined
-    title = f"{joined.model_name} on {joined.data.get('name')}: {len(found.division.test)}-fold cross-validation"
+    title = f"{joined.model_name} on {joined.data_name}: {len(found.division.test)}-fold cross-validation"
     weights = f"weights: {tables.name_weights(found)}"
     notes = [*tables.list_warnings(found), *map(str, found.notes)]
     results = tables.list_result_tables(found)

@@ -378,6 +378,14 @@ def test_the_same_runs_give_the_same_files(pair, tmp_path):
         assert (tmp_path / "a" / name).read_bytes() == (tmp_path / "b" / name).read_bytes()
 
 
+@pytest.mark.parametrize(
+    "root", ["/home/ann/knees", "/home/ann/knees/manifest.csv", "C:\\Users\\ann\\knees", "s3://ann/knees"]
+)
+def test_the_data_are_named_after_their_folder(tmp_path, root):
+    run = finish(tmp_path / "run", cases(0.6, 3), record={"dataset": {"name": "manifest", "root": root}})
+    assert read_finished(run).data_name == "knees"
+
+
 def test_few_patients_are_called_few(tmp_path):
     runs = [finish(tmp_path / str(k), cases(0.6, patients=3, seed=k), f"lab/{k}") for k in range(2)]
     compare(runs, tmp_path / "out", resamples=RESAMPLES)
