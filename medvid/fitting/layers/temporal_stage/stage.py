@@ -78,7 +78,8 @@ class TemporalStage(FittedLayer):
 
     Args:
         mixer: maps tokens [B,T,`WIDTH`], and which of them are no padding [B,T], to tokens. It should forget within
-            about a dozen frames. A causal mixer has ``initial_state`` and ``step`` instead, as ``MambaMixer`` does.
+            about a dozen frames. A causal mixer may have ``initial_state`` and ``step``, as ``MambaMixer`` does.
+            Without them, it is given the latest `MARGIN` frames again.
         causal: whether only earlier frames are used.
     """
 
@@ -90,7 +91,9 @@ class TemporalStage(FittedLayer):
 
     def __init__(self, mixer: nn.Module, causal: bool = False) -> None:
         super().__init__()
-        self.mixer, self.causal = mixer, causal
+        self.mixer = mixer
+        self.causal = causal
+        self.width = self.WIDTH
         self.offsets = (0, *(-each for each in DISTANCES), *(() if causal else DISTANCES))
         width, count = self.WIDTH, len(self.offsets)
         self.register_buffer("normalisation", torch.tensor([0.45, 0.225]))  # the video's mean and std; fitting sets it
@@ -227,12 +230,20 @@ class TemporalStage(FittedLayer):
         """Run the mixer over the frames of each place, [B*T,WIDTH,12,12] -> [B*T,WIDTH,12,12]."""
         places = cues.GRID_SIDE**2
         tokens = self.norm(torch.unflatten(features.flatten(2), 0, real.shape).permute(0, 3, 1, 2).flatten(0, 1))
-        if self.causal:
+        if not self.causal:
+            tokens = self.mix(tokens, real[:, None].expand(-1, places, -1).flatten(0, 1))
+        elif hasattr(self.mixer, "step"):
             mixer: Any = self.mixer
             tokens, past["mixer"] = mixer.step(tokens, past.get("mixer") or mixer.initial_state(tokens.shape[0]))
         else:
-            tokens = self.mixer(tokens, real[:, None].expand(-1, places, -1).flatten(0, 1))
+            recent = torch.cat([past.get("mixer", tokens.new_zeros(tokens.shape[0], MARGIN, self.width)), tokens], 1)
+            past["mixer"] = recent[:, -MARGIN:]
+            tokens = self.mix(recent, real.new_ones(recent.shape[:2]))[:, MARGIN:]
         return torch.unflatten(tokens, 0, (-1, places)).permute(0, 2, 3, 1).reshape(features.shape)
+
+    def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
+        """Call the mixer with tokens [B,T,`WIDTH`], and which of them are no padding [B,T]."""
+        return cast(Tensor, self.mixer(tokens, real))
 
     @torch.no_grad()
     def follow_video(self, frames: Iterable[_Frames], segment: _Segment, output: str) -> Iterator[WindowBatch]:

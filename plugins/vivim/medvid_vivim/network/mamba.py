@@ -49,7 +49,6 @@ class ClipAttention(nn.Module):
     """Self-attention over all tokens of a clip, with which Vivim's paper compares its mixer."""
 
     HEAD_WIDTH = 64
-    frames = None
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -79,8 +78,9 @@ class MambaLayer(nn.Module):
         mixer: str = "mamba",
     ) -> None:
         super().__init__()
+        self.width = width
         self.norm1 = nn.LayerNorm(width, eps=EPS)
-        self.mamba = (
+        self.mamba: nn.Module = (
             ClipAttention(width)
             if mixer == "attention"
             else SpatioTemporalMixer(width, state_size, conv_width, expansion, None, frames, scan_backend, scans)
@@ -94,8 +94,8 @@ class MambaLayer(nn.Module):
         """[B,C,T,h,w] -> [B,C,T,h,w]."""
         grid = (x.shape[2], x.shape[3], x.shape[4])
         tokens = x.flatten(2).transpose(1, 2)
-        chunks = self.mamba.frames or grid[0]
-        if tokens.shape[1] % chunks:
+        chunks = self.mamba.frames if isinstance(self.mamba, SpatioTemporalMixer) else None
+        if chunks and tokens.shape[1] % chunks:
             raise ConfigError(
                 f"The spatial-first scan cuts {tokens.shape[1]} tokens in {chunks} equal chunks, which is impossible. "
                 "Set model.frames=null to follow the clip, or choose a clip length that is a multiple."
@@ -126,12 +126,47 @@ def over_clips(layers: nn.Module, maps: Tensor, frames: int) -> Tensor:
     return mixed.transpose(1, 2).flatten(0, 1)
 
 
+class CausalScan(MambaMixer):
+    """The mixer of a causal `MambaStage`."""
+
+    def forward(self, tokens: Tensor, frames: int) -> Tensor:  # type: ignore[override]
+        """Tokens [B,T,C] -> [B,T,C]."""
+        return super().forward(tokens)
+
+
+class BidirectionalScan(BidirectionalMixer):
+    """The mixer of a `MambaStage` that looks ahead."""
+
+    def forward(self, tokens: Tensor, frames: int, real: Tensor | None = None) -> Tensor:  # type: ignore[override]
+        """Tokens [B,T,C] -> [B,T,C]. Frames that are not ``real`` [B,T] are skipped."""
+        return super().forward(tokens, real)
+
+
+class MambaStage(TemporalStage):
+    """A temporal stage whose mixer is found, called and replaced like that of a `MambaLayer`."""
+
+    @property
+    def mamba(self) -> nn.Module:
+        """The mixer. Its weights are stored under ``mixer``."""
+        return self.mixer
+
+    def __setattr__(self, name: str, value: Tensor | nn.Module) -> None:
+        """Assign ``mamba`` to ``mixer``. PyTorch would bypass the setter of a property."""
+        super().__setattr__("mixer" if name == "mamba" else name, value)
+
+    def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
+        """Tokens [B,T,C] -> [B,T,C]. A replacement of the scan gets zeros for padding."""
+        if isinstance(self.mixer, BidirectionalScan):
+            return cast(Tensor, self.mixer(tokens, tokens.shape[1], real))
+        return cast(Tensor, self.mixer(tokens * real[..., None], tokens.shape[1]))
+
+
 def build_temporal_stage(config: VivimConfig) -> TemporalStage:
     """Return the stage whose scan follows each place through the video. The scan chooses its own backend."""
-    mixer = (MambaMixer if config.causal else BidirectionalMixer)(TemporalStage.WIDTH, d_state=8, expand=1)
+    mixer = (CausalScan if config.causal else BidirectionalScan)(TemporalStage.WIDTH, d_state=8, expand=1)
     for branch in mixer.branches:  # with Mamba's own small steps, the state would grow for hundreds of frames
         nn.init.constant_(mixer.get_parameter(f"dt_proj{branch}.bias"), -1.0)
-    return TemporalStage(mixer, config.causal)
+    return MambaStage(mixer, config.causal)
 
 
 def _rate_at(config: VivimConfig, stage: int, layer: int) -> int:

@@ -71,7 +71,7 @@ class PyramidVivim(nn.Module):
         if config.mamba_start == "identity":
             for layer in self.stages.modules():
                 if isinstance(layer, MambaLayer):
-                    nn.init.zeros_(layer.mamba.out_proj.weight)
+                    nn.init.zeros_(layer.get_parameter("mamba.out_proj.weight"))
                     nn.init.zeros_(layer.mlp.fc2.weight)
         self.maxima = nn.ModuleList(map(ClipMaximum, self.encoder.widths if config.clip_maximum else ()))
         self.decoder = UpPath(self.encoder.widths)
