@@ -4,10 +4,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from medvid.settings.removed import drop_removed_settings
 from medvid_core.plan import Choice
-
-_REMOVED_SETTINGS = ("augment.backend", "train.max_test_cases", "train.published_network")
-"""Plans of earlier releases may have chosen these."""
 
 
 @dataclass(frozen=True)
@@ -35,6 +33,5 @@ class Plan:
         """Read plain data back, without the settings that no longer exist."""
         choices = []
         for choice in (Choice(**stored) for stored in data["choices"]):
-            settings = {key: value for key, value in choice.settings.items() if key not in _REMOVED_SETTINGS}
-            choices.append(replace(choice, settings=settings))
+            choices.append(replace(choice, settings=drop_removed_settings(choice.settings)))
         return Plan(tuple(choices), data["weights"], tuple(data["notes"]), data.get("timings", {}))

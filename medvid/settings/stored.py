@@ -8,6 +8,7 @@ from typing import Any
 
 import yaml
 
+from medvid.settings.removed import drop_removed_settings
 from medvid.settings.run import TOP_LEVEL, RunConfig
 from medvid_core import plugins
 from medvid_core.config.earlier import FORMAT, list_missing_settings
@@ -35,13 +36,11 @@ def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
         ConfigError: a later release has written the file.
     """
     if settings.keys() >= TOP_LEVEL.keys():
-        settings = _drop_names_of_recipes(settings)
-        settings.pop("augment.backend", None)  # the choice between two libraries, which earlier releases had
+        settings = _drop_name_of_method(drop_removed_settings(settings))
     if "format" in settings:
         current = upgraded("settings", settings, FORMAT, path, ConfigError)
         del current["format"]
         return current
-    settings = {key: value for key, value in settings.items() if key != "train.max_test_cases"}  # all are scored
     if StoredRun(path.parent).is_run:
         settings = settings | {key: value for key, value in _BEFORE_IN_RUNS.items() if key not in settings}
     if not settings.keys() >= TOP_LEVEL.keys():  # written by hand
@@ -54,12 +53,12 @@ def is_method(model: ModelSpec, preset: object) -> bool:
     return any(method.name == preset and preset not in model.presets for method in model.methods)
 
 
-def _drop_names_of_recipes(stored: dict[str, Any]) -> dict[str, Any]:
-    """Return a run's settings without ``train.published_network``, and without a preset that is named like a method.
+def _drop_name_of_method(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a run's settings without a preset that is named like a method.
 
-    Both have only chosen values that the file holds. Neither becomes ``train.method``, which is another recipe.
+    The file holds all values that it has chosen. It does not become ``train.method``, which is another recipe.
     """
-    current = {key: value for key, value in stored.items() if key != "train.published_network"}
+    current = dict(stored)
     with suppress(PluginError):  # the tables of a run can be read without its plugins
         if is_method(plugins.registry().get(ModelSpec, str(stored.get("model.name"))), stored["preset"]):
             current["preset"] = FULL_PRESET

@@ -18,6 +18,7 @@ from medvid.training.epoch import limit_clips_per_case
 from medvid_core import OutputSpec, plugins
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.sampling import ClipItem
+from medvid_core.errors import ConfigError
 from medvid_core.io.tables import read_rows
 from medvid_core.training.trainer import Trainer
 from medvid_standard.prepare.staged import Staged
@@ -86,6 +87,12 @@ def test_a_stored_limit_of_the_test_is_dropped(tmp_path):
     settings["train"]["max_test_cases"] = 16
     stored.write_text(json.dumps(settings), "utf-8")
     assert compose(plugins.registry(), config_file=stored).config.train.max_windows == 0
+
+
+def test_a_limit_of_the_test_in_a_users_own_file_is_refused(tmp_path):
+    (tmp_path / "own.yaml").write_text("train:\n  max_test_cases: 16\n", "utf-8")
+    with pytest.raises(ConfigError, match="max_test_cases"):
+        compose(plugins.registry(), "cnn-mamba", config_file=tmp_path / "own.yaml")
 
 
 @pytest.mark.slow
