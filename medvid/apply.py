@@ -27,7 +27,7 @@ from medvid.prediction.studies import unread_clips
 from medvid.prediction.videos import Opened
 from medvid.prediction.windows import Windows
 from medvid.prediction.writing import TABLE, name_frames, read_mask, write_list, write_masks
-from medvid.reports.about_model import describe_abilities, describe_training
+from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.assessment import write_assessment
 from medvid.reports.card import Card, make_assessment_card
 from medvid.reports.gallery import write_gallery
@@ -208,7 +208,7 @@ class _Job:
         if processes.is_main_process and (table := write_list(out)):
             self.predictor.progress.say(f"list     {table}")
             members = [describe(member) for member in self.predictor.members]
-            about = [describe_abilities(self.predictor.info), *describe_training(members)]
+            about = [describe_outputs(self.predictor.info), *describe_training(members)]
             with self._reporting():
                 write_gallery(out, list(read_rows(table)), unread, about=about, single_file=single_file)
         if self.writer and processes.is_main_process:

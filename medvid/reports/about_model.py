@@ -5,19 +5,20 @@ from collections.abc import Mapping, Sequence
 from medvid.formatting import counted, joined, metric_name, number, shortened
 from medvid.runs.training_summary import FEWEST_PATIENTS, TrainingSummary
 from medvid_core.models.info import ModelInfo
-from medvid_core.tasks import task_of
+from medvid_core.tasks import masks_of
 
 
-def describe_abilities(info: ModelInfo) -> str:
+def describe_outputs(info: ModelInfo) -> str:
     """Say in a sentence what a model outlines and predicts."""
-    abilities = []
+    masks = masks_of(info.outputs)
+    phrases = []
     for output in info.outputs:
-        if task_of(output).belongs_to == "pixel":
-            abilities.append(f"outlines {shortened(joined(output.mask_classes[1:]), 100)}")
+        if output is masks:
+            phrases.append(f"outlines {shortened(joined(output.mask_classes[1:]), 100)}")
         else:
             classes = f" ({shortened(', '.join(output.classes), 100)})" if len(output.classes) > 1 else ""
-            abilities.append(f"predicts {output.name.replace('_', ' ')}{classes}")
-    return f"This model {joined(abilities)}."
+            phrases.append(f"predicts {output.name.replace('_', ' ')}{classes}")
+    return f"This model {joined(phrases)}."
 
 
 def _describe_start(weights: Mapping[str, str]) -> list[str]:

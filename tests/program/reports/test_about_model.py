@@ -2,7 +2,7 @@
 
 import pytest
 
-from medvid.reports.about_model import describe_abilities, describe_training
+from medvid.reports.about_model import describe_outputs, describe_training
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import ClipSpec, OutputSpec
 
@@ -14,7 +14,7 @@ def make_info(**fields):
 
 
 def test_a_model_of_masks_outlines_its_classes():
-    assert describe_abilities(make_info()) == "This model outlines nodule."
+    assert describe_outputs(make_info()) == "This model outlines nodule."
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from typing import Any
 from markupsafe import escape
 
 from medvid.prediction.colours import foreground
-from medvid.reports.about_model import describe_abilities, describe_training
+from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.render.pages import read_resource, render
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.models.info import ModelInfo
@@ -122,7 +122,7 @@ def heading(info: ModelInfo, intended_use: str, synthetic: bool, members: Sequen
     top = render(
         "medvid_deploy/serve/heading.html",
         name=_name(info),
-        abilities=describe_abilities(info),
+        about_outputs=describe_outputs(info),
         intended_use=intended_use,
         training=describe_training(members or [info]),
         weights=info.weights,
