@@ -407,7 +407,7 @@ class Prediction:
         areas = self.areas
         for colour, (name, area) in zip(palette(len(areas) + 1)[1:], areas.items(), strict=False):
             rows.append((name, f"in {np.count_nonzero(area)} of {len(area)} frames", to_hex(colour)))
-        rows += [("measured", line, "") for line in (*self.findings, *self.caveats)]
+        rows += [("measurement", line, "") for line in (*self.findings, *self.caveats)]
         for kind, lines in (("decision", self.decisions), ("caution", self.cautions), ("note", self.notes)):
             rows += [(kind, str(line), "") for line in lines]
         stills = {frame: base64.b64encode(jpeg).decode() for frame, jpeg in (self.stills or {}).items()}

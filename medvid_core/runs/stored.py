@@ -290,13 +290,21 @@ class StoredRun:
 
     def _repr_html_(self) -> str:
         words, summary = self._outline()
-        rows = [[name, *(f"{value:.4f}" for value in values)] for name, *values in map(dict.values, summary)]
-        table = "".join(
-            "<tr>" + "".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in cells) + "</tr>"
-            for tag, lines in (("th", summary[:1]), ("td", rows))
-            for cells in lines
-        )
-        return f"<p><code>{html.escape(str(self))}</code>: {html.escape(words)}</p><table>{table}</table>"
+        heading = f"<p><code>{html.escape(str(self))}</code>: {html.escape(words)}</p>"
+        return heading + _render_summary(summary) if summary else heading
+
+
+def _render_summary(summary: list[dict[str, Any]]) -> str:
+    """Return a summary as an HTML table, without the columns that hold no number."""
+    columns = [key for key in summary[0] if key != "metric" and any(not math.isnan(row[key]) for row in summary)]
+    titles = {"low": "95 % from", "high": "95 % to"}
+    left = '<th style="text-align:left">'
+    head = "".join(f"<th>{html.escape(titles.get(key, key))}</th>" for key in columns)
+    body = ""
+    for row in summary:
+        cells = "".join("<td>–</td>" if math.isnan(row[key]) else f"<td>{row[key]:.4f}</td>" for key in columns)
+        body += f"<tr>{left}{html.escape(row['metric'])}</th>{cells}</tr>"
+    return f"<table><thead><tr>{left}metric</th>{head}</tr></thead><tbody>{body}</tbody></table>"
 
 
 def _number(value: Any) -> float:

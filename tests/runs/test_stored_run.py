@@ -103,8 +103,16 @@ def test_what_is_no_path_is_refused():
 def test_a_notebook_gets_an_escaped_table(tmp_path):
     shown = folder(tmp_path, {"summary.json": {"model": {"name": "<b>"}, "results": {"<i>": 0.5}}})._repr_html_()
     assert "evaluation of &lt;b&gt;, done" in shown
-    assert "<table><tr><th>metric</th><th>value</th><th>low</th><th>high</th></tr>" in shown
-    assert "<tr><td>&lt;i&gt;</td><td>0.5000</td><td>nan</td><td>nan</td></tr></table>" in shown
+    assert ">metric</th><th>value</th></tr></thead>" in shown  # no columns for an interval that no metric has
+    assert ">&lt;i&gt;</th><td>0.5000</td></tr></tbody></table>" in shown
+
+
+def test_a_notebook_names_the_interval_and_marks_a_missing_number(tmp_path):
+    record = {"results": {"dice": 0.5, "hd95": None}, "intervals": {"dice": [0.25, 0.75]}}
+    shown = folder(tmp_path, {"summary.json": record})._repr_html_()
+    assert "<th>value</th><th>95 % from</th><th>95 % to</th></tr>" in shown
+    assert ">dice</th><td>0.5000</td><td>0.2500</td><td>0.7500</td></tr>" in shown
+    assert ">hd95</th><td>–</td><td>–</td><td>–</td></tr>" in shown
 
 
 def test_a_resumed_run_keeps_the_earlier_lines_of_its_log_as_they_are(tmp_path):
