@@ -15,6 +15,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.training_clips import TrainingClips
+from medvid_core.optional_methods import find_methods
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -31,7 +32,8 @@ def build_training_clips(
 
 def plan_training_clips(clips: ClipPlan, network: nn.Module, augment: AugmentConfig) -> ClipPlan:
     """Return how training clips are made: as the network says, or else with cached features if the clips repeat."""
-    own: ClipPlan | None = getattr(network, "training_clips", lambda clips: None)(clips)
+    training_clips = find_methods(network).training_clips
+    own = None if training_clips is None else training_clips(clips)
     if own or not build_augmentation(augment, clips.config.patch):
         return own or clips.adapt_to(network)
     cached = clips.adapt_to(network) if augment.variants or augment.skip_encoder else clips

@@ -16,9 +16,9 @@ from medvid.settings.parsing import quoted_setting
 from medvid_core.contract import Outputs, handmade, require
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, MedvidError, few
+from medvid_core.optional_methods import find_methods
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, read_signature, resolve
 from medvid_core.tasks import task_of
-from medvid_core.training.method import has_stages, notify
 
 type Network = nn.Module | ModelSpec | Callable[..., nn.Module]
 """A network as a program brings it: a module, a `ModelSpec`, or a function that builds a module for ``outputs``."""
@@ -101,10 +101,10 @@ class _StagedNetwork(OwnNetwork):
     """Passes the steps on to a user's network that trains in stages."""
 
     def before_step(self, step: int, steps: int) -> None:
-        notify([self.network], "before_step", step, steps)
+        find_methods(self.network).announce_step(step, steps)
 
     def after_step(self, step: int) -> None:
-        notify([self.network], "after_step", step)
+        find_methods(self.network).report_step(step)
 
 
 def _find_fixed_layers(network: nn.Module) -> set[str]:
@@ -157,7 +157,7 @@ def build_network(name: str, config: Any, outputs: tuple[OutputSpec, ...], clip:
     if isinstance(given, ModelSpec):
         return _call_builder(given.build if callable(given.build) else resolve(given.build), clip, config, outputs)
     network = copy_module(given) if isinstance(given, nn.Module) else _call_builder(given, clip, outputs)
-    adapted = (_StagedNetwork if has_stages(network) else OwnNetwork)(network, outputs)
+    adapted = (_StagedNetwork if find_methods(network).has_stages else OwnNetwork)(network, outputs)
     with set_to_evaluation(adapted), torch.no_grad():
         _choose_padding(adapted, Outputs(name, outputs), clip)
         if adapted.takes_batch and _list_lazy_weights(network):

@@ -1,4 +1,8 @@
-"""What a network can do beyond ``forward``. This is the one place that looks for the members that `ModelSpec` lists."""
+"""What a network can do beyond ``forward``.
+
+Only this module and `medvid_core.optional_methods`, which has the methods for training, look for the members that
+`ModelSpec` lists.
+"""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
@@ -11,6 +15,7 @@ from medvid.prediction.ensemble import Ensemble, list_members
 from medvid_core.errors import ConfigError
 from medvid_core.inference.cutting import PlainWindows
 from medvid_core.models.info import ModelInfo
+from medvid_core.optional_methods import find_methods
 
 LIVE, SINGLE_FRAMES = ":live", ":single-frames"
 """After the name of an output that a network revises: its values from the frames so far, and from each frame alone."""
@@ -52,7 +57,6 @@ class Abilities:
         is_tracker: whether it follows objects through a whole video with a memory of its own, see `Tracking`.
         revises_answers: whether it revises the answers of all frames once a recording has ended.
         scores_error: whether its anomaly score is an error that training minimises on normal videos.
-        prepares_steps: whether it has ``before_step``, in which it may change which parameters learn.
         is_pretrained: whether it loads published weights by itself.
         other_info: a description that takes the place of the model's own.
     """
@@ -65,7 +69,6 @@ class Abilities:
     is_tracker: bool
     revises_answers: bool
     scores_error: bool
-    prepares_steps: bool
     is_pretrained: bool
     other_info: ModelInfo | None = None
 
@@ -95,7 +98,7 @@ class Abilities:
     def late_layers(self) -> tuple[str, ...]:
         """The names of the layers that learn in ``after_training``; an empty one stands for the whole network."""
         layers = self.network.named_modules()
-        return tuple(name for name, layer in layers if callable(getattr(type(layer), "after_training", None)))
+        return tuple(name for name, layer in layers if find_methods(layer).after_training is not None)
 
     @cached_property
     def attribution_layers(self) -> dict[str, str]:
@@ -169,7 +172,6 @@ def find_abilities(model: nn.Module | Abilities) -> Abilities:
         is_tracker=hasattr(network, "track_video"),
         revises_answers=hasattr(network, "revise_answers"),
         scores_error=bool(getattr(network, "scores_error", False)),
-        prepares_steps=hasattr(network, "before_step"),
         is_pretrained=bool(getattr(network, "pretrained", False)),
     )
 

@@ -17,6 +17,7 @@ from medvid.system.nvidia import cuda_works, need_no_compiler, unusable_card
 from medvid.system.spinning import spin_only_when_alone
 from medvid.system.workers import limit_threads
 from medvid_core.errors import ConfigError, MedvidError
+from medvid_core.optional_methods import find_methods
 from medvid_core.runtime.processes import Accelerator, leave_groups
 
 
@@ -150,10 +151,9 @@ def choose_backends(
     dtype = {"no": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}[precision]
     if device.type == "cuda":
         need_no_compiler()
-    # only methods: a submodule may be called `place`
-    parts = [cast(Placeable, module) for module in model.modules() if callable(getattr(type(module), "place", None))]
+    parts = [find_methods(module) for module in model.modules()]
     try:
-        choices = list(dict.fromkeys(part.place(device, dtype, trained) for part in parts))
+        choices = list(dict.fromkeys(part.place(device, dtype, trained) for part in parts if part.place is not None))
     except ValueError as error:
         raise ConfigError(str(error)) from error
     if not choices:

@@ -11,7 +11,7 @@ from medvid.own.probing import copy_for_trial
 from medvid.testing.samples import without_labels
 from medvid_core.data.cases import Batch
 from medvid_core.losses.base import Loss
-from medvid_core.training.method import notify
+from medvid_core.optional_methods import find_methods
 
 STEPS = 10_000
 """Networks and losses that ask for the step are tried in the last of so many."""
@@ -49,7 +49,7 @@ class RepeatableLoss:
 
     def _copy(self) -> Loss:
         loss = copy_for_trial(self.loss)
-        notify([loss], "before_step", STEPS - 1, STEPS)
+        find_methods(loss).announce_step(STEPS - 1, STEPS)
         torch.manual_seed(0)
         return loss
 
@@ -58,7 +58,7 @@ class RepeatableLoss:
         if self.network is None:
             return {}
         network = copy_for_trial(self.network).train()
-        notify([network], "before_step", STEPS - 1, STEPS)
+        find_methods(network).announce_step(STEPS - 1, STEPS)
         for layer in network.modules():
             layer.training = layer is network or any(True for _ in layer.children())
         torch.manual_seed(0)

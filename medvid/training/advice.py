@@ -33,6 +33,7 @@ from medvid_core.config.settings import FULL_PRESET
 from medvid_core.data.sampling import RankBatches, steps_per_epoch
 from medvid_core.errors import few
 from medvid_core.losses.base import ChecksTraining
+from medvid_core.optional_methods import find_methods
 from medvid_core.remarks import Note, Remark
 from medvid_core.runs.stored import StoredRun
 
@@ -132,8 +133,8 @@ def _explain_random_start(session: Session) -> list[str]:
 def _frozen_at_random(model: nn.Module) -> list[str]:
     """Warn if a part that is not trained has random weights; a network that loads its own sets ``pretrained``."""
     frozen = sum(parameter.numel() for parameter in find_frozen_parameters(model).values())
-    abilities = find_abilities(model)
-    if not frozen or abilities.is_pretrained or abilities.prepares_steps:  # it may free them later
+    may_free_them = find_methods(model).before_step is not None
+    if not frozen or may_free_them or find_abilities(model).is_pretrained:
         return []
     return [f"{frozen / 1e6:.2f} M parameters stay as drawn at random: give them weights with --weights."]
 

@@ -12,8 +12,8 @@ from medvid.fitting.muon import Muon
 from medvid.settings.training import OptimizerConfig, ScheduleConfig
 from medvid.system.packages import install_command
 from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.optional_methods import find_methods
 from medvid_core.specs import ModelSpec
-from medvid_core.training.method import has_stages
 
 
 def build_optimizer(
@@ -39,7 +39,7 @@ def build_optimizer(
     if not trained:
         raise ConfigError("The network has nothing to train. Call .requires_grad_(True) on the part that should learn.")
     frozen = {name: parameter for name, parameter in model.named_parameters() if name not in trained}
-    late = frozen if has_stages(model) else {}
+    late = frozen if find_methods(model).has_stages else {}
     names = (*trained, *(frozen if is_selection else late))
     for pattern in config.lr_scale:
         if pattern not in optional and not any(_fits(name, pattern) for name in names):
@@ -49,9 +49,9 @@ def build_optimizer(
                 f"{did_you_mean(pattern, [*roots, *trained])} Their names begin: {', '.join(roots)}."
             )
     described = _group_parameters(config, trained)
-    if of_loss := [
-        each for each in (() if loss is None else loss.parameters()) if each.requires_grad or has_stages(loss)
-    ]:
+    loss_has_stages = find_methods(loss).has_stages
+    loss_parameters = () if loss is None else loss.parameters()
+    if of_loss := [each for each in loss_parameters if each.requires_grad or loss_has_stages]:
         described.append({"params": of_loss, "lr_scale": 1.0, "weight_decay": 0.0})
     described += _group_parameters(config, late)  # last, because checkpoints know parameters by their number
     if config.name == "madgrad":

@@ -27,10 +27,10 @@ from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.models.build import Base, build_model, describe, import_weights, load_model, stored_info
 from medvid_core.models.info import OF_ANSWERS, ModelInfo
+from medvid_core.optional_methods import find_methods
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
 from medvid_core.tasks import masks_of
-from medvid_core.training.method import has_stages
 from medvid_core.weights import EXAMPLES, ImportReport, compare, load_strictly, read_state
 
 OWN_WEIGHTS = "those of your code"
@@ -253,7 +253,7 @@ def find_frozen_parameters(network: nn.Module) -> dict[str, nn.Parameter]:
 
 def record_frozen_parts(session: Session) -> None:
     """Record the initial weights of each part, if the network can change or freeze its parts by itself."""
-    if has_stages(session.network):
+    if find_methods(session.network).has_stages:
         session.run.update(frozen_parts={name: weights_hash(part) for name, part in session.network.named_children()})
 
 

@@ -46,11 +46,12 @@ from medvid_core.data.batches import collate, expand_batch, to_device
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.training_clips import TrainingClips, build_loader, start_loader
 from medvid_core.errors import DataError, is_out_of_memory
+from medvid_core.optional_methods import find_methods
 from medvid_core.runs.record import Run
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.stopping import StopControl
 from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.method import TrainingMethod, has_stages, notify
+from medvid_core.training.method import TrainingMethod
 from medvid_core.training.step import compute_gradients, train_step
 from medvid_core.training.trainer import State
 
@@ -97,13 +98,14 @@ class TrialStep:
     def copy(self) -> TrialStep:
         """Return a step for measuring memory. It has a copy of the loss, and of a network that trains in stages."""
         network, loss = self.session.network, self.session.loss
-        network = copy_for_trial(network) if has_stages(network) else network
+        network = copy_for_trial(network) if find_methods(network).has_stages else network
         loss = loss.copy() if isinstance(loss, FunctionLoss) else copy_for_trial(loss)
         return TrialStep(replace(self.session, network=network, loss=loss))
 
     def enter_last_stage(self) -> None:
         """Tell the network and the loss that the last step begins, which usually costs most."""
-        notify([self.session.network, inspect.unwrap(self.session.loss)], "before_step", ENDLESS - 1, ENDLESS)
+        for part in (self.session.network, inspect.unwrap(self.session.loss)):
+            find_methods(part).announce_step(ENDLESS - 1, ENDLESS)
 
     def measure_bytes(self, load: Callable[[], Batch]) -> float:
         """Return the peak of what a micro-batch and its gradients take; infinite if the GPU runs out."""

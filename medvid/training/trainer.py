@@ -28,6 +28,7 @@ from medvid.training.teaching.teacher import MeanTeacher
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.losses.base import Loss, segmentation_output
+from medvid_core.optional_methods import find_methods
 from medvid_core.plugins import Observers, registry
 from medvid_core.specs import TrackerSpec, resolve
 from medvid_core.training.method import TrainingMethod
@@ -129,7 +130,7 @@ def build_trainer(
         scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
         observers=Observers(session.registry, {**trackers, **own}, enabled=session.run.main),
         workers=count_workers(session, lone.dataset.clips),
-        listeners=[session.network, inspect.unwrap(session.loss), strategy],
+        listeners=[find_methods(part) for part in (session.network, inspect.unwrap(session.loss), strategy)],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
         after_saving=pace.skip_pause if pace else lambda: None,
     )

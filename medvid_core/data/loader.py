@@ -18,7 +18,7 @@ or, with ``clip.padding=zero``, are 0 after normalisation.
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -33,6 +33,7 @@ from medvid_core.data.extra_streams import read_extra_streams
 from medvid_core.data.readers import each_image, image_size, portions, read_masks, read_numbers
 from medvid_core.data.sampling import window
 from medvid_core.errors import ConfigError
+from medvid_core.optional_methods import find_methods
 from medvid_core.specs import ClipSpec
 
 
@@ -138,8 +139,8 @@ class ClipPlan:
         A network with a frozen encoder may have a method ``cached_clips(plan) -> plan``, which sets `features` and
         `pixels`. For any other network, the plan stays as it is.
         """
-        cached_clips = getattr(network, "cached_clips", None)
-        return self if cached_clips is None else cast(ClipPlan, cached_clips(self))
+        cached_clips = find_methods(network).cached_clips
+        return self if cached_clips is None else cached_clips(self)
 
     def window(self, case: Case, start: int = 0) -> tuple[Integers, Bools]:
         """Return ``indices`` and ``real`` for the clip that begins at the frame ``start``."""

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 from medvid_core.errors import quoted
 from medvid_core.io.checkpoint import write
+from medvid_core.optional_methods import find_methods
 from medvid_core.runs.stored import StoredRun
-from medvid_core.training.method import has_stages
 
 
 def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -45,7 +45,7 @@ def save_training(
         tensors |= {f"optimizer/{number}/{name}": torch.as_tensor(value) for name, value in slots.items()}
     for prefix, module in (("average", average), ("loss", loss)):
         tensors |= {} if module is None else _prefixed(prefix, module.state_dict())
-    if has_stages(model):
+    if find_methods(model).has_stages:
         tensors["trainable"] = torch.tensor([weight.requires_grad for weight in model.parameters()])
     write(path, tensors, {"kind": "training", "state": dict(state)})
 

@@ -1,11 +1,9 @@
 """The places at which a plugin may take part in a training step."""
 
-import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from medvid_core.data.cases import Batch
 from medvid_core.data.sampling import ChosenClip
-from medvid_core.specs import read_signature
 
 
 class TrainingMethod:
@@ -30,20 +28,3 @@ class TrainingMethod:
         them. With ``train.shard``, all processes must call a network equally often.
         """
         return batch
-
-
-def has_stages(network: object) -> bool:
-    """Whether a network is told about each step, and so may change which of its parameters learn."""
-    return hasattr(type(network), "before_step") or hasattr(type(network), "after_step")
-
-
-def notify(listeners: Iterable[object], method: str, *arguments: int) -> None:
-    """Call an optional method, such as ``before_step``, of those that have it. A submodule of that name is none."""
-    for listener in listeners:
-        if callable(getattr(type(listener), method, None)):
-            try:
-                read_signature(getattr(listener, method)).bind(*arguments)
-            except TypeError as error:  # its author may have another use for the name
-                warnings.warn(f"medvid cannot call {type(listener).__name__}.{method}: {error}.", stacklevel=1)
-            else:
-                getattr(listener, method)(*arguments)

@@ -36,7 +36,6 @@ from medvid_core.data.batches import drop_clips
 from medvid_core.errors import MedvidError, PluginError
 from medvid_core.runtime.transfers import send
 from medvid_core.training.checkpoint import suggest_weights_option
-from medvid_core.training.method import notify
 from medvid_core.training.trainer import Trainer
 from medvid_core.training.unreadable import list_changes, record_changes
 
@@ -68,7 +67,8 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     step = trainer.state.step
     for group in trainer.optimizer.param_groups:
         group["lr"] = lr * group.get("lr_scale", 1.0)
-    notify(trainer.listeners, "before_step", step, trainer.batches.last_step)
+    for listener in trainer.listeners:
+        listener.announce_step(step, trainer.batches.last_step)
     micro_batches = [_change_batch(trainer, batch, number) for number, batch in enumerate(micro_batches)]
     losses, counts, stop_requested = trainer.run_passes(partial(compute_gradients, trainer, stop=stop), micro_batches)
     trainer.strategy.share_gradients()
@@ -77,7 +77,8 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     _check_finite(trainer, values, micro_batches)
     trainer.optimizer.step()
     trainer.optimizer.zero_grad()
-    notify(trainer.listeners, "after_step", step + 1)
+    for listener in trainer.listeners:
+        listener.report_step(step + 1)
     if trainer.average is not None:
         update_average(trainer.average, trainer.network, average_decay(trainer.train.ema, step))
     return values, stop_requested

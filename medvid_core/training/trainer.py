@@ -22,6 +22,7 @@ from medvid_core.data.training_clips import TrainingClips
 from medvid_core.evaluation.scoring import PlainScorer
 from medvid_core.losses.base import Loss
 from medvid_core.models.build import Base
+from medvid_core.optional_methods import OptionalMethods
 from medvid_core.plugins import Observers
 from medvid_core.remarks import Note, Remark
 from medvid_core.runs.record import Run
@@ -146,7 +147,7 @@ class Trainer(RunContext):
         observers: are told about each step and each validation.
         workers: the number of processes that load clips; 0 loads them in this one.
         method: chooses clips and changes batches.
-        listeners: those whose optional methods ``before_step`` and ``after_step`` are called.
+        listeners: the optional methods of all that are told about each step, such as the network.
         average: the moving average of the network's weights, if one is kept.
         loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
         base: the file that holds the frozen weights, if model files store only the trained ones.
@@ -174,7 +175,7 @@ class Trainer(RunContext):
     observers: Observers
     workers: int = 0
     method: TrainingMethod = field(default_factory=TrainingMethod)
-    listeners: Sequence[object] = ()
+    listeners: Sequence[OptionalMethods] = ()
     average: nn.Module | None = None
     loss_module: nn.Module | None = None
     base: Base | None = None

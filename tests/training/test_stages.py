@@ -11,6 +11,7 @@ import medvid
 from medvid.testing.installed import install
 from medvid.training.loss_module import describe_loss_parameters, place_loss
 from medvid.training.pretrained import find_unchanged_parts, record_frozen_parts
+from medvid_core.optional_methods import find_methods
 from medvid_core.runs.record import Run
 
 PLUGIN = """
@@ -220,3 +221,10 @@ def test_a_loss_that_no_checkpoint_can_hold_is_used_as_it_is(loss, reason):
     (note,) = describe_loss_parameters(loss)
     assert "neither trained nor stored" in note
     assert reason in note
+
+
+def test_a_submodule_that_is_named_like_an_optional_method_is_none():
+    names = ("place", "before_step", "after_step", "after_training")
+    network = torch.nn.ModuleDict({name: torch.nn.Identity() for name in names})
+    methods = find_methods(network)
+    assert (methods.place, methods.after_training, methods.has_stages) == (None, None, False)

@@ -24,9 +24,9 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, few
 from medvid_core.models.build import build_model, create_model, describe, load_model, save_model
 from medvid_core.models.info import ModelInfo
+from medvid_core.optional_methods import find_methods
 from medvid_core.specs import LossSpec, ModelSpec, OutputSpec
 from medvid_core.tasks import task_of
-from medvid_core.training.method import has_stages, notify
 
 pytestmark = pytest.mark.usefixtures("single_thread")
 
@@ -124,7 +124,7 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
     declared = {name for name in parameters if any(fnmatch.fnmatchcase(name, pattern) for pattern in patterns)}
     trained: set[str] = set()
     for step in (STEPS - 1, 0, STEPS // 2):  # stages, dropped paths and layers differ
-        notify([network], "before_step", step, STEPS)
+        find_methods(network).announce_step(step, STEPS)
         torch.manual_seed(step)
         trained |= {name for name, parameter in parameters.items() if parameter.requires_grad}
         outputs = [value for value in tree_leaves(network(batch)) if torch.is_tensor(value) and value.requires_grad]
@@ -136,7 +136,7 @@ def test_gradients_arrive(model: ModelUnderTest) -> None:
             break
     else:
         problem = f"no gradient reaches {few(dead)}: use them or name them unused_parameters"
-        assert has_stages(network), problem
+        assert find_methods(network).has_stages, problem
         warnings.warn(problem, stacklevel=1)  # they may belong to a stage that was not tried
     bad = [name for name, weight in parameters.items() if weight.grad is not None and not weight.grad.isfinite().all()]
     assert not bad, f"the gradient of {', '.join(bad[:5])} is not finite"
@@ -157,7 +157,7 @@ def test_frozen_parts_keep_their_mode(model: ModelUnderTest) -> None:
     ran_in_training: dict[nn.Module, bool] = {}
     for layer in frozen:
         layer.register_forward_pre_hook(lambda called, _: ran_in_training.update({called: called.training}))
-    notify([network.train()], "before_step", 0, STEPS)
+    find_methods(network.train()).announce_step(0, STEPS)
     network(model.batch())
     if switched := [name for name, layer in network.named_modules() if ran_in_training.get(layer)]:
         problem = f"training undoes the eval() of the frozen {few(switched)}: call eval() in every before_step"
@@ -285,7 +285,8 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
     first: dict[str, float] = {}
     share = 0.6 if model.output.task == "instants" else 0.5  # an instant's soft target keeps the loss above zero
     for step in range(OVERFIT_STEPS + 1):
-        notify([network, loss], "before_step", step, OVERFIT_STEPS + 1)
+        for part in (network, loss):
+            find_methods(part).announce_step(step, OVERFIT_STEPS + 1)
         counts, outputs = loss.counts(batch), network(batch)
         parts = {part: value / max(1, float(counts[part])) for part, value in loss(outputs, batch).items()}
         if not step:
@@ -298,5 +299,6 @@ def test_overfits_two_clips(model: ModelUnderTest) -> None:
         optimizer.zero_grad()
         torch.autograd.backward(value)
         optimizer.step()
-        notify([network, loss], "after_step", step + 1)
+        for part in (network, loss):
+            find_methods(part).report_step(step + 1)
     pytest.fail(f"the loss fell from {values[0]:.4f} to {min(values):.4f} only, with lr={lr} (the tiny preset's)")

@@ -14,9 +14,9 @@ from torch.utils.checkpoint import checkpoint
 
 from medvid.fitting.session import Session
 from medvid_core.errors import ConfigError
+from medvid_core.optional_methods import find_methods
 from medvid_core.remarks import Note, Remark
 from medvid_core.runtime.processes import Accelerator
-from medvid_core.training.method import has_stages
 from medvid_core.training.trainer import Strategy
 
 
@@ -68,7 +68,7 @@ class DataParallel(Strategy):
         self.accelerator.wait_for_everyone()
         self._set_stage(self.first_stage)
         model, optimizer = self.distribute()
-        if has_stages(network):
+        if find_methods(network).has_stages:
             self.late_parameters = [each for each in network.parameters() if not each.requires_grad]
             self._set_stage(reached)
         for weight in network.parameters() if self.accelerator.num_processes > 1 else ():
@@ -80,7 +80,7 @@ class DataParallel(Strategy):
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the network and the optimiser, wrapped for the processes."""
-        may_skip_some = bool(self.unused) or has_stages(self.session.network)
+        may_skip_some = bool(self.unused) or find_methods(self.session.network).has_stages
         self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_skip_some)
         model, optimizer = self.accelerator.prepare(self.session.network, self.session.optimizer)
         # Accelerate has made every call of the network use mixed precision. Undo that, so that scoring uses float32.

@@ -1,0 +1,81 @@
+"""The optional methods through which a network, one of its layers or a loss takes part in training."""
+
+import warnings
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from medvid_core.specs import read_signature
+
+
+class _ChangesPlan(Protocol):
+    def __call__[Plan](self, plan: Plan, /) -> Plan: ...
+
+
+class _MayChangePlan(Protocol):
+    def __call__[Plan](self, plan: Plan, /) -> Plan | None: ...
+
+
+@dataclass(frozen=True)
+class OptionalMethods:
+    """The methods of one object, as `ModelSpec` describes them. A method that the object lacks is None.
+
+    Attributes:
+        owner: the name of the object's class.
+        cached_clips: returns a `ClipPlan` with cached features.
+        training_clips: returns a `ClipPlan` for training alone, or None.
+        place: chooses the kernels for a device.
+        before_step: may change which parameters learn; call it through `announce_step`.
+        after_step: may do the same; call it through `report_step`.
+        after_training: fits a layer after the last step.
+    """
+
+    owner: str
+    cached_clips: _ChangesPlan | None
+    training_clips: _MayChangePlan | None
+    place: Callable[..., tuple[str, str] | tuple[str, str, bool]] | None
+    before_step: Callable[[int, int], object] | None
+    after_step: Callable[[int], object] | None
+    after_training: Callable[[Any], object] | None
+
+    @property
+    def has_stages(self) -> bool:
+        """Whether the object is told about each step, and so may change which of its parameters learn."""
+        return self.before_step is not None or self.after_step is not None
+
+    def announce_step(self, finished: int, steps: int) -> None:
+        """Tell the object that a step begins, with the numbers of the finished steps and of all steps."""
+        self._call("before_step", self.before_step, finished, steps)
+
+    def report_step(self, finished: int) -> None:
+        """Tell the object that a step has ended, with the number of the finished steps."""
+        self._call("after_step", self.after_step, finished)
+
+    def _call(self, name: str, method: Callable[..., object] | None, *arguments: int) -> None:
+        if method is None:
+            return
+        try:
+            read_signature(method).bind(*arguments)
+        except TypeError as error:  # its author may have another use for the name
+            warnings.warn(f"medvid cannot call {self.owner}.{name}: {error}.", stacklevel=1)
+        else:
+            method(*arguments)
+
+
+def find_methods(owner: object) -> OptionalMethods:
+    """Look at a network, a layer or a loss, but not at its submodules."""
+    return OptionalMethods(
+        owner=type(owner).__name__,
+        # these two only answer, so they may also be reached through a wrapper, such as that of torch.compile
+        cached_clips=getattr(owner, "cached_clips", None),
+        training_clips=getattr(owner, "training_clips", None),
+        place=_get_method(owner, "place"),
+        before_step=_get_method(owner, "before_step"),
+        after_step=_get_method(owner, "after_step"),
+        after_training=_get_method(owner, "after_training"),
+    )
+
+
+def _get_method(owner: object, name: str) -> Any:
+    """Return a method of the owner's class, or None. A submodule of that name is no method."""
+    return getattr(owner, name) if callable(getattr(type(owner), name, None)) else None
