@@ -1,7 +1,8 @@
 """``cross_validate``, ``compare`` and ``export`` with the arguments and results of Python."""
 
 import os
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -16,13 +17,13 @@ from medvid.experiments.cv.options import CvOptions
 from medvid.own.components import Function, bring_components
 from medvid.own.models import bring_for, bring_model
 from medvid.own.network import Network
-from medvid.settings.parsing import GivenSettings, to_words
+from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
 from medvid_core.io.tables import read_rows
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import CommandSpec, load_module
+from medvid_core.specs import CommandSpec, Row, load_module
 
 
 def cross_validate(
@@ -90,48 +91,88 @@ class Comparison:
     _repr_markdown_ = __str__
 
 
+type Contestant = Network | Place | Sequence[Place] | tuple[Network | str, GivenSettings]
+"""A row of `compare`: a model, a model with its own settings, a finished run, or the runs of several seeds."""
+
+
 def compare(
-    models: Sequence[Network | Place],
+    models: Sequence[Network | Place] | Mapping[str, Contestant],
     data: Place | None = None,
     settings: GivenSettings = None,
     *,
     out: Place,
+    folds: int | None = None,
     seeds: int = 1,
+    weights: Place | None = None,
     loss: Function | None = None,
     metrics: Sequence[Function] = (),
     accept_terms: bool = False,
     device: object = None,
     verbose: bool = False,
 ) -> Comparison:
-    """Compare models on the same test cases, as ``medvid-run compare --no-cost`` does.
+    """Compare models on the same patients, as ``medvid-run compare --no-cost`` does.
 
-    ``models`` are either finished runs, or names and networks of your own, which are first trained on ``data`` with
-    so many ``seeds``. The others are compared with the first. The other arguments are those of `train`.
+    ``models`` is a list, or maps the names of the rows to their models. These are trained on ``data`` with so many
+    ``seeds``, on one split or on the same ``folds``. A named row may be ``(model, {its own settings})``. Or all are
+    finished runs or cross-validations, of which a named row may list one for each seed. The others are compared with
+    the first. The other arguments are those of `train`.
     """
-    if not isinstance(models, list | tuple):
-        raise ConfigError("The models are not a list. Give [run, other_run], or [build, 'vivim'].")
-    runs, names = [], []
     with ExitStack() as stack:
         words = stack.enter_context(bring_components(loss, metrics, with_checksum=True))
-        for model in models:
-            if isinstance(model, os.PathLike) or (isinstance(model, str) and not data and Path(model).is_dir()):
-                runs.append(os.path.expanduser(model))
-            else:
-                names.append(str(stack.enter_context(bring_model(model))))
-        given = [*to_words(settings), *(words if names else ())]
-        request = TrainingRequest(data=as_text("data", data), settings=given, yes=accept_terms)
-        seeds = _as_integer("seeds", seeds)
-        options = CompareOptions(runs=list(map(Path, runs)), models=names, seeds=seeds, measures_cost=False)
+        runs, rows = _sort_rows(models, bool(data), stack)
+        given = [*to_words(settings), *(words if rows else ())]
+        request = TrainingRequest(
+            data=as_text("data", data), settings=given, weights=as_path("weights", weights), yes=accept_terms
+        )
+        options = CompareOptions(
+            runs=runs if isinstance(models, Mapping) else runs.get("", []),
+            models=rows,
+            folds=None if folds is None else _as_integer("folds", folds),
+            seeds=_as_integer("seeds", seeds),
+            measures_cost=False,
+        )
         folder = _as_folder(out)
         flags: dict[str, object] = {
-            "models": ",".join(names),
+            "models": ",".join(f"{row.name}={row.model}".removeprefix("=") for row in rows),
             "data": request.data,
-            "seeds": seeds,
+            "folds": options.folds,
+            "seeds": options.seeds,
+            "weights": request.weights,
             "yes": accept_terms,
         }
         flags |= {"no-cost": True, "out": folder}
+        named = [f"{name}={path}".removeprefix("=") for name, paths in runs.items() for path in paths]
         work = partial(train_and_compare, request, options, folder)
-        return Comparison(run_as_command("compare", work, flags, [*runs, *given], device, verbose).path)
+        return Comparison(run_as_command("compare", work, flags, [*named, *given], device, verbose).path)
+
+
+def _sort_rows(models: object, has_data: bool, stack: ExitStack) -> tuple[dict[str, list[Path]], list[Row]]:
+    """Return the finished runs by the name of their row, and the rows to train; ``stack`` keeps their models."""
+    if not isinstance(models, list | tuple | Mapping):
+        raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
+    if isinstance(models, Mapping) and not all(isinstance(name, str) and re.search(r"\w", name) for name in models):
+        raise ConfigError(f"The rows {list(models)} are not all named. Give each a text with a letter or a digit.")
+
+    def is_run(thing: object) -> bool:
+        return isinstance(thing, os.PathLike) or (isinstance(thing, str) and not has_data and Path(thing).is_dir())
+
+    runs: dict[str, list[Path]] = {}
+    rows = []
+    for name, given in models.items() if isinstance(models, Mapping) else (("", model) for model in models):
+        parts = given if isinstance(given, list | tuple) else [given]
+        if parts and all(map(is_run, parts)):
+            runs.setdefault(name, []).extend(Path(run).expanduser() for run in parts)
+        elif (
+            not parts
+            or parts[0] is None
+            or is_run(parts[0])
+            or [isinstance(each, Mapping) for each in parts[1:]] not in ([], [True])
+        ):
+            raise ConfigError(f"{given!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
+        else:
+            own = parse_overrides(to_words(parts[1] if len(parts) > 1 else None))
+            rows.append(Row(name, own, str(stack.enter_context(bring_model(parts[0])))))
+    return runs, rows
 
 
 def export(run: Place, out: Place = "export", *, model: Network | None = None, verbose: bool = False) -> Path:

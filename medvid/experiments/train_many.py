@@ -84,40 +84,61 @@ def train_rows(
     Raises:
         ConfigError: a setting cannot be used, rows predict different things, or an existing run has other settings.
     """
-    if seeds < 1:
-        raise ConfigError(f"--seeds {seeds} cannot be used: it must be at least 1.")
-    first_seed = parse_overrides(rows[0].settings).get("seed", 0)
-    first = compose(registry(), rows[0].model, data, rows[0].settings, plan=rows[0].settled.plan)
-    configs = {}
-    outputs = {}
-    for row in rows:
-        folder = runs_of(out, row.name)
-        asked = {folder / f"seed{n}": _compose_row(row, first, n) for n in range(first_seed, first_seed + seeds)}
-        configs[row.name] = restore_original_defaults(asked, say)
-        info = check_data(next(iter(configs[row.name].values())))
-        check_model(info)
-        outputs[row.name] = info.outputs
-        for directory, composed in configs[row.name].items():
-            check_same_settings(directory, composed, row.settled.begun_from())
-            _check_moved_data(directory, composed)
-    _check_same_outputs(outputs)
-
-    runs = [(row, directory, composed) for row in rows for directory, composed in configs[row.name].items()]
+    first = compose_first(rows, data)
+    asked = [
+        {runs_of(out, row.name) / f"seed{n}": compose_row(row, first, f"seed={n}") for n in list_seeds(rows, seeds)}
+        for row in rows
+    ]
+    configs = [restore_original_defaults(of_row, say) for of_row in asked]
+    check_rows(rows, configs, check_model)
+    runs = [(row, *run) for row, of_row in zip(rows, configs, strict=True) for run in of_row.items()]
+    for _, directory, composed in runs:
+        _check_moved_data(directory, composed)
     check_same_files(out, index_data(runs[0][2]).cases)
     for number, (row, directory, composed) in enumerate(runs, 1):
         name = f"{number} of {len(runs)}, {row.name} with seed {composed.config.seed}"
         train_or_resume(directory, composed, row.settled, name, say)
-    return {name: list(of_row) for name, of_row in configs.items()}
+    return {row.name: list(of_row) for row, of_row in zip(rows, configs, strict=True)}
 
 
-def _compose_row(row: Contender, first: ResolvedConfig, seed: int) -> ResolvedConfig:
-    """Return the settings of a row with the data, split, preset and scoring size of the first row."""
+def list_seeds(rows: Sequence[Contender], count: int) -> range:
+    """Return the seeds of each row, which start at the setting ``seed``."""
+    if count < 1:
+        raise ConfigError(f"--seeds {count} cannot be used: it must be at least 1.")
+    first = parse_overrides(rows[0].settings).get("seed", 0)
+    return range(first, first + count)
+
+
+def check_rows(
+    rows: Sequence[Contender],
+    configs: Sequence[Mapping[Path, ResolvedConfig]],
+    check_model: Callable[[ModelInfo], object],
+) -> None:
+    """Refuse rows that cannot be trained, compared or continued. ``configs`` has the runs of each row, by folder."""
+    outputs = {}
+    for row, of_row in zip(rows, configs, strict=True):
+        info = check_data(next(iter(of_row.values())))
+        check_model(info)
+        outputs[row.name] = info.outputs
+        for directory, composed in of_row.items():
+            check_same_settings(directory, composed, row.settled.begun_from())
+    _check_same_outputs(outputs)
+
+
+def compose_first(rows: Sequence[Contender], data: str | None) -> ResolvedConfig:
+    """Return the settings of the first row, which decide the data of all."""
+    return compose(registry(), rows[0].model, data, rows[0].settings, plan=rows[0].settled.plan)
+
+
+def compose_row(row: Contender, first: ResolvedConfig, *further: str) -> ResolvedConfig:
+    """Return the settings of a row with the data, split, preset and scoring size of the first, and further words."""
     settings = first.settings
     keys = [key for part in ("dataset", "split", "preset") for key in settings if key.partition(".")[0] == part]
-    words = [*row.settings, *(as_word(key, settings[key]) for key in (*keys, "evaluate.at")), f"seed={seed}"]
+    words = [*row.settings, *(as_word(key, settings[key]) for key in (*keys, "evaluate.at")), *further]
     composed = compose(registry(), row.model, overrides=words, weights=row.settled.listed, plan=row.settled.plan)
     # The user has not typed these words, and an earlier release may have begun with other defaults.
-    defaults = {key: DEFAULT for key in keys if key != "preset" and first.origins.get(key) == DEFAULT}
+    untyped = set(keys).difference(["preset"], parse_overrides(further))
+    defaults = {key: DEFAULT for key in untyped if first.origins.get(key) == DEFAULT}
     return replace(composed, origins=composed.origins | defaults)
 
 

@@ -4,7 +4,7 @@ import re
 
 _OPTION = re.compile(
     r"""medvid-run train --resume (?P<run>(?:"[^"]*"|'[^']*'|\S)+)|medvid-run .*?(?=\. |$)"""  # others stay as they are
-    r"|(?<![\w/\\.-])--(?P<name>model|data|config|out|resume|weights|source|device|split|by)(?![\w/\\-])"
+    r"|(?<![\w/\\.-])--(?P<name>model|data|config|out|resume|weights|source|device|split|by|folds|seeds)(?![\w/\\-])"
     r"(?: (?P<value>[A-Z]{3,}|auto|cpu|cuda(?::\d+)?|mps|random|encoder|other-task|train|val|test|all)\b)?",
     re.MULTILINE,
 )

@@ -54,6 +54,11 @@ class FinishedRun:
         return StoredRun(self.directory)
 
     @property
+    def trainings(self) -> Sequence[FinishedRun]:
+        """The runs whose networks have made the predictions: this one, or the folds of a cross-validation."""
+        return (self,)
+
+    @property
     def seed(self) -> int:
         """The seed of its training."""
         return int(self.settings.get("seed", 0))

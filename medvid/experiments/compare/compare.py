@@ -1,23 +1,27 @@
 """Compare models on the same test cases: their results, and how certain these are.
 
-Runs of one model that differ only in the seed share one row: every case counts with its mean over the seeds. Intervals
-and tests are over patients (`medvid.statistics.intervals`); every model is compared with the first.
-A model that does not beat the trivial baselines has no result, and is compared with nothing.
+Runs of one model that differ only in the seed share one row: every case counts with its mean over the seeds. A
+cross-validation counts as one run that has tested the cases of all folds. Intervals and tests are over patients
+(`medvid.statistics.intervals`); every model is compared with the first. A model that does not beat the trivial
+baselines is marked as having no result.
 """
 
 import math
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from pathlib import Path
 
+from medvid.cohort.folds import Folds
 from medvid.evaluation.alarms import own_alarms
 from medvid.evaluation.analysis.contrast import Metrics, cases_of, common_metrics, differences_of, values_of
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.evaluation.analysis.withheld import withheld_warnings
 from medvid.evaluation.results import Difference, Results, Row, read_baselines
 from medvid.experiments.compare.cost import Cost
+from medvid.experiments.compare.differing import find_differing_settings
 from medvid.experiments.showing import say_once
-from medvid.formatting import metric_name, number
+from medvid.formatting import counted, metric_name, number
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_omitted
 from medvid.statistics.intervals import RESAMPLES
@@ -50,8 +54,8 @@ class Entry(Row):
 
     Attributes:
         name: of the row. Its `label` adds whether it has no result.
-        runs: with the cases on which they are compared.
-        trained: the first run as it was trained, with its own test.
+        runs: with the cases on which they are compared; in a cross-validation, those of all folds.
+        trained: the first run, or its first fold, as it was trained, with its own test.
         defeat: why it has no result; None if it has one.
         cost: of the first run; None if it was not measured.
     """
@@ -62,18 +66,24 @@ class Entry(Row):
     defeat: Defeat | None
     cost: Cost | None = None
 
+    def find_run(self, case_id: str) -> Path:
+        """Return the folder of the first seed's run, fold or evaluation that has tested a case."""
+        return next(run.directory for run in self.runs[0].trainings if case_id in run.rows)
+
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison(Results[Entry]):
     """The results of several models on the same cases, beside the baselines that ignore the video.
 
     Attributes:
-        reference: the name of the row with which the others are compared: the first that has a result.
+        reference: the name of the row with which the others are compared: the first.
+        differing_settings: each setting in which the rows differ, with its value by the name of the row.
         notes: what a reader should know.
         resamples: number of resamples for bootstrap and permutations.
     """
 
     reference: str
+    differing_settings: Mapping[str, Mapping[str, str]]
     notes: Sequence[Remark] = ()
     resamples: int
 
@@ -81,6 +91,11 @@ class Comparison(Results[Entry]):
     def first_run(self) -> FinishedRun:
         """A run that stands for all of them where the data are concerned."""
         return self.rows[0].runs[0]
+
+    @property
+    def folds(self) -> int:
+        """The number of folds whose test cases are pooled; 0 for a single split, and for other data."""
+        return len(self.first_run.trainings) if self.first_run.stored.kind == "cv" else 0
 
 
 def compare(
@@ -103,13 +118,13 @@ def compare(
     directions = {metric.name: runs[0].metrics[metric.name] for metric in metrics}
     cases = {name: cases_of(group, metrics) for name, group in groups.items()}
     defeats = {name: _find_defeat(group) for name, group in trained.items()}
-    reference = min(groups, key=lambda name: bool(defeats[name]))
+    reference = next(iter(groups))
     say("resampling the test cases")
     differences = _correct_p_values(
         {
             name: differences_of(cases[name], cases[reference], metrics, directions, resamples)
             for name in groups
-            if name != reference and not defeats[name]
+            if name != reference
         }
     )
     entries = [
@@ -119,7 +134,7 @@ def compare(
             differences=differences.get(name, {}),
             name=name,
             runs=group,
-            trained=trained[name][0],
+            trained=trained[name][0].trainings[0],
             defeat=defeats[name],
         )
         for name, group in groups.items()
@@ -132,10 +147,12 @@ def compare(
         cases=len(runs[0].rows),
         patients=runs[0].patients,
         reference=reference,
+        differing_settings=find_differing_settings(trained),
         resamples=resamples,
     )
     cautions = make_remarks("caution", _list_cautions(found, metrics))
-    return replace(found, notes=[*cautions, *make_remarks("note", _list_notes(runs, metrics))])
+    notes = [*_list_notes(runs, metrics), *_describe_folds(found, trained)]
+    return replace(found, notes=[*cautions, *make_remarks("note", notes)])
 
 
 def _correct_p_values(rows: Mapping[str, Mapping[str, Difference]]) -> dict[str, dict[str, Difference]]:
@@ -156,7 +173,7 @@ def _find_defeat(group: Sequence[FinishedRun]) -> Defeat | None:
         return None
     result = statistics.fmean(results)
     for kind, baseline in read_baselines(group[0].record).items():
-        is_trivial = kind not in _OF_THE_MODEL or (kind == "untrained" and group[0].steps)
+        is_trivial = kind not in _OF_THE_MODEL or (kind == "untrained" and group[0].trainings[0].steps)
         value = baseline[name].value
         if is_trivial and (result <= value if is_higher_better else result >= value):
             return Defeat(baseline.label, name, result, value)
@@ -177,25 +194,47 @@ def _list_cautions(found: Comparison, metrics: Metrics) -> Iterator[str]:
 def _list_doubts(found: Comparison, entry: Entry, metrics: Metrics, part: str) -> Iterator[str]:
     if defeat := entry.defeat:
         rival = f"{defeat.baseline} ({metric_name(defeat.metric)} {number(defeat.of_baseline)})"
-        yield f"no result, and compared with no other row: the {rival} is at least as good in the run's own test"
+        yield f"no result: the {rival} is at least as good in the run's own test"
     value = entry[found.headline]
     trivial = [] if entry.defeat else [row[found.headline].value for row in found.baselines.values()]
     if any(value.low <= baseline <= value.high for baseline in trivial):
         yield "may be no better than a trivial baseline, which lies within the interval"
     elif any(math.isclose(value.value, baseline) for baseline in trivial):
         yield "no better than a trivial baseline, which has the same result"
-    for run in entry.runs:
+    for run in (each for of_seed in entry.runs for each in of_seed.trainings):
         if remark := own_alarms(metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, part):
             yield remark
         yield from withheld_warnings(run.rows.values())
 
 
+def _describe_folds(found: Comparison, trained: Mapping[str, Sequence[FinishedRun]]) -> Iterator[str]:
+    """Say what the rows stand for if they are cross-validations."""
+    first = trained[found.reference][0].stored
+    if first.kind != "cv":
+        return
+    division = Folds.read(first.folds_file)
+    if not found.folds:
+        yield "Each row is the ensemble of the models of its folds."
+    else:
+        count = f"{found.folds} of {len(division.test)}" if found.folds < len(division.test) else found.folds
+        yield f"The test cases of {count} folds are pooled. The trivial baselines are means over these folds."
+        if division.held_out:
+            yield f"The separate test set of {counted(len(division.held_out), 'case')} is in no fold, and not scored."
+    for name, group in trained.items():
+        if grid := group[0].stored.record.get("grid"):
+            yield f"{name}: its settings are the best of {len(grid)} on the validation cases."
+
+
+def _list_training_cases(run: FinishedRun) -> frozenset[str]:
+    return frozenset(run.splits.get("train", ())) - read_omitted(run.stored)
+
+
 def _list_notes(runs: Sequence[FinishedRun], metrics: Metrics) -> Iterator[str]:
     if left_out := sorted({name for run in runs for name in run.metrics} - {metric.name for metric in metrics}):
         yield f"Left out, because not every run was scored with it: {', '.join(left_out)}."
-    if studies := runs[0].record.get("studies"):
-        yield f"A case is a study: {len(runs[0].rows)} of {studies['studies']} were answered and scored."
-    if len({frozenset(run.splits.get("train", ())) - read_omitted(run.stored) for run in runs}) > 1:
+    if studies := sum((each.record.get("studies") or {}).get("studies", 0) for each in runs[0].trainings):
+        yield f"A case is a study: {len(runs[0].rows)} of {studies} were answered and scored."
+    if len({tuple(map(_list_training_cases, run.trainings)) for run in runs}) > 1:
         yield "The runs were not trained on the same cases."
     versions_of_data = {(run.data.get("fingerprint"), run.data.get("recordings")) for run in runs}
     if len(versions_of_data) > len({run.data.get("fingerprint") for run in runs}):

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.evaluation.analysis.finished import FinishedRun, read_finished, scored_rows
+from medvid.evaluation.analysis.finished import FinishedRun, scored_rows
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.plan import check_other_data
 from medvid.experiments.compare.grouping import check_comparable
@@ -35,12 +35,15 @@ class OtherData:
         """Return the cases, or refuse data on which this model cannot be scored."""
         return check_other_data(info, self.place, self.settings)
 
-    def score(self, directory: Path, out: Path) -> Path:
-        """Return the folder of a run's evaluation. One with the same model file, data and settings is kept."""
-        run = read_finished(directory)
+    def score(self, run: FinishedRun, out: Path) -> Path:
+        """Return the folder of a run's evaluation. One with the same model files, data and settings is kept.
+
+        A cross-validation is scored as the ensemble of its folds.
+        """
+        directory = run.directory
         steadiness = ["temporal-consistency"] if masks_of(run.info.outputs) else []
         settings = [as_word("metrics", list(dict.fromkeys([*run.record["metrics"], *steadiness]))), *self.settings]
-        model = (str(directory.resolve()), run.stored.model_file.stat().st_mtime_ns)
+        model = (str(directory.resolve()), *(each.stored.model_file.stat().st_mtime_ns for each in run.trainings))
         digest = hash_of([model, fingerprint(self.check(run.info)), settings])
         folder = out / FOLDER / f"{directory.resolve().parent.name}-{directory.name}-{digest[:8]}"
         if not from_main(create_accelerator(), lambda: StoredRun(folder).finished):
@@ -59,17 +62,18 @@ def read_evaluations(
 
 def _read_evaluated(run: FinishedRun, folder: Path) -> FinishedRun:
     """Return a run with the cases and results of its evaluation in place of those of its own test."""
+    first = run.trainings[0]
     stored = StoredRun(folder)
     rows = {row["case_id"]: row for row in scored_rows(stored)}
     outputs = tuple(map(OutputSpec.from_dict, stored.record["dataset"]["outputs"]))
     metrics = {name: registry().get(MetricSpec, name).higher_is_better for name in stored.record["metrics"]}
     results = {key: stored.record[key] for key in ("dataset", "baselines", "flaws", "studies", "alarm_thresholds")}
     return replace(
-        run,
+        first,
         directory=folder,
         record={**run.record, **results, "metrics": metrics, "split": "test"},
         settings={**run.settings, "metrics": list(metrics)},
-        splits={**run.splits, "test": list(rows)},
+        splits={**first.splits, "test": list(rows)},
         info=replace(run.info, outputs=outputs),
         rows=rows,
     )

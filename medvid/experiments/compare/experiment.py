@@ -1,6 +1,6 @@
 """A comparison from the user's request to its tables: train the rows that are missing, and compare their runs."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -8,11 +8,13 @@ import torch
 
 from medvid.experiments.compare.compare import Comparison, compare
 from medvid.experiments.compare.cost import CostSettings, measure_cost
+from medvid.experiments.compare.cross_validating import check_same_design, cross_validate_rows
 from medvid.experiments.compare.elsewhere import FOLDER, OtherData, read_evaluations
 from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import say_result, write_comparison
 from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders
 from medvid.experiments.compare.untrained import compare_untrained
+from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.train_many import check_folders, check_resamples, train_rows
 from medvid.statistics.intervals import RESAMPLES
 from medvid.system.devices import create_accelerator
@@ -20,7 +22,7 @@ from medvid.system.folder import reserved
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
 from medvid_core.errors import ConfigError
-from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import Row
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,13 +30,16 @@ class CompareOptions:
     """What is compared, and how. The fields are the options of ``medvid-run compare``.
 
     Attributes:
+        runs: finished runs or cross-validations; those of each row, if the rows are named.
+        models: the rows to train.
         load_average: the load of the machine before our first process started; None if unknown.
     """
 
-    runs: Sequence[Path] = ()
-    models: Sequence[str] = ()
+    runs: Sequence[Path] | Mapping[str, Sequence[Path]] = ()
+    models: Sequence[Row] = ()
     table: str | None = None
     rows: Sequence[str] = ()
+    folds: int | None = None
     seeds: int = 1
     test_data: str | None = None
     test_settings: Sequence[str] = ()
@@ -46,28 +51,37 @@ class CompareOptions:
 def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Path) -> Path:
     """Compare finished runs, or first train models as ``request`` says; write the tables, and return their folder."""
     _check(request, options)
+    models = [row.model for row in options.models]
     table = find_table(options.models, options.table)
     table = replace(table, rows=(*table.rows, *map(parse_row, options.rows)))
     other = OtherData(options.test_data, options.test_settings) if options.test_data else None
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    if table.costs_only and (other or not options.measures_cost or accelerator.num_processes > 1):
-        raise ConfigError("This table only measures costs. Run it in one process, without --test-data or --no-cost.")
+    if table.costs_only and (other or options.folds or not options.measures_cost or accelerator.num_processes > 1):
+        raise ConfigError(
+            "This table only measures costs. Run it in one process, without --folds, --test-data or --no-cost."
+        )
     with reserved(accelerator, out) as folder:
         check_folders(folder, [row.name for row in table.rows])
         if table.costs_only:
-            rows = list_contenders(table, options.models, request.settings)
+            rows = list_contenders(table, models, request.settings)
             compare_untrained(rows, request.data, table.summary, folder, progress)
             return folder
-        trained = {}
+        runs = options.runs
         if options.models:
-            rows = plan_contenders(table, options.models, request, folder)
+            check_same_design(folder, options.folds)
+            rows = plan_contenders(table, models, request, folder, options.folds or 0)
             check_model = other.check if other else lambda info: None
-            trained = train_rows(rows, request.data, options.seeds, folder, progress.say, check_model)
-        runs = options.runs or [run for of_row in trained.values() for run in of_row]
-        evaluations = {StoredRun(run).path: other.score(run, folder) for run in runs} if other else {}
+            if options.folds:
+                of_cv = CvOptions(folds=options.folds, resamples=options.resamples)
+                runs = cross_validate_rows(rows, request.data, options.seeds, of_cv, folder, progress, check_model)
+            else:
+                runs = train_rows(rows, request.data, options.seeds, folder, progress.say, check_model)
+        accelerator.wait_for_everyone()  # the main process writes the records
+        groups = read_groups(runs)
+        finished = [run for group in groups.values() for run in group]
+        evaluations = {run.directory: other.score(run, folder) for run in finished} if other else {}
         if accelerator.is_main_process:
-            groups = read_groups(trained or runs)
             if evaluations:
                 elsewhere = compare(read_evaluations(groups, evaluations), options.resamples, progress.say, groups)
                 write_comparison(elsewhere, folder / FOLDER)
@@ -100,6 +114,10 @@ def _check(request: TrainingRequest, options: CompareOptions) -> None:
             "compare takes either finished runs (medvid-run compare RUN RUN … --out DIR) or models to train "
             "(medvid-run compare --models A,B --out DIR)."
         )
-    if options.runs and (request.settings or request.data or options.seeds != 1):
-        raise ConfigError("Finished runs have their settings and data; --data, --seeds and key=value are for --models.")
+    if options.runs and (request.settings or request.data or options.seeds != 1 or options.folds is not None):
+        raise ConfigError(
+            "Finished runs have their settings and data; --data, --folds, --seeds and key=value are for --models."
+        )
+    if options.folds is not None and options.folds < 2:
+        raise ConfigError(f"--folds {options.folds} cannot be used: it must be at least 2.")
     check_resamples(options.resamples)

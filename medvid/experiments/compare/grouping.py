@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
 
-from medvid.evaluation.analysis.finished import FinishedRun, read_finished
+from medvid.cohort.folds import Folds
+from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.continuing import describe_other_key, identify_weights
+from medvid.experiments.cv.joining import read_run_or_folds
 from medvid.experiments.train_many import names_of
 from medvid.formatting import counted
 from medvid.runs.flaws import Flaw, read_flaws
-from medvid_core.errors import ConfigError, DataError
+from medvid.settings.parsing import quoted_setting
+from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.tasks import task_of
 
 _LONGEST_LABEL = 60
 
-_NOT_OF_THE_RECIPE = ("seed", "dataset.root", "cache", "train.cache_gb", "split.keep_ids", "train.trackers")
+NOT_OF_THE_RECIPE = ("seed", "dataset.root", "cache", "train.cache_gb", "split.keep_ids", "train.trackers")
 """Runs that differ only in these settings are repetitions of each other."""
 
 
 def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str, list[FinishedRun]]:
-    """Read the runs of each row. Those of a plain list are grouped and named by their settings.
+    """Read the runs or cross-validations of each row. Those of a plain list are grouped and named by their settings.
 
     Raises:
         DataError: a run has not finished, or the runs cannot be compared; the text says how they differ.
@@ -30,16 +33,47 @@ def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str
     if not runs:
         raise ConfigError("There is nothing to compare. Name finished runs, or models with --models.")
     named = runs if isinstance(runs, Mapping) else {"": runs}
-    groups = {name: list(map(read_finished, paths)) for name, paths in named.items()}
+    groups = {name: list(map(read_run_or_folds, paths)) for name, paths in named.items()}
     check_comparable([run for group in groups.values() for run in group])
-    return groups if isinstance(runs, Mapping) else group_seeds(groups[""])
+    if not isinstance(runs, Mapping):
+        return group_seeds(groups[""])
+    for name, group in groups.items():
+        if len(kinds := group_seeds(group)) > 1:
+            raise DataError(f"The runs of {name} differ in more than their seed: {few(list(kinds))}. Give each a row.")
+    return groups
 
 
 def check_comparable(runs: Sequence[FinishedRun]) -> None:
     """Raise a `DataError`, which names two runs and what differs, unless all were tested alike."""
     for run in runs[1:]:
-        if difference := _describe_other_terms(runs[0], run) or _describe_other_cases(runs[0], run):
+        if difference := next(filter(None, _describe_differences(runs[0], run)), ""):
             raise DataError(f"{runs[0].directory} and {run.directory} cannot be compared: {difference}")
+
+
+def _describe_differences(one: FinishedRun, other: FinishedRun) -> Iterator[str]:
+    """Yield how two runs or cross-validations were tested differently; empty texts for what they share."""
+    yield _describe_other_folds(one, other)
+    for fold, other_fold in zip(one.trainings, other.trainings, strict=True):
+        yield _describe_other_terms(fold, other_fold)
+        yield _describe_other_cases(fold, other_fold)
+
+
+def _describe_other_folds(one: FinishedRun, other: FinishedRun) -> str:
+    """Say how the folds of two cross-validations differ, and how to get the same."""
+    crossed = [run for run in (one, other) if run.stored.kind == "cv"]
+    if not crossed:
+        return ""
+    same_folds = quoted_setting("split.file", str(crossed[0].stored.folds_file))
+    if len(crossed) == 1:
+        return f"only {crossed[0].directory} is a cross-validation. Cross-validate the other model with {same_folds}."
+    tests = [[set(names) for names in Folds.read(run.stored.folds_file).test] for run in crossed]
+    if tests[0] != tests[1]:
+        return f"they have other folds. Cross-validate the second again, in another --out, with {same_folds}."
+    shorter = min(crossed, key=lambda run: len(run.trainings))
+    if len(one.trainings) != len(other.trainings):
+        trained = f"{len(shorter.trainings)} of its {len(tests[0])} folds"
+        return f"{shorter.directory} has trained only {trained}. Repeat its command without --max-folds."
+    return ""
 
 
 def _describe_other_terms(one: FinishedRun, other: FinishedRun) -> str:
@@ -119,14 +153,15 @@ def group_seeds(runs: Sequence[FinishedRun]) -> dict[str, list[FinishedRun]]:
 
 
 def _list_differing_keys(runs: Sequence[FinishedRun]) -> list[str]:
-    keys = sorted({key for run in runs for key in run.settings}.difference(_NOT_OF_THE_RECIPE))
+    keys = sorted({key for run in runs for key in run.settings}.difference(NOT_OF_THE_RECIPE))
     return [key for key in keys if any(run.settings.get(key) != runs[0].settings.get(key) for run in runs)]
 
 
 def _is_repetition(one: FinishedRun, other: FinishedRun) -> bool:
     """Whether two runs have the same recipe, data and initial weights. The file of their split may have moved."""
     starts = {(identify_weights(run.record.get("begun_from")), run.data.get("fingerprint")) for run in (one, other)}
-    may_differ = {"split.file"} if one.splits == other.splits else set()
+    splits = [[each.splits for each in run.trainings] for run in (one, other)]
+    may_differ = {"split.file"} if splits[0] == splits[1] else set()
     return len(starts) == 1 and may_differ.issuperset(_list_differing_keys([one, other]))
 
 
@@ -146,8 +181,9 @@ def _name_models(runs: Sequence[FinishedRun]) -> list[str]:
 
 def _tell_apart(runs: Sequence[FinishedRun]) -> dict[Path, str]:
     """Return, by folder, the settings in which some runs differ; for different data, the number of training cases."""
-    keys = _list_differing_keys(runs)
+    keys = [key for key in _list_differing_keys(runs) if key not in ("model.name", "split.file")]
+    cases = {run.directory: len(run.trainings[0].splits["train"]) for run in runs}
     has_other_data = len({run.data.get("fingerprint") for run in runs}) > 1
-    if has_other_data and (not keys or len({len(run.splits["train"]) for run in runs}) > 1):
-        return {run.directory: counted(len(run.splits["train"]), "training case") for run in runs}
+    if has_other_data and (not keys or len(set(cases.values())) > 1):
+        return {directory: counted(count, "training case") for directory, count in cases.items()}
     return {run.directory: ", ".join(f"{key}={run.settings.get(key)}" for key in keys) for run in runs}

@@ -30,17 +30,18 @@ _INHERITED = (
 """What the rows of one model and method take from the plan of the first of them. A stage stands in for long clips."""
 
 
-def find_table(models: Sequence[str], name: str | None) -> Table:
+def find_table(models: Sequence[Row], name: str | None) -> Table:
     """Return the first model's table of this name; without a name, the table whose rows are just the models."""
     if name is None:
-        return Table(summary="", rows=tuple(Row(_name_model(model), model=model) for model in models))
+        return Table(summary="", rows=tuple(replace(row, name=row.name or _name_model(row.model)) for row in models))
     if len(models) != 1:
         raise ConfigError(f"A table belongs to one model. Name it: --models MODEL --table {quoted(name)}.")
-    tables = registry().get(ModelSpec, models[0]).tables
+    model = models[0].model
+    tables = registry().get(ModelSpec, model).tables
     if name not in tables:
         offered = "; ".join(f"{key} ({table.summary})" for key, table in tables.items())
         advice = f"It has: {offered}." if tables else "Give your own rows with --row."
-        raise ConfigError(f"{models[0]} has no table {name!r}.{did_you_mean(name, tables)} {advice}")
+        raise ConfigError(f"{model} has no table {name!r}.{did_you_mean(name, tables)} {advice}")
     return tables[name]
 
 
@@ -70,7 +71,9 @@ def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]
     return found
 
 
-def plan_contenders(table: Table, models: Sequence[str], request: TrainingRequest, out: Path) -> list[Contender]:
+def plan_contenders(
+    table: Table, models: Sequence[str], request: TrainingRequest, out: Path, folds: int = 0
+) -> list[Contender]:
     """Return the rows with their weights and, if the comparison is planned, with plans for the same time budget."""
     named = [_name_model(model) for model in models]
     rows = list_contenders(table, models, request.settings)
@@ -78,7 +81,7 @@ def plan_contenders(table: Table, models: Sequence[str], request: TrainingReques
     requests = [
         replace(request if row.model in named else unweighted, model=row.model, settings=row.settings) for row in rows
     ]
-    begun = [min(runs_of(out, row.name).glob("seed*"), default=None) for row in rows]
+    begun = [min(runs_of(out, row.name).glob("seed*/fold*" if folds else "seed*"), default=None) for row in rows]
     if not _is_planned(table, requests, begun):
         fetched = (Planner(each).settle_without_planning() for each in requests)
         return [replace(row, settled=settled) for row, settled in zip(rows, fetched, strict=True)]
@@ -88,7 +91,7 @@ def plan_contenders(table: Table, models: Sequence[str], request: TrainingReques
         kind = (row.model, own.given.get("train.method") or "")
         preset = ["preset=auto"] if own.weights or not own.wants_plan() else []
         settings = [*preset, *clips.get(kind, ()), *row.settings]
-        settled = Planner(replace(own, settings=settings), earlier).settle(searches=True)
+        settled = Planner(replace(own, settings=settings), earlier, folds).settle(searches=True)
         choices = settled.plan.choices if settled.plan else ()
         chosen = {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED}
         clips.setdefault(kind, _spell(chosen))

@@ -16,7 +16,7 @@ from medvid.experiments.cv.folds import Divided, agree_on_folds, check_trained
 from medvid.experiments.cv.grid import Point, choose_point, score_point
 from medvid.experiments.cv.options import CvOptions, Search, settle_search, usual_folder
 from medvid.experiments.cv.page import say_result, write_cv
-from medvid.experiments.cv.pooled import Final, pool
+from medvid.experiments.cv.pooled import CrossValidation, Final, pool
 from medvid.experiments.train_many import Say, train_or_resume
 from medvid.formatting import counted
 from medvid.runs.records import require_resumable
@@ -87,27 +87,35 @@ def cross_validate(request: TrainingRequest, options: CvOptions) -> Path:
     """
     search = settle_search(request, options)
     configs = [search.compose(point) for point in search.points]
-    _check_split(configs[0])
+    check_split(configs[0])
     _check_poolings({composed.config.study.pool for composed in configs}, options.final)
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
     with reserved(accelerator, request.out or usual_folder(configs[0].model.name, configs[0].dataset.name)) as out:
-        as_begun = search.compose(search.points[0], *_recall_reading(out, configs[0]))
-        divided = agree_on_folds(out, replace(as_begun, weights_file=search.settled.weights), options.folds, progress)
-        job = _Job(search, options, out, divided, progress.say)
-        runs = _train_folds(job)
-        grid = {point: score_point(point, runs[point]) for point in search.points}
-        chosen = choose_point(grid)
-        if len(grid) > 1:
-            progress.say(f"chosen   {chosen.name}: validation {grid[chosen].metric} {grid[chosen].validation:.4f}")
-        final = _train_final(job, chosen, runs[chosen])
-        if accelerator.is_main_process:
-            progress.say("pooling  the test cases of all folds")
-            found = pool(runs[chosen], divided, out, options.resamples)
-            found = replace(found, grid=list(grid.values()) if len(grid) > 1 else [], chosen=chosen.name, final=final)
-            write_cv(found)
+        if found := train_and_pool(search, options, out, progress):
             say_result(progress, found)
     return out
+
+
+def train_and_pool(search: Search, options: CvOptions, out: Path, progress: Progress) -> CrossValidation | None:
+    """Train the folds that a reserved folder lacks, and write the results. Only the main process returns them."""
+    first = search.points[0]
+    as_begun = search.compose(first, *_recall_reading(out, search.compose(first)))
+    divided = agree_on_folds(out, replace(as_begun, weights_file=search.settled.weights), options.folds, progress)
+    job = _Job(search, options, out, divided, progress.say)
+    runs = _train_folds(job)
+    grid = {point: score_point(point, runs[point]) for point in search.points}
+    chosen = choose_point(grid)
+    if len(grid) > 1:
+        progress.say(f"chosen   {chosen.name}: validation {grid[chosen].metric} {grid[chosen].validation:.4f}")
+    final = _train_final(job, chosen, runs[chosen])
+    if not create_accelerator().is_main_process:
+        return None
+    progress.say("pooling  the test cases of all folds")
+    found = pool(runs[chosen], divided, out, options.resamples)
+    found = replace(found, grid=list(grid.values()) if len(grid) > 1 else [], chosen=chosen.name, final=final)
+    write_cv(found)
+    return found
 
 
 def explain(request: TrainingRequest, options: CvOptions) -> str:
@@ -117,7 +125,7 @@ def explain(request: TrainingRequest, options: CvOptions) -> str:
     return "\n".join(heading + explain_settings(search.compose(point)) for point, heading in headings.items())
 
 
-def _check_split(composed: ResolvedConfig) -> None:
+def check_split(composed: ResolvedConfig) -> None:
     """Refuse settings of the split that would be ignored."""
     if composed.origins.get("split.test") == COMMAND_LINE:
         raise ConfigError(

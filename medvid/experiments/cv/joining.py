@@ -7,13 +7,15 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 from medvid.evaluation.analysis.contrast import common_metrics
-from medvid.evaluation.analysis.finished import FinishedRun
+from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.best_threshold import BestOfCurve, at_best_thresholds
-from medvid.evaluation.results import metric_of
+from medvid.evaluation.results import average_rows, metric_of, read_baselines
+from medvid.runs.flaws import Flaw, read_flaws
 from medvid_core.arrays import Floats
 from medvid_core.errors import DataError
 from medvid_core.metrics import ScoredCase
@@ -26,6 +28,11 @@ class JoinedFolds(FinishedRun):
     """A run that was tested on the cases of all its ``folds``. Its record and settings are those of the first."""
 
     folds: Sequence[FinishedRun]
+
+    @property
+    def trainings(self) -> Sequence[FinishedRun]:
+        """The folds."""
+        return self.folds
 
     @property
     def tested(self) -> list[str]:
@@ -50,6 +57,30 @@ def join_folds(folds: Sequence[FinishedRun], out: Path) -> JoinedFolds:
     for case_id, scores in _score_at_one_threshold(folds).items():
         rows[case_id] |= {name: "" if np.isnan(score) else repr(score) for name, score in scores.items()}
     return JoinedFolds(out, first.record, first.settings, {}, replace(first.info, outputs=outputs), rows, folds)
+
+
+def read_run_or_folds(directory: Path) -> FinishedRun:
+    """Read a finished run or cross-validation. Of a grid, the chosen point counts, and a final model never does.
+
+    The record of a cross-validation has the pooled results, the mean baselines and the flaws of all its folds.
+
+    Raises:
+        MedvidError: it is neither, has not finished, or is damaged.
+    """
+    stored = StoredRun(directory)
+    if stored.is_run or not stored.runs:
+        return read_finished(directory)
+    folds = [read_finished(run.path) for run in stored.runs]
+    baselines = [read_baselines(run.record) for run in folds]
+    common = [name for name in baselines[0] if all(name in each for each in baselines)]
+    record: dict[str, Any] = {
+        **folds[0].record,
+        "results": {row["metric"]: row["value"] for row in stored.summary},
+        "baselines": {name: average_rows(name, [each[name] for each in baselines]).numbers for name in common},
+        "flaws": {flaw: notes for run in folds for flaw, notes in read_flaws(run.record).items()},
+    }
+    record["flaws"].pop(Flaw.UNTESTED_CLASSES, None)  # what one fold lacks, another tests
+    return replace(join_folds(folds, directory), record=record)
 
 
 def _average_output(outputs: Sequence[OutputSpec]) -> OutputSpec:

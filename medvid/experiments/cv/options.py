@@ -1,7 +1,7 @@
 """What the user has asked of a cross-validation, and the weights and the plan that all its folds share."""
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -51,19 +51,18 @@ class Search:
     """The settings to cross-validate.
 
     Attributes:
-        request: holds the settings that all points share.
+        compose_with: returns the settings that all points share, with further ``key=value`` words.
         points: of the grid; a single one if no setting has several values.
         settled: the weights and the plan.
     """
 
-    request: TrainingRequest
+    compose_with: Callable[..., ResolvedConfig]
     points: Sequence[Point]
     settled: PlanAndWeights
 
     def compose(self, point: Point, *words: str) -> ResolvedConfig:
         """Return the configuration of a point, with further ``key=value`` words."""
-        request = replace(self.request, settings=[*self.request.settings, *point.words, *words])
-        return request.compose(self.settled.listed, self.settled.plan)
+        return self.compose_with(*point.words, *words)
 
 
 def settle_search(request: TrainingRequest, options: CvOptions) -> Search:
@@ -83,7 +82,12 @@ def settle_search(request: TrainingRequest, options: CvOptions) -> Search:
         out = usual_folder(model.name, compose_data(registry(), request.data, words)[0].name)
     begun = next((run.path for run in find_fold_runs(out)), None) if out else None
     planner = Planner(replace(request, settings=words, out=out), begun, options.folds or DEFAULT_FOLDS)
-    search = Search(replace(request, settings=shared), points, planner.settle(len(points) > 1))
+    settled = planner.settle(len(points) > 1)
+
+    def compose_with(*further: str) -> ResolvedConfig:
+        return replace(request, settings=[*shared, *further]).compose(settled.listed, settled.plan)
+
+    search = Search(compose_with, points, settled)
     check_alike(points, [search.compose(point) for point in points])
     return search
 

@@ -651,14 +651,17 @@ def test_time_is_drawn_only_where_it_was_measured(with_cost, pair, tmp_path):
     assert "Accuracy of every row with 95 % interval" in read(tmp_path / "out", "html")
 
 
-def test_a_row_that_learnt_nothing_is_no_result_and_is_compared_with_nothing(tmp_path):
+def test_a_row_that_learnt_nothing_is_marked_and_is_still_compared(tmp_path):
     runs = [
         finish(tmp_path / name, cases(share, seed=n), f"lab/{name}", record={"results": {"accuracy": share}})
         for n, (name, share) in enumerate({"blind": 0.3, "fair": 0.6, "good": 0.9, "lucky": 0.36}.items())
     ]
     found = compare(runs, tmp_path / "out", resamples=RESAMPLES)
-    assert found.reference == "fair"
-    assert [bool(entry.differences) for entry in found.rows] == [False, False, True, True]
+    assert found.reference == "blind"
+    assert [bool(entry.differences) for entry in found.rows] == [False, True, True, True]
+    second = compare([runs[1], runs[0]], tmp_path / "second").rows
+    assert second[1].label == "blind (no result)"
+    assert second[1].differences["accuracy"].difference == -found.rows[1].differences["accuracy"].difference < 0
     assert found.notes[1].text.startswith("lucky: may be no better than a trivial baseline")
     for kind in ("md", "tex", "html"):
         assert "blind (no result)" in (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")

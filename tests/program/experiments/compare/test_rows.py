@@ -42,7 +42,7 @@ def offer(monkeypatch):
     ],
 )
 def test_the_rows_of_the_papers_tables_are_valid_and_differ(model, name):
-    rows = list_contenders(find_table([model], name), [model], [])
+    rows = list_contenders(find_table([Row("", model=model)], name), [model], [])
     assert len({(row.model, *row.settings) for row in rows}) == len(rows) > 2
     for row in rows:
         assert accepts_settings(plugins.registry().get(ModelSpec, row.model), parse_overrides(row.settings))
@@ -57,7 +57,8 @@ def test_a_row_is_read_without_inner_quotes():
 def test_settings_of_a_model_stay_with_its_rows():
     words = ["model.variant=mit_b0", "clip.numerosity=equispaced"]
     _, random, unet = (
-        parse_overrides(row.settings) for row in list_contenders(find_table(["vivim"], "ovarian"), ["vivim"], words)
+        parse_overrides(row.settings)
+        for row in list_contenders(find_table([Row("", model="vivim")], "ovarian"), ["vivim"], words)
     )
     assert random == {"train.method": "ovarian", "model.variant": "mit_b0", "clip.numerosity": "random"}
     assert unet == {"clip.numerosity": "equispaced"}

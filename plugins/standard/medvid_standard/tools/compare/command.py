@@ -1,9 +1,9 @@
 """Compare models on the same test cases: results, with intervals and tests over patients, and cost.
 
-Either finished runs (medvid-run compare RUN RUN …), or models to train first (--models A,B,…): these are trained into
-DIR/<model>/seed<k>; existing runs are kept, stopped ones resumed. --table takes the rows of a model's paper instead,
-and --row adds your own. The others are compared with the first. Writes comparison.md, .tex, .csv, .json and .html to
-DIR.
+Either finished runs or cross-validations (medvid-run compare RUN RUN …), or models to train first (--models A,B,…):
+these are trained into DIR/<row>/seed<k>; existing runs are kept, stopped ones resumed. NAME=RUN and NAME=MODEL name
+the rows. --table takes the rows of a model's paper instead, and --row adds your own. The others are compared with the
+first. Writes comparison.md, .tex, .csv, .json and .html to DIR.
 """
 
 import argparse
@@ -14,16 +14,18 @@ from pathlib import Path
 
 from medvid.cli.options import add_options
 from medvid.training.request import TrainingRequest
+from medvid_core.specs import Row
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of ``compare``."""
-    parser.add_argument("--models", metavar="A,B,…", help="models to train and compare")
+    parser.add_argument("--models", metavar="A,B,…", help="models to train and compare; NAME=MODEL names a row")
     parser.add_argument("--table", metavar="NAME", help="with one model: a table of its paper, such as ablation")
     parser.add_argument(
         "--row", metavar='"NAME: key=value …"', action="append", default=[], help="a further row; may be repeated"
     )
     parser.add_argument("--data", metavar="NAME|PATH", help="with --models: a data set by name, or a folder or file")
+    parser.add_argument("--folds", metavar="N", type=int, help="with --models: cross-validate them on the same N folds")
     parser.add_argument(
         "--seeds", metavar="N", type=int, default=1, help="with --models: runs of each model (default: 1)"
     )
@@ -45,14 +47,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "settings",
         metavar="RUN|key=value",
         nargs="*",
-        help="finished runs; or, with --models, settings for all of them",
+        help="finished runs or cross-validations, also as NAME=RUN; or, with --models, settings for all of them",
     )
 
 
 def run(arguments: argparse.Namespace) -> None:
     """Run ``compare``."""
-    runs, settings = _sorted_out(arguments.settings)
-    models = [name for name in (arguments.models or "").split(",") if name]
+    named_models = (word.rpartition("=") for word in (arguments.models or "").split(",") if word)
+    models = [Row(name.strip(), model=model.strip()) for name, _, model in named_models]
+    runs, settings = _sort_words(arguments.settings, takes_settings=bool(models or arguments.row))
     load_average = os.getloadavg()[0] if hasattr(os, "getloadavg") else None  # now, before our own work adds load
     from medvid.experiments.compare.experiment import CompareOptions, train_and_compare
 
@@ -61,6 +64,7 @@ def run(arguments: argparse.Namespace) -> None:
         models=models,
         table=arguments.table,
         rows=arguments.row,
+        folds=arguments.folds,
         seeds=arguments.seeds,
         test_data=arguments.test_data,
         test_settings=arguments.test_setting,
@@ -71,9 +75,24 @@ def run(arguments: argparse.Namespace) -> None:
     train_and_compare(replace(TrainingRequest.of(arguments), settings=settings, out=None), options, arguments.out)
 
 
-def _sorted_out(words: list[str]) -> tuple[list[Path], list[str]]:
-    """Return which words are runs and which are settings: a setting has a ``=`` and is not a folder."""
-    settings = [word for word in words if "=" in word and not Path(word).is_dir()]
-    runs = [word for word in words if word not in settings]
-    matches = (sorted(glob.glob(word)) if "*" in word else () for word in runs)  # Windows' shells do not expand these
-    return [Path(each) for word, found in zip(runs, matches, strict=True) for each in found or [word]], settings
+def _sort_words(words: list[str], takes_settings: bool) -> tuple[list[Path] | dict[str, list[Path]], list[str]]:
+    """Return the runs, by row if any row is named, and the settings. Where none are taken, ``NAME=FOLDER`` is a row."""
+    rows: dict[str, list[Path]] = {}
+    runs = []
+    settings = []
+    for word in words:
+        name, _, place = word.partition("=")
+        if "=" not in word or Path(word).is_dir():
+            runs += _expand(word)
+            rows.setdefault(word, []).extend(_expand(word))
+        elif name and place and not takes_settings and (_expand(place)[0].is_dir() or "." not in name):
+            rows.setdefault(name, []).extend(_expand(place))
+        else:
+            settings.append(word)
+    return rows if sum(map(len, rows.values())) > len(runs) else runs, settings
+
+
+def _expand(word: str) -> list[Path]:
+    """Return the paths that a word matches. No shell expands ``NAME=runs/*``, and Windows' shells expand nothing."""
+    path = os.path.expanduser(word)
+    return [Path(each) for each in ("*" in word and sorted(glob.glob(path))) or [path]]

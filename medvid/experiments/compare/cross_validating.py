@@ -1,0 +1,65 @@
+"""Cross-validate the rows of a comparison: every row and seed is an ordinary cross-validation on the same folds."""
+
+import itertools
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from medvid.experiments.continuing import check_same_files, restore_original_defaults
+from medvid.experiments.cv.cv import check_split, train_and_pool
+from medvid.experiments.cv.folds import agree_on_folds
+from medvid.experiments.cv.grid import Point
+from medvid.experiments.cv.options import CvOptions, Search
+from medvid.experiments.train_many import Contender, check_rows, compose_first, compose_row, list_seeds, runs_of
+from medvid.settings.parsing import as_word
+from medvid.system.devices import create_accelerator
+from medvid.system.progress import Progress
+from medvid_core.errors import ConfigError
+from medvid_core.models.info import ModelInfo
+from medvid_core.runs.stored import StoredRun
+
+
+def check_same_design(out: Path, folds: int | None) -> None:
+    """Refuse to cross-validate in a folder that was begun on one split, and the reverse."""
+    if folds is None and StoredRun.find(out, "*/seed*/fold*"):
+        raise ConfigError(f"{out} holds cross-validations. Give the same --folds again, or choose another --out.")
+    if folds is not None and StoredRun.find(out, "*/seed*"):
+        raise ConfigError(f"{out} holds runs on a single split. Leave --folds out, or choose another --out.")
+
+
+def cross_validate_rows(
+    rows: Sequence[Contender],
+    data: str | None,
+    seeds: int,
+    options: CvOptions,
+    out: Path,
+    progress: Progress,
+    check_model: Callable[[ModelInfo], object],
+) -> dict[str, list[Path]]:
+    """Do what `train_rows` does, with a cross-validation on ``out/folds.json`` in place of each run."""
+    folders = {row.name: {runs_of(out, row.name) / f"seed{n}": n for n in list_seeds(rows, seeds)} for row in rows}
+    first = compose_first(rows, data)
+    check_split(first)
+    weights = next((row.settled.weights for row in rows if row.settled.weights), None)
+    divided = agree_on_folds(out, replace(first, weights_file=weights), options.folds, progress)
+    on_folds = as_word("split.file", str(StoredRun(out).folds_file.resolve()))
+
+    def prepare(row: Contender, seed: int) -> Search:
+        return Search(partial(compose_row, row, first, on_folds, f"seed={seed}"), [Point("", ())], row.settled)
+
+    searches = [{folder: prepare(row, seed) for folder, seed in folders[row.name].items()} for row in rows]
+    first_folds = [
+        {folder / "fold0": search.compose_with("split.fold=0") for folder, search in of_row.items()}
+        for of_row in searches
+    ]
+    check_rows(rows, [restore_original_defaults(asked, lambda line: None) for asked in first_folds], check_model)
+    check_same_files(out, divided.cases)
+    numbers = itertools.count(1)
+    for row, of_row in zip(rows, searches, strict=True):
+        for folder, search in of_row.items():
+            seed = folders[row.name][folder]
+            progress.say(f"row      {next(numbers)} of {len(rows) * seeds}, {row.name} with seed {seed}")
+            train_and_pool(search, options, folder, progress)
+    create_accelerator().wait_for_everyone()  # the main process writes the results
+    return {name: list(of_row) for name, of_row in folders.items()}
