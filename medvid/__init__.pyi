@@ -45,6 +45,7 @@ from .framework import TaskSpec as TaskSpec
 from .framework import Value as Value
 from .framework import Weights as Weights
 from .framework import config_from_upstream as config_from_upstream
+from .framework import derive as derive
 from .framework import hookimpl as hookimpl
 from .framework import import_weights as import_weights
 from .framework import list_models as list_models

@@ -14,7 +14,8 @@ import multiprocessing
 import re
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
@@ -22,9 +23,9 @@ from typing import Any, cast
 import pluggy
 
 from medvid_core import hookspecs, specs
-from medvid_core.errors import MedvidError, PluginError, ReportError, did_you_mean, find_remedy
+from medvid_core.errors import ConfigError, MedvidError, PluginError, ReportError, did_you_mean, find_remedy
 from medvid_core.remedies import MOST_NAMES
-from medvid_core.specs import PLUGIN_API, Card, Spec, read_signature, resolve
+from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, read_signature, resolve
 
 __all__ = ["Registry", "normalise", "registry"]
 
@@ -53,6 +54,9 @@ _MARK = f"{hookspecs.PROJECT}_impl"
 """Where ``@hookimpl`` leaves its options on a function."""
 
 UPGRADE = "Upgrade the plugin; its author finds what changed in medvid's changelog."
+
+_is_loading = ContextVar("is_loading", default=False)
+"""Whether plugins are being loaded, so that the registry cannot be asked yet."""
 
 
 class RemovedHookError(PluginError):
@@ -331,10 +335,65 @@ def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None =
     if entry_points is None:
         entry_points = list(importlib.metadata.entry_points(group=GROUP))
     registry = Registry(_create_manager())
-    for entry_point in sorted(entry_points, key=lambda ep: (ep.dist.name if ep.dist else "", ep.name)):
-        _load_one(registry, entry_point)
+    with _is_loading.set(True):
+        for entry_point in sorted(entry_points, key=lambda ep: (ep.dist.name if ep.dist else "", ep.name)):
+            _load_one(registry, entry_point)
+    _complete_derived_models(registry)
     _check_tasks(registry)
     return registry
+
+
+def derive(model: str | ModelSpec, *, name: str, change: Callable[[Any], Any] | str) -> ModelSpec:
+    """Return a model that has the settings, presets, methods, plan and weights of another, but a changed network.
+
+    Pretrained weights are loaded first, and the change follows. Its new layers learn at the full rate, even among
+    frozen ones. Pass the result wherever a model is taken, or return it from a plugin's ``medvid_models``.
+
+    Args:
+        model: the name of an installed model.
+        name: of the new model.
+        change: a function that gets the network, and edits it in place or returns another. A plugin names the
+            function as ``"module:attribute"``.
+
+    Raises:
+        PluginError: there is no such model. ConfigError: it is derived itself, or the name or the change is not valid.
+    """
+    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][\w-]*", name):
+        raise ConfigError(f"{name!r} cannot name a model. Use letters, digits and '-', such as 'my-model'.")
+    if not callable(change) and not (isinstance(change, str) and ":" in change):
+        raise ConfigError(f"change={change!r} is no function. Give the function itself, without calling it.")
+    if isinstance(model, ModelSpec) and model.base:
+        raise ConfigError(_explain_second_change(model))
+    base = model.name if isinstance(model, ModelSpec) else model
+    draft = ModelSpec(name=name, tasks=(), build="", base=base, change=change)
+    return draft if _is_loading.get() else _inherit(registry(), draft)
+
+
+def _explain_second_change(model: ModelSpec) -> str:
+    return f"{model.name} is derived itself. Derive from {model.base}, with a function that makes both changes."
+
+
+def _inherit(registry: Registry, draft: ModelSpec) -> ModelSpec:
+    """Return a derived model with all that its base model has, except for what is true only of the papers' network."""
+    provided = registry.find("model", draft.base)
+    base = cast(ModelSpec, provided.spec)
+    if base.base:
+        raise ConfigError(_explain_second_change(base))
+    summary = f"{base.name} with a changed network. What was published about {base.name} does not hold for it."
+    card = Card(summary=summary, weights=base.card.weights, weights_license=base.card.weights_license)
+    return replace(base, name=draft.name, base=provided.full_name, change=draft.change, card=card, tables={})
+
+
+def _complete_derived_models(registry: Registry) -> None:
+    """Let derived models inherit, now that all plugins are loaded."""
+    models = []
+    for entry in registry.provided["model"]:
+        spec = cast(ModelSpec, entry.spec)
+        try:
+            models.append(replace(entry, spec=_inherit(registry, spec)) if spec.base and not spec.build else entry)
+        except MedvidError as error:
+            registry.note_problem(entry.distribution, KINDS["model"][0], error)
+    registry.provided["model"] = models
 
 
 def _check_tasks(registry: Registry) -> None:

@@ -55,6 +55,8 @@ def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> Ab
     if isinstance(model, str | None):
         return nullcontext(model)
     name = read_model_name(Path(stored))
+    if isinstance(model, ModelSpec) and model.base:  # it keeps its own name, also with the weights of its base model
+        return bring_model(model)
     if name and not is_own(name) and not isinstance(model, ModelSpec):
         raise ConfigError(f"{os.fspath(stored)} holds {name}, which its plugin builds. Leave model out.")
     return bring_model(model, name)

@@ -11,11 +11,25 @@ from dataclasses import replace
 from typing import Any
 
 from medvid.own.conventions import unwrap_partial
-from medvid_core.errors import PluginError
-from medvid_core.plugins import registry
-from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
+from medvid_core.errors import ConfigError, PluginError
+from medvid_core.plugins import normalise, registry
+from medvid_core.specs import (
+    Candidate,
+    Card,
+    ClipSpec,
+    LossSpec,
+    MetricSpec,
+    ModelSpec,
+    Spec,
+    TaskSpec,
+    resolve,
+    resolve_change,
+)
 
 PREFIX = "own-"
+
+DISTRIBUTION = "python/"
+"""What the full name of every brought object begins with."""
 
 _ADAPTERS = {
     "model": "medvid.own.network:build_network",
@@ -40,12 +54,14 @@ _specs: dict[tuple[str, str], Spec] = {}
 
 
 def is_own(name: str) -> bool:
-    """Whether a short or full name is that of a brought object."""
-    return name.startswith((PREFIX, f"python/{PREFIX}"))
+    """Whether a short or full name is that of a brought object, other than a derived model."""
+    return name.startswith((PREFIX, DISTRIBUTION + PREFIX))
 
 
 def choose_name(thing: Any, with_checksum: bool = False) -> str:
     """Return the name of an object. With the checksum of its code, edited code does not go on with earlier runs."""
+    if isinstance(thing, ModelSpec) and thing.base:
+        return thing.name
     label = thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__)
     name = _make_name(label)
     return f"{name}-{zlib.crc32(_describe(thing).encode()) % 16**6:06x}" if with_checksum else name
@@ -94,21 +110,35 @@ def _hash_weights(thing: Any) -> list[object]:
 @contextmanager
 def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     """Let the registry find an object until the block ends, and yield its short name."""
-    key = kind, name.rpartition("/")[2]
-    outer, spec = dict(_objects), _make_spec(*key, thing)
+    key = _make_key(kind, name)
+    short = name.rpartition("/")[2]
+    if not is_own(name) and (key[1] in registry().names(kind) or _objects.get(key, thing) != thing):
+        raise ConfigError(f"Another {kind} is called {short!r}. Give derive a name of its own.")
+    outer = dict(_objects)
+    spec = _make_spec(kind, short, thing)
     _objects[key] = thing
     if _specs.get(key) != spec:
         _specs[key] = spec
     try:
-        yield key[1]
+        yield short
     finally:
         _objects.clear()
         _objects.update(outer)
 
 
+def _make_key(kind: str, name: str) -> tuple[str, str]:
+    return kind, normalise(name.rpartition("/")[2])
+
+
 def get_object(kind: str, name: str) -> Any:
     """Return a brought object. PluginError: the running call has not brought it."""
-    if (key := (kind, name.rpartition("/")[2])) not in _objects:
+    if (key := _make_key(kind, name)) not in _objects:
+        if not is_own(name):
+            raise PluginError(
+                f"The model {name.rpartition('/')[2]!r} was made by medvid.derive, and medvid's files hold no code. "
+                "Pass what derive returns again in Python, as model=ours. The commands can use only what a plugin "
+                f"offers: medvid-run plugins new {key[1]} --from MODEL writes one."
+            )
         instead = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
         raise PluginError(
             f"The {kind} {key[1]!r} is code of your own, and medvid's files hold no code. Pass it again in Python, "
@@ -126,9 +156,11 @@ def set_direction(name: str, higher_is_better: bool) -> None:
 
 def find_spec(kind: str, name: str) -> Spec | None:
     """Return the spec of a brought object. A loss or metric has one even if it is absent: a run can be read without."""
-    if kind not in _ADAPTERS or not is_own(name):
+    key = _make_key(kind, name)
+    is_derived = kind == "model" and (key in _objects or name.startswith(DISTRIBUTION))
+    if kind not in _ADAPTERS or not (is_own(name) or is_derived):
         return None
-    if (key := (kind, name.rpartition("/")[2])) not in _specs:
+    if key not in _specs:
         _specs[key] = _make_spec(*key, get_object(*key) if kind == "model" else None)
     return _specs[key]
 
@@ -136,6 +168,8 @@ def find_spec(kind: str, name: str) -> Spec | None:
 def _make_spec(kind: str, name: str, thing: Any) -> Spec:
     tasks = tuple(spec.name for spec in registry().specs(TaskSpec))
     build, card = f"{__name__}:{kind} {name}", Card(summary=f"A {kind} that a program has brought.")
+    if isinstance(thing, ModelSpec) and thing.base:
+        return replace(thing, name=name, change=f"{__name__}:change {name}")
     if isinstance(thing, ModelSpec):
         return replace(thing, name=name, build=build)
     if kind == "loss":
@@ -156,8 +190,10 @@ def _make_spec(kind: str, name: str, thing: Any) -> Spec:
 
 
 def __getattr__(reference: str) -> Callable[..., Any]:
-    """Resolve the ``build`` of a spec from `_make_spec`."""
+    """Resolve the ``build`` or ``change`` of a spec from `_make_spec`."""
     kind, _, name = reference.partition(" ")
+    if kind == "change" and name:
+        return resolve_change(get_object("model", name))
     if kind not in _ADAPTERS or not name:
         raise AttributeError(reference)
     return functools.partial(resolve(_ADAPTERS[kind]), name)

@@ -25,7 +25,16 @@ from medvid_core.errors import (
 )
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
-from medvid_core.models.build import Base, build_model, describe, import_weights, load_model, stored_info
+from medvid_core.models.build import (
+    Base,
+    build_model,
+    derive_model,
+    describe,
+    import_weights,
+    load_model,
+    precedes_change,
+    stored_info,
+)
 from medvid_core.models.info import OF_ANSWERS, ModelInfo
 from medvid_core.optional_methods import find_methods
 from medvid_core.runs.stored import StoredRun
@@ -41,8 +50,12 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
     """Return the network of step 0, its description as the weights have changed it, and what was imported."""
     composed, config = start.composed, start.composed.config
     torch.manual_seed(config.seed)
-    model = build_model(info)
+    header = checkpoint.peek(start.weights) if start.weights else {}
+    is_changed_later = precedes_change(header, info)
+    model = build_model(info.of_base if is_changed_later else info)
     begun = None if start.weights is None else start_from(model, start.weights, start.source)
+    if is_changed_later:
+        model = derive_model(model, info)
     if describe(model).clip != info.clip:  # the weights bring the normalisation they were trained with
         info = describe(model)
         config.clip.mean, config.clip.std = info.clip.mean, info.clip.std
@@ -52,7 +65,6 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
     if not info.weights and origin not in ("", RANDOM):  # no card describes them
         info = model.medvid = dataclasses.replace(info, weights=weights_named(origin))  # type: ignore[assignment]
     learns = config.train.max_steps != 0 or fits_anew(composed, begun)
-    header = checkpoint.peek(start.weights) if start.weights else {}
     if learns and start.weights and header.get("model"):
         theirs = stored_info(start.weights, header)
         if config.train.lesions is None and (lesions := _rename_lesions(info, theirs)):

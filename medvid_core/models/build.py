@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
@@ -19,6 +20,7 @@ from medvid_core.errors import CheckpointError, ConfigError, DataError, MedvidEr
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.io.json import read_json, restored
+from medvid_core.models.change import apply_change, get_changes
 from medvid_core.models.info import ModelInfo, terms_of
 from medvid_core.models.inputs import Inputs
 from medvid_core.runs.stored import StoredRun, for_run
@@ -59,11 +61,28 @@ def build_model(info: ModelInfo) -> nn.Module:
     """Build the network that ``info`` describes, freshly initialised, with ``info`` as its ``medvid`` attribute."""
     spec = info.spec
     check_tasks(spec, info.outputs)
+    if spec.base:
+        return derive_model(build_model(info.of_base), info)
     config = build_section(spec.config, "model", info.config)
     try:
         module = build_network(spec, config, info.outputs, info.trained_clip)
     except (ValueError, ArithmeticError, RuntimeError, MemoryError) as error:  # for a negative or infinite width
         raise ConfigError(f"Model {spec.name!r} cannot be built with these settings: {error}") from error
+    return _attach(module, info)
+
+
+def derive_model(unchanged: nn.Module, info: ModelInfo) -> nn.Module:
+    """Make the derived model that ``info`` describes out of its base model, which may have been given weights."""
+    clip = describe(unchanged).clip  # weights may bring their normalisation
+    del unchanged.medvid
+    for hooks in (unchanged._forward_pre_hooks, unchanged._forward_hooks):  # the change may wrap the network
+        for key in [key for key, hook in hooks.items() if isinstance(hook, Inputs | Outputs)]:
+            del hooks[key]
+    return _attach(apply_change(unchanged, info.spec), dataclasses.replace(info, clip=clip))
+
+
+def _attach(module: nn.Module, info: ModelInfo) -> nn.Module:
+    """Give a network its description, and the checks of its inputs and outputs."""
     module.medvid = info  # type: ignore[assignment]  # plain data on a module
     module.register_forward_pre_hook(Inputs(info), prepend=True)  # the network's own hooks may convert the video
     module.register_forward_hook(Outputs(info.name, info.outputs))
@@ -322,13 +341,38 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
             f"Model {spec.name!r} imports no weights of the kind {source!r}.{did_you_mean(source, spec.importers)} "
             f"Known: {', '.join(spec.importers) or 'none'}."
         )
-    partial = "base" in checkpoint.peek(Path(path))
+    header = checkpoint.peek(Path(path))
+    if precedes_change(header, describe(model)):
+        return _import_before_change(model, path, source)
+    partial = "base" in header
     state: dict[str, Tensor] = load_model(path).state_dict() if partial else read_state(path)
     load: Callable[..., ImportReport] = resolve(spec.importers[source])
     if (bare := unwrap_state(state)).keys() != state.keys():
         with suppress(CheckpointError, KeyError):  # an importer may count on the prefix that a published file has
             return load(state, model)
     return load(bare, model)
+
+
+def precedes_change(header: Mapping[str, Any], info: ModelInfo) -> bool:
+    """Whether the model is derived, and the file with this header holds weights for its unchanged network."""
+    stored = header["model"].get("name", "") if isinstance(header.get("model"), dict) else ""
+    return bool(info.spec.base) and stored != info.name
+
+
+def _import_before_change(model: nn.Module, path: Path | str, source: str) -> ImportReport:
+    """Import weights into the base model, repeat the change, and give the result to a derived model."""
+    info = describe(model)
+    with torch.random.fork_rng(devices=()):
+        unchanged = build_model(info.of_base)
+    theirs = unchanged.state_dict()
+    for name, former in get_changes(model).former_names.items():  # what the file lacks keeps its value
+        if (weight := model.get_parameter(name)).shape == theirs[former].shape:
+            theirs[former].copy_(weight.detach())
+    report = import_weights(unchanged, path, source)
+    changed = derive_model(unchanged, info)
+    model.load_state_dict(changed.state_dict())
+    model.medvid = changed.medvid
+    return report
 
 
 def config_from_upstream(name: str, mapping: Mapping[str, Any]) -> Any:

@@ -182,7 +182,18 @@ class ModelInfo:
     @property
     def variant(self) -> str:
         """How it differs from the published network of its name, in one line; empty if it does not."""
-        return str(resolve(self.spec.variant)(self.config)) if self.spec.variant else ""
+        line = str(resolve(self.spec.variant)(self.config)) if self.spec.variant else ""
+        return f"{self.derivation}; before the change, {line}" if self.spec.base and line else line or self.derivation
+
+    @property
+    def derivation(self) -> str:
+        """The words that say that it is a derived model; empty for any other."""
+        return self.spec.base and f"a changed {self.spec.base.rpartition('/')[2]}, not the published network"
+
+    @property
+    def of_base(self) -> ModelInfo:
+        """For a derived model, the description of its unchanged network."""
+        return dataclasses.replace(self, name=self.spec.base)
 
     @property
     def trained_clip(self) -> ClipSpec:

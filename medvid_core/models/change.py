@@ -1,0 +1,102 @@
+"""Apply the change of a derived model to a network, and record which layers it has added or altered."""
+
+import dataclasses
+import traceback
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from medvid_core.errors import ConfigError, few
+from medvid_core.specs import ModelSpec, resolve_change
+
+_MARK = "medvid_is_changed"
+"""The attribute by which a layer of a derived model says whether the change has added or altered it."""
+
+
+@dataclass(frozen=True)
+class Changes:
+    """What a change has done to the parameters of a network. The default describes a network that is not derived.
+
+    Attributes:
+        new: the names of the parameters that the change has added, also in the place of others.
+        former_names: for each parameter that it has kept, the name in the unchanged network.
+        original: the names of all parameters of the unchanged network.
+        learning: whether a parameter learns, for the new ones and for those that the change has frozen or unfrozen.
+    """
+
+    new: frozenset[str] = frozenset()
+    former_names: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    original: tuple[str, ...] = ()
+    learning: Mapping[str, bool] = dataclasses.field(default_factory=dict)
+
+
+def get_changes(network: nn.Module) -> Changes:
+    """Return what `apply_change` has recorded in a network."""
+    return getattr(network, "medvid_changes", Changes())
+
+
+def is_changed(part: nn.Module) -> bool:
+    """Whether the change of a derived model has added or altered any layer of a network, or of a part of it."""
+    return any(getattr(layer, _MARK, False) for layer in part.modules())
+
+
+def apply_change(network: nn.Module, spec: ModelSpec) -> nn.Module:
+    """Return the network as a derived model has it. Later random numbers are those that the base model would get.
+
+    Raises:
+        ConfigError: the change fails, returns something else than a network, or adds layers without a size.
+    """
+    names = {weight: name for name, weight in network.named_parameters()}
+    learnt = {weight: weight.requires_grad for weight in names}
+    for layer in network.modules():
+        setattr(layer, _MARK, False)  # a copy of the layer will carry this too
+    before = {layer: _take_snapshot(layer) for layer in network.modules()}
+    changed = _call_change(network, spec)
+    if lazy := [name for name, weight in changed.named_parameters() if nn.parameter.is_lazy(weight)]:
+        raise ConfigError(f"The change of {spec.name} adds the lazy {few(lazy)}. State sizes, as in nn.Linear(64, 2).")
+    for layer in changed.modules():
+        if layer not in before and hasattr(layer, _MARK):  # the copy of a frozen layer is a new layer, and learns
+            for weight in layer.parameters(recurse=False):
+                weight.requires_grad_(weight.requires_grad or weight not in names)
+        setattr(layer, _MARK, before.get(layer) != _take_snapshot(layer))
+    weights = dict(changed.named_parameters())
+    changed.medvid_changes = Changes(  # type: ignore[assignment]  # plain data on a module
+        new=frozenset(name for name, weight in weights.items() if weight not in names),
+        former_names={name: names[weight] for name, weight in weights.items() if weight in names},
+        original=tuple(names.values()),
+        learning={name: each.requires_grad for name, each in weights.items() if learnt.get(each) != each.requires_grad},
+    )
+    return changed
+
+
+def _call_change(network: nn.Module, spec: ModelSpec) -> nn.Module:
+    change = resolve_change(spec)
+    whose = f"The change of {spec.name}, {getattr(change, '__name__', type(change).__name__)},"
+    try:
+        with torch.random.fork_rng(devices=()):
+            returned = change(network)
+    except Exception as error:
+        called = traceback.extract_tb(error.__traceback__)[1:]
+        place = f" at line {called[0].lineno} of {called[0].filename}" if called else ""
+        raise ConfigError(
+            f"{whose} fails{place}: {type(error).__name__}: {str(error).rstrip('.')}. It is called with the network, "
+            f"here a {type(network).__name__}, whose layers depend on the plan, the preset and train.method."
+        ) from error
+    if not isinstance(returned, nn.Module | None):
+        raise ConfigError(f"{whose} returned a {type(returned).__name__}. Return nothing, or the whole network.")
+    return network if returned is None else returned
+
+
+def _take_snapshot(layer: nn.Module) -> list[object]:
+    """Describe the class, attributes, hooks, children and weights of a layer, so that any edit of them shows."""
+    snapshot: list[object] = [type(layer)]
+    for name, attribute in vars(layer).items():
+        for key, value in attribute.items() if isinstance(attribute, dict) else [(name, attribute)]:
+            if isinstance(value, Tensor):
+                total = None if value.is_meta else repr(value.detach().sum(dtype=torch.float64).item())
+                snapshot.append((key, id(value), value.shape, value.requires_grad, total))
+            else:
+                snapshot.append((key, value if isinstance(value, nn.Module) else repr(value)))
+    return snapshot
