@@ -19,9 +19,7 @@ from griffe import Docstring, DocstringSectionAttributes
 import medvid
 from medvid.cli import main
 from medvid.cli.plugins import TEMPLATE
-from medvid.settings.composition import compose
 from medvid.settings.parsing import format_value
-from medvid.settings.plan import Plan
 from medvid.settings.run import SECTIONS
 from medvid_core import errors, hookspecs, plugins
 from medvid_core.specs import ModelSpec, Settings, Spec, resolve
@@ -344,16 +342,21 @@ def card(kind: str, name: str) -> str:
 def methods(model: str, *names: str) -> str:
     """Return the settings of published methods, and how runs differ from them."""
     parts = []
-    for name in names:
-        method = compose(plugins.registry(), model, overrides=[f"train.method={name}"], plan=Plan()).method
-        assert method is not None
+    chosen = [each for each in plugins.registry().get(ModelSpec, model).methods if each.name in names]
+    shared = [each for each in chosen[0].departures if chosen[1:] and all(each in one.departures for one in chosen)]
+    for method in chosen:
         parts += [
-            f"`train.method={name}` starts from `{method.network.weights}`, and sets {_spell(method.settings)}. "
+            f"`train.method={method.name}` starts from `{method.network.weights}`, and sets {_spell(method.settings)}. "
             f"Runs differ from {method.source} in these ways:",
-            "\n".join(f"- {each[0].upper()}{each[1:]}." for each in method.departures),
+            _list_sentences([each for each in method.departures if each not in shared]),
         ]
-    parts.append("The plan also fits the run to the machine. `--print-config` lists what that changes.")
+    if shared:
+        parts += ["For each of these methods:", _list_sentences(shared)]
     return "\n\n".join(parts)
+
+
+def _list_sentences(sentences: list[str]) -> str:
+    return "\n".join(f"- {each[0].upper()}{each[1:]}." for each in sentences)
 
 
 def _spell(settings: Settings) -> str:

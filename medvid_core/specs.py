@@ -277,7 +277,8 @@ class PublishedMethod:
         parts: further downloads, by the setting that needs them, such as the network for ``preprocess.flow``.
         substitutes: what to advise if a download fails: another value of that setting or, under ``weights``, another
             start. Without the latter, random weights are advised.
-        departures: what no setting can make as in the paper, in a sentence each.
+        departures: what no setting can make as in the paper, in a sentence each. In a mapping, each sentence has the
+            settings with which it is true. A value of None stands for a file that the paper uses and users may add.
     """
 
     name: str
@@ -287,7 +288,7 @@ class PublishedMethod:
     short: Candidate
     parts: Mapping[str, Weights] = field(default_factory=dict)
     substitutes: Settings = field(default_factory=dict)
-    departures: tuple[str, ...] = ()
+    departures: tuple[str, ...] | Mapping[str, Settings] = ()
 
 
 @dataclass(frozen=True)

@@ -65,11 +65,12 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         made = [named, *(choice for choice in made if choice.topic not in _LEFT_TO_METHODS)]
     weights = candidate.weights if request.chooses_weights else ""
     remark = _ANOMALY_LABELS.get(data.anomaly_labels, "") + outlook
-    return Plan((_describe_network(request, candidate, remark), *chosen.own, *made), weights)
+    return Plan((_describe_network(request, schedule, remark), *chosen.own, *made), weights)
 
 
-def _describe_network(request: PlanRequest, candidate: Candidate, remark: str) -> Choice:
+def _describe_network(request: PlanRequest, schedule: Schedule, remark: str) -> Choice:
     """Name the network, with a remark on what has led to it, or would lead to another."""
+    candidate = schedule.candidate
     foreign, given, theirs = find_foreign_settings(request, candidate), request.given, request.draft.weights
     own = {key: value for key, value in candidate.settings.items() if key not in (*foreign, "train.batch_size")}
     if "schedule.warmup_steps" in given:  # the two exclude each other
@@ -78,14 +79,17 @@ def _describe_network(request: PlanRequest, candidate: Candidate, remark: str) -
     card = {each.name: each.settings for each in request.draft.model.card.weights}
     usual = {**card.get(candidate.weights, {}), **candidate.settings}
     backbones = [name for key, name in find_given_backbone(request).items() if name != usual.get(key)]
+    borrowed = f"with the recipe{'' if schedule.machine.timings else ' and the time estimate'} of: {candidate.summary}"
+    method = request.draft.method
+    has_lost_weights = not request.chooses_weights if candidate.weights else bool(method and method.network.weights)
     if (theirs is not None and theirs.name != candidate.weights) or backbones:
         name = theirs.name if theirs else backbones[0]
-        reason = f"{name}, with the recipe and the time estimate of: {candidate.summary}"
+        reason = candidate.summary if candidate.summary.startswith(f"{name}, ") else f"{name}, {borrowed}"
     elif theirs is not None and foreign:  # more time or more patients would not change it
-        reason = f"your trained model, with the recipe and the time estimate of: {candidate.summary}"
-    elif candidate.weights and not (request.chooses_weights or theirs or request.draft.weights_file):
-        reason = f"random weights, with the recipe and the time estimate of: {candidate.summary}"
-    metrics = {} if request.draft.method else {"metrics": ("auto",)}
+        reason = f"your trained model, {borrowed}"
+    elif has_lost_weights and not (theirs or request.draft.weights_file):
+        reason = f"random weights, {borrowed}"
+    metrics = {} if method else {"metrics": ("auto",)}
     return omit_fixed(Choice("network", reason, {**metrics, **own}), given, given)
 
 

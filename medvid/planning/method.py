@@ -46,6 +46,7 @@ def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Surv
     is_short = steps < max(LEAST_SHARE * all_steps, min(network.least_steps, all_steps))
     if train.short_run is not None:
         is_short = train.short_run
+    remedy = f"train.epochs={epochs}" + (", without train.max_steps" if "train.max_steps" in request.given else "")
     if is_short:
         short = _drop_unsuited_rates(short, request.given)
         option = fit(short, {key: value for key, value in kept.items() if key not in _SIZES})
@@ -53,13 +54,14 @@ def fit_method(request: PlanRequest, candidates: Sequence[Candidate], data: Surv
         duration = f"{minutes} min" if minutes < 120 else f"{minutes / 60:,.0f} hours"
         reason = (
             f"a short run, with a recipe of its own. That of {method.source} would take about {duration} here. "
-            f"To follow it, set train.short_run=false train.epochs={epochs}"
+            f"To follow it, set train.short_run=false {remedy}"
         )
         return replace(option, own=(Choice("recipe", reason, {"train.short_run": True}), *option.own))
     if not has_length:
         affordable = max(1, min(epochs, schedule.affordable_steps // schedule.epoch_steps))
         published = fit(_add_settings(network, {"train.epochs": affordable}), kept)
-    recipe = Choice("recipe", f"that of {method.source}", {"train.short_run": False})
+    shortened = f", but shorter. For all of it, set {remedy}" if published.schedule.steps < all_steps else ""
+    recipe = Choice("recipe", f"that of {method.source}{shortened}", {"train.short_run": False})
     return replace(published, own=(recipe, *published.own))
 
 

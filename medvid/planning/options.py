@@ -291,7 +291,7 @@ def omit_fixed(choice: Choice, fixed: Settings, given: Settings) -> Choice:
     yours = [key for key in choice.settings if key in given or f"{key}.name" in given]
     settings = {key: value for key, value in choice.settings.items() if key not in fixed and key not in yours}
     if choice.settings and not settings:
-        by = "you" if yours else "the network"
+        by = "you" if yours else "the method" if fixed.get("train.method") else "the network"
         return Choice(choice.topic, f"{', '.join(choice.settings)} as set by {by}")
     return Choice(choice.topic, choice.reason + (f" (but you set {', '.join(yours)})" if yours else ""), settings)
 

@@ -14,7 +14,7 @@ from medvid.settings.composition import accepts_settings
 from medvid_core.config.model import derive_settings
 from medvid_core.config.settings import with_lists
 from medvid_core.errors import ConfigError
-from medvid_core.specs import Candidate, ModelSpec, Settings, Weights, resolve
+from medvid_core.specs import Candidate, ModelSpec, Settings, resolve
 
 _RECIPE = Candidate(summary="the model's own recipe", refine="medvid.own.cost:derive_candidate")
 """The only candidate of a model that lists none."""
@@ -50,12 +50,14 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
     card = {weights.name: weights for weights in model.card.weights}
     random = [each for each in able if not each.weights]
     pretrained = [each for each in able if each.weights]
+    resized = [other for each in pretrained if (other := _resize(request, each))]
     if theirs is not None:
         named = [each for each in pretrained if each.weights == theirs.name]
         alike = [each for each in pretrained if card[each.weights].source == theirs.source]
         # the same network in another library's format
         converted = [each for each in pretrained if card[each.weights].settings.keys() == theirs.settings.keys()]
-        return named or alike or converted or random or able
+        others = [replace(_resize(request, each) or each, weights=each.weights) for each in alike or converted]
+        return named or others or random or able
     if not request.chooses_weights:
         return random or able
 
@@ -70,8 +72,10 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
             size = candidate.sides * 2
         return not size or "clip.size" not in given or tuple(size) == tuple(request.draft.config.clip.size)
 
-    if not any(map(fits, pretrained)) and (adapted := _adapt_weights(pretrained, card, given)):
-        return [*adapted, *(dataclasses.replace(each, weights="") for each in adapted)]  # if the download fails
+    patients = data.patients * (1 - data.test - data.val)
+    is_served = any(fits(each) and each.least_patients <= patients for each in pretrained)
+    if not is_served and any(each not in pretrained for each in resized):
+        return [*resized, *(dataclasses.replace(each, weights="") for each in resized)]  # if the download fails
     able = [each for each in able if fits(each)] or able
     sized = [each for each in able if takes_size(each)]
     return sized if any(each.weights for each in sized) else able  # a size alone costs no pretraining
@@ -85,26 +89,36 @@ def list_method_candidates(request: PlanRequest) -> list[Candidate]:
 
 def _follow_variant(request: PlanRequest, candidate: Candidate) -> Candidate:
     """Give a method the weights of the user's network. Without any, the run says that it starts at random."""
-    if not candidate.weights or not request.chooses_weights:
+    if not candidate.weights:
         return candidate
+    return _resize(request, candidate) or (replace(candidate, weights="") if request.chooses_weights else candidate)
+
+
+def _resize(request: PlanRequest, candidate: Candidate) -> Candidate | None:
+    """Fit a pretrained candidate to the size that the user's settings or weights name; None if the card lacks that.
+
+    The candidate gets the weights of that size from the same source, and a cost that grows with their file.
+    """
     card = {weights.name: weights for weights in request.draft.model.card.weights}
-    adapted = _adapt_weights([candidate], card, request.given)
-    return dataclasses.replace(candidate, weights=adapted[0].weights if adapted else "")
-
-
-def _adapt_weights(candidates: list[Candidate], card: dict[str, Weights], given: Settings) -> list[Candidate]:
-    """Give candidates the card's weights from the same source for the user's network; leave out those that get none."""
-    adapted = []
-    for candidate in candidates:
-        usual = card[candidate.weights]
-        changed = {key: given[key] for key in usual.settings if key.startswith("model.") and key in given}
-        alike = [each for each in card.values() if each.source == usual.source and each.address]
-        if name := next((each.name for each in alike if each.settings == {**usual.settings, **changed}), ""):
-            summary = candidate.summary
-            if not changed.keys() & candidate.settings.keys():  # otherwise, the plan itself names the other network
-                summary = f"{name}, with the recipe and the time estimate of: {summary}"
-            adapted.append(dataclasses.replace(candidate, weights=name, summary=summary))
-    return adapted
+    usual = card[candidate.weights]
+    chosen = {**(request.draft.weights.settings if request.draft.weights else {}), **request.given}
+    changed = {key: chosen[key] for key in usual.settings if key.startswith("model.") and key in chosen}
+    wanted = {**usual.settings, **changed}
+    alike = (each for each in (usual, *card.values()) if each.source == usual.source and each.address)
+    weights = next((each for each in alike if each.settings == wanted), None)
+    if weights is None or weights is usual:
+        return candidate if weights else None
+    is_known = bool(weights.megabytes and usual.megabytes)
+    growth = weights.megabytes / usual.megabytes if is_known else 1.0
+    borrowed = "the recipe" if is_known else "the recipe and the time estimate"
+    return replace(
+        candidate,
+        summary=f"{weights.name}, with {borrowed} of: {candidate.summary}",
+        weights=weights.name,
+        settings={key: changed.get(key, value) for key, value in candidate.settings.items()},
+        cost=candidate.cost * (1.0 if candidate.encoder_cost else growth),
+        encoder_cost=candidate.encoder_cost * growth,
+    )
 
 
 def _is_specialised(candidate: Candidate) -> bool:

@@ -2,7 +2,8 @@
 
 import dataclasses
 from collections.abc import Iterator, Mapping
-from typing import Any
+from operator import attrgetter
+from typing import Any, NamedTuple
 
 from medvid.formatting import counted
 from medvid.settings.evaluation import EvaluateConfig
@@ -12,9 +13,9 @@ from medvid.settings.parsing import expand_short_keys, format_value
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import NO_PREPROCESSOR, TOP_LEVEL
 from medvid_core.config.sections import typed_section
-from medvid_core.config.settings import CHOSEN
+from medvid_core.config.settings import CHOSEN, ClipConfig
 from medvid_core.errors import ConfigError, did_you_mean
-from medvid_core.specs import RANDOM, ModelSpec, PublishedMethod
+from medvid_core.specs import RANDOM, ModelSpec, PublishedMethod, Settings
 
 _SECTIONS = ("model", "preprocess", "clip", "augment", "loss", "optimizer", "schedule", "train")
 """The sections whose settings make up a method."""
@@ -26,8 +27,17 @@ _OF_TRAINING = (
 )
 """The settings of ``train`` that change what a network learns or answers."""
 
-_WITHOUT_EFFECT = ("model.scan_backend", "model.checkpointing", "augment.preset")
-"""The first two change only time and memory, and the last only stands for other settings."""
+_WITHOUT_EFFECT = ("model.scan_backend", "model.checkpointing", "augment.preset", "preprocess.joints")
+"""The first two change only time and memory. The others matter only through settings that are listed."""
+
+
+class Length(NamedTuple):
+    """How long a run trains unless it stops early, and the clips of an epoch: its own, and as the paper cuts them."""
+
+    epochs: float
+    batch_size: int
+    clips: int
+    published_clips: int
 
 
 def find_method(model: ModelSpec, name: object) -> PublishedMethod:
@@ -51,47 +61,98 @@ def add_method(layers: Layers, method: PublishedMethod) -> None:
     layers.add({"train.unlabelled": False, **settings}, Origin(Giver.METHOD, (method.name,)))
 
 
-def describe_method(composed: ResolvedConfig) -> dict[str, Any] | None:
+def describe_method(composed: ResolvedConfig, length: Length | None = None) -> dict[str, Any] | None:
     """Return the method of a run with its differences, as the run records them; None if it follows none.
 
     ``without_origins`` repeats the differences, but does not say who has made each setting, so runs can be compared.
+    The ``length`` is known once the clips are listed.
     """
     method = composed.method
     if method is None:
         return None
-    origins = _find_differences(composed, method) | dict.fromkeys(method.departures, "")
+    origins = dict.fromkeys(_compare_start(composed, method), "") | dict(_compare_settings(composed, method, length))
+    if length and length.clips != length.published_clips:
+        origins[f"an epoch has {counted(length.clips, 'clip')} instead of {length.published_clips}"] = ""
+    own = composed.settings
+    for departure, premises in _get_departures(method).items():
+        if all(own.get(key) == value for key, value in premises.items()):
+            origins[departure] = ""
     differences = [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
     return {"name": method.name, "source": method.source, "differences": differences, "without_origins": list(origins)}
 
 
 def summarise_method(method: Mapping[str, Any]) -> str:
-    """Say in one line what `describe_method` has found."""
-    return f"the method of {method['source']}, with {counted(len(method['differences']), 'difference')}"
+    """Say in one line what `describe_method` has found. After training, ``epochs`` has a number for each run."""
+    length = f" for {_format_epochs(*method['epochs'])}" if "epochs" in method else ""
+    return f"the method of {method['source']}{length}, with {counted(len(method['differences']), 'difference')}"
 
 
-def _find_differences(composed: ResolvedConfig, method: PublishedMethod) -> dict[str, str]:
-    """Return a sentence for another start and for each changed setting, with the origin of that setting."""
-    origins = {}
-    start = composed.weights.name if composed.weights else getattr(composed.weights_file, "name", RANDOM)
-    if composed.weights and not composed.weights.source:  # a model file bears the name of what it has started from
+def build_published_clips(composed: ResolvedConfig, method: PublishedMethod) -> ClipConfig:
+    """Return how the paper cuts its clips."""
+    return typed_section(ClipConfig, "clip", _collect_published(composed, method).section("clip"))
+
+
+def _format_epochs(*epochs: float) -> str:
+    span = " to ".join(dict.fromkeys(f"{each:g}" for each in (min(epochs), max(epochs))))
+    return "1 epoch" if span == "1" else f"{span} epochs"
+
+
+def _get_departures(method: PublishedMethod) -> Mapping[str, Settings]:
+    return method.departures if isinstance(method.departures, Mapping) else {each: {} for each in method.departures}
+
+
+def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
+    """Yield a sentence for a changed network, and for other weights. Another file format is no difference."""
+    if base := composed.model.base:
+        yield f"the network is changed: {composed.model.name} instead of {base.rpartition('/')[2]}"
+    own = composed.weights
+    start = own.name if own else getattr(composed.weights_file, "name", RANDOM)
+    if own and not own.source:  # a model file bears the name of what it has started from
         start = "taken from a trained model"
-    if start != (published := method.network.weights or RANDOM):
-        origins[f"the initial weights are {start} instead of {published}"] = ""
-    own = composed.settings
-    for key, value in _list_published_values(composed, method):
-        if format_value(own[key]) != format_value(value):
-            difference = f"{key}={format_value(own[key])} instead of {format_value(value)}"
+    published = method.network.weights or RANDOM
+    content = attrgetter("settings", "trained_on", "megabytes")
+    alike = [each.name for each in composed.model.card.weights if own and content(each) == content(own)]
+    if start != published and not {start, published} <= set(alike):
+        yield f"the initial weights are {start} instead of {published}"
+
+
+def _compare_settings(
+    composed: ResolvedConfig, method: PublishedMethod, length: Length | None
+) -> Iterator[tuple[str, str]]:
+    """Yield a sentence for each setting that makes the run differ, with the origin of that setting."""
+    own = composed.settings | ({"train.batch_size": length.batch_size} if length else {})
+    published = dict(_list_published_values(composed, method))
+    moot = {key for premises in _get_departures(method).values() for key, value in premises.items() if value is None}
+    if {own["clip.sampling"], published["clip.sampling"]} - {"random", "equispaced"}:
+        moot.add("clip.per_case")
+    if length is None:
+        planned = {key for key, origin in composed.origins.items() if origin.giver is Giver.PLAN}
+        if own["train.max_steps"] is not None and "train.epochs" in planned and "train.max_steps" not in planned:
+            moot.add("train.epochs")
+    elif length.epochs < own["train.epochs"]:
+        moot.add("train.epochs")
+        if length.epochs != published["train.epochs"]:
+            yield f"the schedule has {_format_epochs(length.epochs)} instead of {published['train.epochs']}", ""
+    else:
+        moot.add("train.max_steps")
+    for key, value in published.items():
+        if key not in moot and format_value(own[key]) != format_value(value):
             origin = composed.origins[key]
-            origins[difference] = "plan" if origin.giver is Giver.PLAN else str(origin)
-    return origins
+            giver = "plan" if origin.giver is Giver.PLAN else str(origin)
+            yield f"{key}={format_value(own[key])} instead of {format_value(value)}", giver
 
 
-def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[tuple[str, Any]]:
-    """Yield the typed settings of a method, with defaults. Those of a replaced loss or preprocessor are moot."""
+def _collect_published(composed: ResolvedConfig, method: PublishedMethod) -> Layers:
     published = Layers()
     published.add({"preprocess.name": NO_PREPROCESSOR, "evaluate.at": EvaluateConfig.at, **TOP_LEVEL}, DEFAULT)
     published.add({"clip.frames": composed.model.clip.frames, "clip.size": composed.model.clip.size}, DEFAULT)
     published.add(expand_short_keys(method.settings), Origin(Giver.METHOD, (method.name,)))
+    return published
+
+
+def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[tuple[str, Any]]:
+    """Yield the typed settings of a method, with defaults. Those of a replaced loss or preprocessor are moot."""
+    published = _collect_published(composed, method)
     for section in _SECTIONS:
         values = published.section(section)
         config = getattr(composed.config, section)

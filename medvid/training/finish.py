@@ -34,6 +34,7 @@ from medvid.system.devices import choose_backends
 from medvid.system.environment import measure_peak_mib
 from medvid.system.progress import Progress
 from medvid.training.epoch import have_targets
+from medvid.training.followed_method import record_epochs
 from medvid.training.pretrained import find_unchanged_parts
 from medvid_core.cases import Case
 from medvid_core.errors import MedvidError, quoted
@@ -95,6 +96,7 @@ def fit_after_training(trained: Session, strategy: Strategy) -> Fitted:
         choice = ", with some of each rare class" if session.scorer.others else ""
         command = f"medvid-run evaluate {quoted(run.directory)} --split {part}"
         session.note(f"only {total - omitted} of {total} {part} cases are scored{choice}. For all: {command}")
+    record_epochs(session)
     fit_parts(session)
     _check_positions(session, cases)
     _save_model(session)

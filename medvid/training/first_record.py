@@ -14,7 +14,7 @@ from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.weights import initial_weights
-from medvid.settings.method import describe_method, summarise_method
+from medvid.settings.method import summarise_method
 from medvid.settings.origins import DEFAULT
 from medvid.settings.stored import format_config
 from medvid.system.environment import describe_environment, get_command_line, now
@@ -23,6 +23,7 @@ from medvid.system.nvidia import card_lines
 from medvid.system.sharing import collector_paused
 from medvid.training.advice import on_data, on_training
 from medvid.training.checkpoint import restore_session
+from medvid.training.followed_method import describe_followed_method
 from medvid.training.header import say_header, say_import
 from medvid.training.loss_module import describe_loss_parameters
 from medvid.training.pretrained import fits_anew, record_frozen_parts
@@ -76,7 +77,7 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     parameters = list(session.network.parameters())
     by_model, masks = count_masks(data.splits["train"])
     shared = run.record.get("dataset", {}).get("shared", list(data.shared))
-    method = run.record.get("method") or describe_method(session.composed)
+    method = describe_followed_method(session)
     variant = summarise_method(method) if method else session.info.variant
     # A resumed run has shown its notes before, so only its log repeats them.
     notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else on_data(session)

@@ -22,6 +22,8 @@ from medvid.training.request import TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import Candidate, PublishedMethod
+from medvid_deploy.publish.card import Statement
+from medvid_deploy.publish.pack import pack
 
 ROOT = Path(__file__).parents[2]
 BRIEF = ("train.max_steps=3", "train.batch_size=2", "train.save_every_s=0", "evaluate.overlays=0")
@@ -55,7 +57,9 @@ def test_a_method_takes_steps_in_two_processes_resumes_and_predicts(forked, medv
     assert not (run / "model.safetensors").exists()
     forked.run_two("-m", "medvid", "--resume", "run", cwd=tmp_path)
     record = json.loads((run / "run.json").read_text("utf-8"))
-    assert (record["status"], record["hardware"]["processes"], record["method"]) == ("done", 2, begun["method"])
+    assert (record["status"], record["hardware"]["processes"]) == ("done", 2)
+    assert record["method"] == begun["method"] | {"epochs": record["method"]["epochs"]}
+    assert f"the schedule has {record['method']['epochs'][0]:g} epoch" in " ".join(begun["method"]["differences"])
     assert record["method"]["differences"][0].startswith("the initial weights are random instead of ")
     assert "train.max_steps=3 instead of null (command line)" in (run / "report.html").read_text("utf-8")
     assert all(torch.isfinite(each).all() for each in load_file(run / "model.safetensors").values())
@@ -149,4 +153,41 @@ def test_any_plugin_can_declare_a_method_and_python_can_follow_it(monkeypatch, t
         "source": "my paper",
         "differences": ["optimizer.lr=0.01 instead of 0.02 (command line)"],
         "without_origins": ["optimizer.lr=0.01 instead of 0.02"],
+        "epochs": [1],
     }
+
+
+@pytest.mark.slow
+def test_folds_and_the_final_model_state_the_epochs_and_the_clips_that_they_had(medvid, tmp_path):
+    words = ("train.method=paper", "--weights", "random", *SMALL["vivim"], *BRIEF, *UNCHECKED, "clip.per_case=2")
+    medvid("cv", "--model", "vivim", *words, "split.val=0", "--folds", "2", "--final", "--out", tmp_path)
+    found = json.loads((tmp_path / "cv.json").read_text("utf-8"))
+    assert "the method of Vivim's paper for 1 to 1.5 epochs" in found["variant"]
+    assert (
+        "in fold 0, an epoch has 4 clips instead of 12; in fold 1, an epoch has 6 clips instead of 18"
+        in found["method"]["differences"]
+    )
+    assert found["final"]["epochs"] == 1
+    assert api.StoredRun(tmp_path / "final").record["method"]["epochs"] == [0.6]
+    (tmp_path / "card").mkdir()
+    pack(tmp_path / "final", tmp_path / "card", Statement(), [], {})
+    assert "paper for 0.6 epochs, with " in (tmp_path / "card" / "README.md").read_text("utf-8")
+
+
+@pytest.mark.slow
+def test_a_derived_model_that_stops_early_says_both(tmp_path):
+    ours = api.derive("vivim", name="vivim-same", change=change_nothing)
+    stalled = ("optimizer.lr=1e-12", "train.epochs=100", "train.patience=1", "clip.per_case=1", "train.batch_size=4")
+    words = ["train.method=paper", "train.short_run=true", *SMALL["vivim"], *stalled, *UNCHECKED, "evaluate.overlays=0"]
+    run = api.train(ours, "echo-phantom", words, weights="random", out=tmp_path / "run")
+    method = run.record["method"]
+    epochs = max(line["epoch"] for line in run.log if line["kind"] == "train") + 1
+    assert method["epochs"] == [epochs]
+    assert epochs < 100
+    assert method["differences"][0] == "the network is changed: vivim-same instead of vivim"
+    summary = f"paper for {epochs} epochs, with {len(method['differences'])} differences"
+    assert summary in (run.path / "report.html").read_text("utf-8")
+
+
+def change_nothing(network):
+    """Leave the network as it is."""

@@ -208,8 +208,13 @@ def _train_final(job: _Job, point: Point, folds: Sequence[FinishedRun]) -> Final
             raise
         job.say(f"note     the final model is left out of the report: {error}")
         return None
+    most_steps = composed.config.train.max_steps
     if is_wanted:
-        job.train(directory, composed, None, f"on all cases, for {counted(final.epochs, 'epoch')}")
+        limit = "" if most_steps is None else f" or {counted(most_steps, 'step')}, whichever ends first"
+        job.train(directory, composed, None, f"on all cases, for {counted(final.epochs, 'epoch')}{limit}")
+    epochs = {line["step"]: int(line["epoch"]) + 1 for line in StoredRun(directory).log if line.get("kind") == "train"}
+    if most_steps in epochs:
+        return Final(FINAL, epochs[most_steps], f"train.max_steps={most_steps} has ended it in this epoch")
     return final
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -16,6 +17,7 @@ from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.best_threshold import BestOfCurve, at_best_thresholds
 from medvid.evaluation.results import average_rows, metric_of, read_baselines
 from medvid.runs.flaws import Flaw, read_flaws
+from medvid.settings.method import summarise_method
 from medvid_core.arrays import Floats
 from medvid_core.errors import DataError
 from medvid_core.metrics import ScoredCase
@@ -56,7 +58,37 @@ def join_folds(folds: Sequence[FinishedRun], out: Path) -> JoinedFolds:
     rows = {name: {"fold": str(number), **row} for number, run in enumerate(folds) for name, row in run.rows.items()}
     for case_id, scores in _score_at_one_threshold(folds).items():
         rows[case_id] |= {name: "" if np.isnan(score) else repr(score) for name, score in scores.items()}
-    return JoinedFolds(out, first.record, first.settings, {}, replace(first.info, outputs=outputs), rows, folds)
+    info = replace(first.info, outputs=outputs)
+    return JoinedFolds(out, _join_records(folds), first.settings, {}, info, rows, folds)
+
+
+def _join_records(folds: Sequence[FinishedRun]) -> Mapping[str, Any]:
+    """Return the record of the first fold, with what all folds say of their published method."""
+    record = folds[0].record
+    methods = [run.record.get("method", {}) for run in folds]
+    if not all("epochs" in each for each in methods):
+        return record
+    method = methods[0] | {"epochs": [epochs for each in methods for epochs in each["epochs"]]}
+    for key in ("differences", "without_origins"):
+        method[key] = _join_differences([each.get(key, ()) for each in methods])
+    return {**record, "method": method, "model": record["model"] | {"variant": summarise_method(method)}}
+
+
+def _join_differences(of_folds: Sequence[Sequence[str]]) -> list[str]:
+    """Return each difference once. If a fold lacks it, or has other numbers in it, name the folds."""
+    alike: dict[str, dict[int, str]] = {}
+    for fold, differences in enumerate(of_folds):
+        for difference in differences:
+            is_common = all(difference in others for others in of_folds)
+            alike.setdefault(difference if is_common else re.sub(r"[\d.]+", "", difference), {})[fold] = difference
+    return [
+        pattern if pattern in texts.values() and len(texts) == len(of_folds) else _name_folds(texts)
+        for pattern, texts in alike.items()
+    ]
+
+
+def _name_folds(texts: Mapping[int, str]) -> str:
+    return "; ".join(f"in fold {fold}, {text}" for fold, text in texts.items())
 
 
 def read_run_or_folds(directory: Path) -> FinishedRun:
@@ -74,7 +106,7 @@ def read_run_or_folds(directory: Path) -> FinishedRun:
     baselines = [read_baselines(run.record) for run in folds]
     common = [name for name in baselines[0] if all(name in each for each in baselines)]
     record: dict[str, Any] = {
-        **folds[0].record,
+        **_join_records(folds),
         "results": {row["metric"]: row["value"] for row in stored.summary},
         "baselines": {name: average_rows(name, [each[name] for each in baselines]).numbers for name in common},
         "flaws": {flaw: notes for run in folds for flaw, notes in read_flaws(run.record).items()},

@@ -87,8 +87,8 @@ _SECOND_SHORT = replace(
     least_steps=1000,
 )
 
-_UNREAD = "the paper's text could not be read, so the recipe is that of its authors' code and configuration"
-_AUGMENTATION = "the augmentation is not published in full: clips are turned, shifted, zoomed and changed in brightness"
+_UNREAD = "the paper's text could not be read, so the method is that of its authors' code and configuration"
+_AUGMENTATION = "the augmentation is not published in full, so the method turns, shifts, zooms and brightens clips"
 _MISSES = "how its distances treat a missed structure is not known: here it counts as the picture's diagonal"
 
 METHODS = (
@@ -111,13 +111,13 @@ METHODS = (
         },
         network=_FIRST,
         short=_FIRST_SHORT,
-        departures=(
-            _UNREAD,
-            "the blocks are stacked and attend across frames as in its figure, whereas its code uses only the last one",
-            "its learning rate is taken to be constant, since the steps of the decay are not published",
-            _AUGMENTATION,
-            _MISSES,
-        ),
+        departures={
+            _UNREAD: {},
+            "the blocks are stacked as in its figure, whereas its code uses only the last": {"model.wiring": "paper"},
+            "the steps of its decay are not published, so the method has a constant learning rate": {},
+            _AUGMENTATION: {},
+            _MISSES: {},
+        },
     ),
     PublishedMethod(
         name="fusion",
@@ -143,13 +143,18 @@ METHODS = (
         },
         network=_SECOND,
         short=_SECOND_SHORT,
-        departures=(
-            _UNREAD,
-            "the block that fuses a frame with its wavelet detail is not published, and is our own design",
-            "the attention over time is scaled and normalised as usual, which its code omits",
-            "training goes on to the end of the schedule, whereas its code stops after three quarters",
-            _AUGMENTATION,
-            _MISSES,
-        ),
+        departures={
+            _UNREAD: {},
+            "the block that fuses a frame with its wavelet detail is not published, and is our own design": {
+                "model.wiring": "fusion",
+                "model.cross_branch": True,
+            },
+            "the attention over time is scaled and normalised as usual, which its code omits": {"model.temporal": True},
+            "training goes on to the end of the schedule, whereas its code stops after three quarters": {
+                "train.patience": 0
+            },
+            _AUGMENTATION: {},
+            _MISSES: {},
+        },
     ),
 )

@@ -87,12 +87,16 @@ METHODS = (
             "preprocess.mask": BACKGROUND,
             "preprocess.flow": "dis",
         },
-        departures=(
-            "its detector is torchvision's Faster R-CNN, and not that of detectron2",
-            "frames are taken at an even rate, and the flow is scaled to match",
-            "the crop around the person is steadied, and frames without a detection are kept",
-            "the checkpoint is chosen on validation patients by both streams, and scored clips are not mirrored",
-            "a video gets one answer, the mean of its clips, whereas the paper scores each clip",
-        ),
+        departures={
+            "its detector is torchvision's Faster R-CNN, and not that of detectron2": {
+                "preprocess.person": DETECTOR.name
+            },
+            "frames are taken at an even rate, and the flow is scaled to match": {"preprocess.name": "gait"},
+            "the crop around the person is steadied, and frames without a detection are kept": {
+                "preprocess.name": "gait"
+            },
+            "validation judges the whole network and not its RGB stream, and scored clips are not mirrored": {},
+            "a video gets one answer, the mean of its clips, whereas the paper scores each clip": {},
+        },
     ),
 )

@@ -125,12 +125,16 @@ METHODS = (
         settings={**RECIPE, **_AS_IN_THE_PAPER},
         network=NETWORK,
         short=_SHORT_ON_ALL_FRAMES,
-        departures=(
-            "the boundary loss lacks its affine term, unless loss.regressor names the file of InverseForm's regressor",
-            "the scan and the structure loss are computed as in the released code",
-            "the paper names no augmentation and no supervised frames: clips are mirrored and changed in brightness, "
-            "and its recipe teaches the centre frame",
-        ),
+        departures={
+            "the boundary loss lacks its affine term, until loss.regressor names the file of InverseForm's regressor": {
+                "loss.edge": "paper",
+                "loss.regressor": None,
+            },
+            "the scan is computed as in the released code": {},
+            "the structure loss is computed as in the released code": {"loss.form": "released"},
+            "the paper names no augmentation and no supervised frames, so the method takes its mirroring, brightness, "
+            "contrast and centre frame from the released code": {},
+        },
     ),
     PublishedMethod(
         name="released",
@@ -159,12 +163,13 @@ METHODS = (
         },
         network=NETWORK,
         short=_SHORT,
-        departures=(
-            "a video without a fan.png is cropped to its estimated fan",
-            "short videos and the last clip of a video are kept, and the limit of clips holds for each patient",
-            "all frames of a clip are augmented alike, and validation clips not at all",
-            "the checkpoint is chosen by the Dice of masks, and not of class numbers",
-            _EMPTY_FRAMES,
-        ),
+        departures={
+            "a video without a fan.png is cropped to its estimated fan": {"clip.fan_crop": "auto"},
+            "short videos and the last clip of a video are kept, and any limit of clips holds for each patient": {},
+            "any mirroring, turning and cropping is the same for all frames of a clip": {},
+            "so are changes of colour": {"augment.colour_per_frame": False},
+            "validation clips are not augmented, and are scored as masks, not as class numbers": {},
+            _EMPTY_FRAMES: {},
+        },
     ),
 )

@@ -2,6 +2,7 @@
 
 import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +13,7 @@ from medvid.planning.suitable import list_suitable
 from medvid.planning.survey import Survey
 from medvid.settings.composition import compose
 from medvid.settings.layers import UserLayers
-from medvid.settings.method import describe_method
+from medvid.settings.method import Length, describe_method, summarise_method
 from medvid.settings.plan import Plan
 from medvid_core import OutputSpec, plugins
 from medvid_core.errors import CheckpointError, ConfigError
@@ -131,6 +132,104 @@ def test_the_advice_of_a_short_run_leads_to_the_recipe_of_the_paper():
     reason = next(choice.reason for choice in short.plan.choices if choice.topic == "recipe")
     words = re.search(r"To follow it, set (.*)", reason)[1].split()
     assert list_changes(plan("vivim", "train.method=paper", *words, machine=replace(LAPTOP, memory_gb=64))) == []
+
+
+@pytest.mark.parametrize(("model", "method", "weights"), PAPERS)
+def test_each_systems_page_has_the_command_for_the_whole_recipe(model, method, weights):
+    pages = "".join(page.read_text("utf-8") for page in (Path(__file__).parents[3] / "docs" / "systems").glob("*.md"))
+    words = re.search(rf"--model {model} (train.method={method} train.short_run=false .*) --data", pages)[1].split()
+    composed = plan(model, *words, machine=replace(SERVER, minutes=1, bf16="train.precision=fp16" in words))
+    assert (list_changes(composed), composed.weights.name) == ([], weights)
+
+
+def test_a_recipe_that_is_cut_says_so_and_names_no_epochs_that_it_will_not_have():
+    composed = plan("vivim", "train.method=paper", "train.short_run=false", "train.max_steps=3", machine=SERVER)
+    reason = next(choice.reason for choice in composed.plan.choices if choice.topic == "recipe")
+    assert reason.endswith("but shorter. For all of it, set train.epochs=100, without train.max_steps")
+    assert list_changes(composed) == ["train.max_steps=3 instead of null (command line)"]
+
+
+@pytest.mark.parametrize(
+    ("length", "expected"),
+    [
+        (Length(100, 4, 80, 80), []),
+        (Length(100, 4, 40, 80), ["an epoch has 40 clips instead of 80"]),
+        (
+            Length(2.5, 4, 80, 80),
+            ["the schedule has 2.5 epochs instead of 100", "train.max_steps=2000 instead of null"],
+        ),
+    ],
+)
+def test_the_real_length_decides_whether_a_limit_is_a_difference(length, expected):
+    words = ("train.method=paper", "train.short_run=false", "train.epochs=100", "train.max_steps=2000")
+    composed = plan("vivim", *words, machine=SERVER)
+    differences = describe_method(composed, length)["without_origins"]
+    assert [each for each in differences if each not in composed.method.departures] == expected
+
+
+def test_a_summary_has_the_epochs_of_all_runs():
+    method = {"source": "a paper", "differences": [], "epochs": [12.0, 9.0, 10.5]}
+    assert summarise_method(method) == "the method of a paper for 9 to 12 epochs, with 0 differences"
+
+
+@pytest.mark.parametrize(
+    ("model", "method", "word", "subject"),
+    [
+        ("vivim", "paper", "loss.regressor=distances.pth", "regressor"),
+        ("vivim", "paper", "loss.form=intended", "the structure loss"),
+        ("vivim", "ovarian", "clip.fan_crop=none", "estimated fan"),
+        ("medivista-sam", "paper", "model.wiring=released", "stacked"),
+        ("medivista-sam", "fusion", "model.cross_branch=false", "wavelet"),
+        ("two-stream", "paper", "preprocess.person=background", "Faster R-CNN"),
+    ],
+)
+def test_a_sentence_is_left_out_if_a_setting_makes_it_false(model, method, word, subject):
+    data = "motion-phantom" if model == "two-stream" else "echo-phantom"
+
+    def mentions(*words):
+        composed = compose(plugins.registry(), model, data, [f"train.method={method}", *words], plan=Plan())
+        return sum(subject in each for each in describe_method(composed)["differences"])
+
+    assert (mentions(), mentions(word)) == (1, 0)
+
+
+@pytest.mark.parametrize("model", ["vivim", "medivista-sam", "two-stream"])
+def test_the_settings_that_a_sentence_depends_on_are_those_of_its_method(model):
+    for method in compose(plugins.registry(), model).model.methods:
+        composed = plan(model, f"train.method={method.name}", machine=SERVER)
+        assert set(method.departures) <= set(describe_method(composed)["differences"])
+
+
+@pytest.mark.parametrize(("name", "differs"), [("sam-vit-h", False), ("sam-encoder-huge", True), ("sam-vit-l", True)])
+def test_the_same_weights_in_another_format_are_no_difference(name, differs):
+    composed = plan("medivista-sam", "train.method=paper", machine=SERVER)
+    weights = next(each for each in composed.model.card.weights if each.name == name)
+    expected = [f"the initial weights are {name} instead of sam-vit-huge"] if differs else []
+    assert [each for each in list_changes(replace(composed, weights=weights)) if "weights" in each] == expected
+
+
+@pytest.mark.parametrize("is_random", [False, True])
+def test_another_size_of_sam_gets_the_time_of_that_size(is_random):
+    def count_hours(variant):
+        composed = plan("medivista-sam", "train.method=paper", f"model.variant={variant}", is_random=is_random)
+        reason = next(choice.reason for choice in composed.plan.choices if choice.topic == "recipe")
+        return int(re.search(r"about ([\d,]+) hours", reason)[1].replace(",", ""))
+
+    assert count_hours("vit_h") / count_hours("vit_b") == pytest.approx(2564 / 375, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("model", "word", "weights"),
+    [
+        ("vivim", "model.encoder=resnet50", "resnet50"),
+        ("unet", "model.encoder=resnet50", "resnet50"),
+        ("medivista-sam", "model.variant=vit_h", "sam-vit-huge"),
+    ],
+)
+def test_a_larger_encoder_gets_its_weights_with_few_patients_too(model, word, weights):
+    composed = plan(model, "preset=auto", word, machine=SERVER, data=replace(MASKS, patients=10))
+    assert composed.weights.name == weights
+    assert composed.plan.choices[0].reason.startswith(f"{weights}, with the recipe of: ")
 
 
 def test_part_of_the_time_shortens_only_the_schedule():

@@ -50,6 +50,7 @@ class Facts:
         needs: sentences about files that it needs, but that are not published with it.
         masks: the number of ``all`` training masks and of the ``model_labelled`` ones; empty if a model made none.
         remembers_patients: whether the weights hold features of single patients.
+        method: the published method that its run has followed, in one line; empty if there is none.
     """
 
     info: ModelInfo
@@ -62,6 +63,7 @@ class Facts:
     needs: Sequence[str]
     masks: Mapping[str, int] = field(default_factory=dict)
     remembers_patients: bool = False
+    method: str = ""
 
     @property
     def data_terms(self) -> str:
@@ -157,6 +159,8 @@ def _model(facts: Facts) -> Iterator[tuple[str, str]]:
     if facts.synthetic:  # initial weights may have learnt from patients
         data = f"{facts.dataset} (synthetic{'; but see the initial weights' if info.weights else ', no patients'})"
     yield "training data", f"{data}; videos: {counts}" if facts.dataset else UNKNOWN
+    if facts.method:
+        yield "trained by", facts.method
     if facts.masks:
         yield "training masks", f"{facts.masks['model_labelled']:,} of {facts.masks['all']:,} are model-labelled"
 

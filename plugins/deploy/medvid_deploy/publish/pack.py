@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.predictor import Predictor
 from medvid.runs.weights import hash_tensors, weights_hash
+from medvid.settings.method import summarise_method
 from medvid_core.errors import ConfigError, quoted
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
@@ -78,6 +79,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         needs=needs,
         masks=data.get("training_masks", {}),
         remembers_patients=find_abilities(loaded.model).remembers_patients,
+        method=summarise_method(record["method"]) if "method" in record else "",
     )
     _describe(folder, facts)
     return predictor.unused_calibrations()
