@@ -11,6 +11,7 @@ from pathlib import Path
 from accelerate.utils import patch_environment
 
 from medvid.api import Place, as_path, as_text, run_as_command
+from medvid.experiments.compare.cost import BRIEFLY
 from medvid.experiments.compare.experiment import CompareOptions, train_and_compare
 from medvid.experiments.cv import cv
 from medvid.experiments.cv.options import CvOptions
@@ -110,7 +111,7 @@ def compare(
     device: object = None,
     verbose: bool = False,
 ) -> Comparison:
-    """Compare models on the same patients, as ``medvid-run compare --no-cost`` does.
+    """Compare models on the same patients, as ``medvid-run compare`` does. The cost is measured briefly.
 
     ``models`` is a list, or maps the names of the rows to their models. These are trained on ``data`` with so many
     ``seeds``, on one split or on the same ``folds``. A named row may be ``(model, {its own settings})``. Or all are
@@ -129,7 +130,7 @@ def compare(
             models=rows,
             folds=None if folds is None else _as_integer("folds", folds),
             seeds=_as_integer("seeds", seeds),
-            measures_cost=False,
+            cost_settings=BRIEFLY,
         )
         folder = _as_folder(out)
         flags: dict[str, object] = {
@@ -139,8 +140,8 @@ def compare(
             "seeds": options.seeds,
             "weights": request.weights,
             "yes": accept_terms,
+            "out": folder,
         }
-        flags |= {"no-cost": True, "out": folder}
         named = [f"{name}={path}".removeprefix("=") for name, paths in runs.items() for path in paths]
         work = partial(train_and_compare, request, options, folder)
         return Comparison(run_as_command("compare", work, flags, [*named, *given], device, verbose).path)

@@ -58,6 +58,7 @@ class CostSettings:
         seconds: time after which fewer calls are enough; energy is measured over the same time.
         idle_seconds: time over which the energy of the idle device is measured.
         batch_sizes: clips at once, for throughput; batches that do not fit into memory are left out.
+        measures_cpu_memory: whether a fresh process is started for that. It cannot load a network of a user's script.
     """
 
     warmup: int = 10
@@ -65,6 +66,11 @@ class CostSettings:
     seconds: float = 10.0
     idle_seconds: float = 10.0
     batch_sizes: tuple[int, ...] = (1, 2, 4, 8, 16, 32)
+    measures_cpu_memory: bool = True
+
+
+BRIEFLY = CostSettings(warmup=1, runs=20, seconds=2.0, idle_seconds=1.0, batch_sizes=(1,), measures_cpu_memory=False)
+"""Takes a few seconds, or two passes of a video if these take longer."""
 
 
 @dataclass(frozen=True)
@@ -175,6 +181,11 @@ class Cost:
     load_average: float | None
     video: VideoCost = VideoCost()
 
+    @property
+    def was_busy(self) -> bool:
+        """Whether other programs are known to have loaded the machine."""
+        return self.load_average is not None and self.load_average > 0.5
+
 
 def measure_cost(directory: Path, device: torch.device, settings: CostSettings, load_average: float | None) -> Cost:
     """Measure the model of a finished run on its own data.
@@ -196,7 +207,7 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     counted = count_operations(model, lambda: model(batch))
     whole = WholeVideo(predictor, directory)
     of_video = count_operations(model, whole)
-    memory = _memory(directory, run, whole, device)
+    memory = _memory(directory, run, whole, device, settings)
     times = timed(run, settings.warmup, settings.runs, settings.seconds)
     best, rate = throughput(model, sample, device, settings, memory.model_and_clip)
     parameters = sum(parameter.numel() for parameter in model.parameters())
@@ -346,7 +357,9 @@ def _free_mib(device: torch.device) -> float:
     return Share.here().memory / MIB
 
 
-def _memory(directory: Path, run: Callable[[], None], whole: WholeVideo, device: torch.device) -> Memory:
+def _memory(
+    directory: Path, run: Callable[[], None], whole: WholeVideo, device: torch.device, settings: CostSettings
+) -> Memory:
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
         run()
@@ -355,6 +368,8 @@ def _memory(directory: Path, run: Callable[[], None], whole: WholeVideo, device:
         return Memory(of_clip, whole_video=torch.cuda.max_memory_allocated(device) / MIB)
     if device.type != "cpu":
         return Memory(None, note=f"devices of type {device.type!r} do not report their peak")
+    if not settings.measures_cpu_memory:
+        return Memory(None, note="which only medvid-run compare measures on a CPU")
     return memory_of_child(directory)
 
 

@@ -1,7 +1,7 @@
 """A comparison from the user's request to its tables: train the rows that are missing, and compare their runs."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import torch
@@ -15,13 +15,15 @@ from medvid.experiments.compare.page import say_result, write_comparison
 from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
+from medvid.experiments.showing import say_once
 from medvid.experiments.train_many import check_folders, check_resamples, train_rows
 from medvid.statistics.intervals import RESAMPLES
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserved
 from medvid.system.progress import Progress
 from medvid.training.request import TrainingRequest
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, MedvidError
+from medvid_core.remarks import make_remarks
 from medvid_core.specs import Row
 
 
@@ -32,6 +34,7 @@ class CompareOptions:
     Attributes:
         runs: finished runs or cross-validations; those of each row, if the rows are named.
         models: the rows to train.
+        cost_settings: how long the cost is measured.
         load_average: the load of the machine before our first process started; None if unknown.
     """
 
@@ -44,6 +47,7 @@ class CompareOptions:
     test_data: str | None = None
     test_settings: Sequence[str] = ()
     measures_cost: bool = True
+    cost_settings: CostSettings = field(default_factory=CostSettings)
     resamples: int = RESAMPLES
     load_average: float | None = None
 
@@ -87,7 +91,7 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
                 write_comparison(elsewhere, folder / FOLDER)
             found = compare(groups, options.resamples, progress.say)
             if options.measures_cost:
-                found = _add_costs(found, accelerator.device, options.load_average, progress)
+                found = _add_costs(found, accelerator.device, options, progress)
             write_comparison(found, folder)
             say_result(progress, found, folder)
             if evaluations:
@@ -95,13 +99,20 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
     return folder
 
 
-def _add_costs(found: Comparison, device: torch.device, load_average: float | None, progress: Progress) -> Comparison:
-    """Measure the time, memory and energy of the first run of each row."""
+def _add_costs(found: Comparison, device: torch.device, options: CompareOptions, progress: Progress) -> Comparison:
+    """Measure the cost of the first run of each row. A row whose code or data are absent gets a note instead."""
     entries = []
+    problems = {}
     for entry in found.rows:
         progress.say(f"measuring {entry.name} on {device}")
-        entries.append(replace(entry, cost=measure_cost(entry.trained.directory, device, CostSettings(), load_average)))
-    return replace(found, rows=entries)
+        try:
+            cost = measure_cost(entry.trained.directory, device, options.cost_settings, options.load_average)
+        except MedvidError as error:
+            cost = None
+            problems[entry.name] = [f"operations and speed were not measured. {error}"]
+            progress.note(f"{entry.name}: {problems[entry.name][0]}")
+        entries.append(replace(entry, cost=cost))
+    return replace(found, rows=entries, notes=[*found.notes, *make_remarks("note", say_once(problems, "These rows"))])
 
 
 def _check(request: TrainingRequest, options: CompareOptions) -> None:

@@ -1,6 +1,7 @@
 """The files of a comparison, with its page, and its last lines on the console."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from medvid.experiments.compare.compare import Comparison
@@ -8,9 +9,10 @@ from medvid.experiments.compare.tables import as_data, list_csv_lines, list_tabl
 from medvid.experiments.showing import plot_intervals, say_cautions, say_table
 from medvid.formatting import counted, metric_name
 from medvid.prediction.colours import palette, to_hex
+from medvid.reports.render.latex import as_latex
 from medvid.reports.render.pages import render
 from medvid.reports.render.plots import FAINT, INK, Axes, plot
-from medvid.reports.render.tables import as_latex, as_markdown
+from medvid.reports.render.tables import Table, as_markdown
 from medvid.reports.result_tables import describe_cases
 from medvid.system.progress import Progress
 from medvid_core.io.files import write_text
@@ -39,8 +41,17 @@ def write_comparison(found: Comparison, out: Path) -> None:
     write_json(out / "comparison.json", as_data(found))
     write_rows(out / "comparison.csv", list_csv_lines(found))
     write_text(out / "comparison.md", as_markdown(title, notes, tables))
-    write_text(out / "comparison.tex", as_latex(tables))
+    write_text(out / "comparison.tex", as_latex([_add_cautions(tables[0], found)]))
+    write_text(out / "comparison-details.tex", as_latex(tables[1:]))
     write_text(out / "comparison.html", page)
+
+
+def _add_cautions(table: Table, found: Comparison) -> Table:
+    """Return a table with the cautions that stand at the top of the page, since a paper gets only the table."""
+    cautions = [str(note) for note in found.notes if note.needs_action]
+    if found.first_run.data.get("synthetic"):
+        cautions.insert(0, "The data are synthetic.")
+    return replace(table, after=" ".join([*cautions, table.after]).strip())
 
 
 def say_result(progress: Progress, found: Comparison, out: Path) -> None:

@@ -7,15 +7,17 @@ import math
 import statistics
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
+from decimal import Decimal
 from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
+from medvid.evaluation.analysis.uncertainty import OF_CLASSES
 from medvid.evaluation.results import Row, metric_of, read_baselines
 from medvid.experiments.compare.compare import Comparison, Entry
 from medvid.experiments.compare.cost import Cost
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.showing import describe_data, say_once
-from medvid.formatting import UNDEFINED, counted, in_brackets
+from medvid.formatting import UNDEFINED, counted, in_brackets, joined, metric_name, number
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import (
     describe_cases,
@@ -29,13 +31,6 @@ from medvid.reports.result_tables import (
 )
 
 CostColumns = Mapping[str, Callable[[Cost], float | None]]
-
-GLANCE: Mapping[str, tuple[str, ...]] = {
-    "segmentation": ("dice", "jaccard"),
-    "classification": ("accuracy", "f1"),
-    "regression": ("mae", "r2"),
-}
-"""Metrics of the first table, next to time and energy, by task; for other tasks the first two metrics."""
 
 OF_VIDEO: CostColumns = {
     "frames of the video": lambda cost: cost.video.frames,
@@ -81,12 +76,15 @@ def format_quantity(value: float | None, absent: str = "n/a") -> str:
     """Return a measured quantity with three significant digits."""
     if value is None or math.isnan(value):
         return absent
-    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.3g}"
+    return f"{value:,.0f}" if abs(value) >= 1000 else format(Decimal(f"{value:.3g}"), ",f")
 
 
 def list_tables(found: Comparison) -> list[Table]:
-    """Return all tables that are not empty."""
-    tables = [_tabulate_results(found)]
+    """Return all tables that are not empty. The first is the one for a paper."""
+    tables = [_tabulate_summary(found), _tabulate_results(found)]
+    if found.differing_settings:
+        lines = [[key, *values.values()] for key, values in found.differing_settings.items()]
+        tables.append(Table("Settings in which the rows differ", ["setting", *(row.name for row in found.rows)], lines))
     if compared := sum(bool(entry.differences) for entry in found.rows):
         correction = f", and with Holm's correction for {compared} models" if compared > 1 else ""
         lead = (
@@ -97,7 +95,7 @@ def list_tables(found: Comparison) -> list[Table]:
     if any(entry.trained.steps is not None for entry in found.rows):
         tables.append(_tabulate_training(found))
     if costs := {entry.label: entry.cost for entry in found.rows if entry.cost}:
-        tables = [_tabulate_glance(found), *tables, *_tabulate_costs(costs)]
+        tables += _tabulate_costs(costs)
     return tables
 
 
@@ -118,6 +116,15 @@ def _tabulate_results(found: Comparison) -> Table:
 
 def tabulate_headline(found: Comparison) -> Table:
     """Return the first metric of every row, with its difference from the reference, for the console."""
+    columns = _list_headline_columns(found)
+    legend = f"{describe_cases(found)} of {found.first_run.data_name}; in brackets the 95 % interval."
+    if "difference" in columns:
+        legend += f" Differences are from {found.reference}; p is corrected for their number."
+    return Table("Result", list(columns), list(zip(*columns.values(), strict=True)), after=legend)
+
+
+def _list_headline_columns(found: Comparison) -> dict[str, list[str]]:
+    """Return the cells of the rows and baselines by column: the name, the first metric, and its difference."""
     name = found.headline
     rows = found.rows_and_baselines
     differences = [row.differences.get(name) for row in rows]
@@ -130,32 +137,52 @@ def tabulate_headline(found: Comparison) -> Table:
             in_brackets(each.difference, each.low, each.high) if each else "" for each in differences
         ]
         columns["p"] = [format_p_value(each.p_holm) if each else "" for each in differences]
-    lines = [list(line) for line in zip(*columns.values(), strict=True)]
-    legend = f"{describe_cases(found)} of {found.first_run.data_name}; in brackets the 95 % interval."
-    if any(differences):
-        legend += f" Differences are from {found.reference}; p is corrected for their number."
-    return Table("Result", list(columns), lines, after=legend)
+    return columns
 
 
-def choose_glance(found: Comparison) -> list[str]:
-    """Return the metrics of the first table: those that papers report for these tasks, as far as they were computed."""
-    wanted = dict.fromkeys(metric for output in found.outputs for metric in GLANCE.get(output.task, ()))
-    return [name for metric in wanted for name in found.main if metric_of(name) == metric] or found.main[:2]
+def _tabulate_summary(found: Comparison) -> Table:
+    """Return the table for a paper: the first metric with its difference and its classes, and the cost."""
+    columns = _list_headline_columns(found)
+    of_outputs = [name for name in found.main[1:] if metric_of(name) == metric_of(found.headline)]
+    of_classes = next(filter(None, map(found.list_class_parts, (found.headline, *OF_CLASSES))), {})
+    for name in (*of_classes.values(), *of_outputs):
+        columns[name_with_arrow(found, name)] = [number(row[name].value) for row in found.rows_and_baselines]
+    costs = [_summarise_cost(entry) for entry in found.rows]
+    for heading in dict.fromkeys(heading for cost in costs for heading in cost):
+        columns[heading] = [format_quantity(cost.get(heading)) for cost in costs] + [""] * len(found.baselines)
+    shown = [each for entry in found.rows for each in (entry.values, entry.differences)]
+    return Table(
+        f"{metric_name(found.headline)} on {found.first_run.data_name}",
+        list(columns),
+        list(zip(*columns.values(), strict=True)),
+        " ".join(_write_caption(found)),
+        describe_doubts(shown, [found.headline]),
+    )
 
 
-def _tabulate_glance(found: Comparison) -> Table:
-    names = choose_glance(found)
-    costs = ("frames/s", "energy per frame, J")
-    rows = [
-        [
-            entry.label,
-            *(format_value(entry[name]) for name in names),
-            *(format_quantity(OF_VIDEO[name](entry.cost) if entry.cost else None) for name in costs),
-        ]
-        for entry in found.rows
-    ]
-    head = ["model", *(name_with_arrow(found, name) for name in names), *costs]
-    return Table("At a glance", head, rows, "Time and energy are measured on a whole video.")
+def _summarise_cost(entry: Entry) -> dict[str, float | None]:
+    """Return the costs that papers print. If none was measured, the record of the run still has the parameters."""
+    parameters = entry.cost.parameters if entry.cost else entry.trained.record.get("model", {}).get("parameters")
+    of_video = {name: OF_VIDEO[name](entry.cost) for name in ("GFLOP per frame", "frames/s")} if entry.cost else {}
+    return of_video if parameters is None else {"parameters, M": parameters / 1e6, **of_video}
+
+
+def _write_caption(found: Comparison) -> Iterator[str]:
+    """Yield the sentences that a reader of the first table needs."""
+    run = found.first_run
+    tested = f"pooled over {counted(found.folds, 'fold')}" if found.folds else f"{run.record.get('split')} part"
+    seeds = sorted({len(entry.runs) for entry in found.rows})
+    repeated = "one seed" if seeds == [1] else f"mean ± standard deviation over {' or '.join(map(str, seeds))} seeds"
+    yield f"{describe_cases(found)}, {tested}; {repeated}."
+    yield "Brackets hold 95 % intervals over patients."
+    if compared := sum(bool(entry.differences) for entry in found.rows):
+        test = "a permutation test" + (" with Holm's correction" if compared > 1 else "")
+        yield f"Differences from {found.reference} are paired by patient; p is from {test}."
+    if keys := list(found.differing_settings):
+        yield f"The rows differ in {joined(keys) if len(keys) <= 5 else counted(len(keys), 'setting')}."
+    if cost := next((entry.cost for entry in found.rows if entry.cost), None):
+        machine = f"{cost.device}, {counted(cost.threads, 'thread')}{', not idle' if cost.was_busy else ''}"
+        yield f"Operations and speed are those of a whole video ({machine})."
 
 
 def _describe_training(run: FinishedRun) -> dict[str, Any]:
@@ -222,7 +249,7 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
 def _describe_conditions(cost: Cost) -> Iterator[str]:
     threads = counted(cost.threads, "thread")
     yield f"measured on {cost.device}, {threads}, {cost.precision}, torch {cost.versions['torch']}"
-    if cost.load_average is not None and cost.load_average > 0.5:
+    if cost.was_busy:
         yield f"the machine was not idle when the command started (load average {cost.load_average:.1f})"
     scan = f", scan by {cost.scan}" if cost.scan else ""
     yield f"{counted(cost.frames, 'frame')} of {cost.size[0]} x {cost.size[1]} per clip{scan}"

@@ -1,7 +1,6 @@
-"""A table of texts, and how it is written as Markdown, LaTeX and plain text."""
+"""A table of texts, and how it is written as Markdown and plain text."""
 
 import io
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -64,57 +63,3 @@ def as_markdown(heading: str, notes: Sequence[str], shown: Sequence[Table]) -> s
         body = markdown_table(each.head, each.rows, numbers=True)
         parts += [f"## {escape(each.title)}", escape(each.lead), body, escape(each.after)]
     return "\n\n".join(part for part in parts if part) + "\n"
-
-
-def as_latex(tables: Sequence[Table]) -> str:
-    """Return tables as LaTeX, with their texts as captions. They need the package ``booktabs``."""
-    return "\n\n".join([r"% \usepackage{booktabs}", *map(_format_latex_table, tables)]) + "\n"
-
-
-def _format_latex_table(table: Table) -> str:
-    caption = " ".join(filter(None, (f"{table.title}.", table.lead, table.after)))
-    alignment = ("l" * table.label_columns).ljust(len(table.head), "r")
-    head, *body = [" & ".join(map(escape_tex, cells)) + r" \\" for cells in (table.head, *table.rows)]
-    opening = [
-        r"\begin{table}",
-        r"\centering",
-        rf"\caption{{{escape_tex(caption)}}}",
-        rf"\begin{{tabular}}{{{alignment}}}",
-    ]
-    return "\n".join(
-        [*opening, r"\toprule", head, r"\midrule", *body, r"\bottomrule", r"\end{tabular}", r"\end{table}"]
-    )
-
-
-_TEX = {
-    "\\": r"\textbackslash{}",
-    "&": r"\&",
-    "%": r"\%",
-    "$": r"\$",
-    "#": r"\#",
-    "_": r"\_",
-    "{": r"\{",
-    "}": r"\}",
-    "~": r"\textasciitilde{}",
-    "^": r"\textasciicircum{}",
-    "<": r"\textless{}",
-    ">": r"\textgreater{}",
-    "|": r"\textbar{}",
-    "`": r"\textasciigrave{}",
-    "≤": r"$\leq$",
-    "≥": r"$\geq$",
-    "\u2212": "$-$",
-    "±": r"$\pm$",
-    "µ": r"$\mu$",
-    "↑": r"$\uparrow$",
-    "↓": r"$\downarrow$",
-    "–": "--",
-    "\n": " ",
-}
-
-
-def escape_tex(text: str) -> str:
-    """Return text escaped for LaTeX."""
-    escaped = "".join(_TEX.get(character, character) for character in re.sub("-(?=-)", "-\0", printable(text)))
-    escaped = escaped.replace("\0", "{}")  # two hyphens would become a dash
-    return f"{{}}{escaped}" if escaped.lstrip().startswith(("[", "*")) else escaped  # the line break before takes these

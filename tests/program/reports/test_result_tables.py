@@ -5,7 +5,8 @@ import math
 import pytest
 
 from medvid.evaluation.results import Row, Value, average_rows, read_results
-from medvid.reports.render.tables import as_latex, as_plain_text
+from medvid.reports.render.latex import as_latex
+from medvid.reports.render.tables import as_plain_text
 from medvid.reports.result_tables import flatten_values, tabulate_metrics, tabulate_overview, tabulate_rows
 from medvid_core.specs import OutputSpec
 

@@ -7,9 +7,10 @@ import re
 import pytest
 from markdown_it import MarkdownIt
 
+from medvid.reports.render.latex import escape_tex
 from medvid.reports.render.markdown import escape
 from medvid.reports.render.plots import in_legend, plot
-from medvid.reports.render.tables import Table, as_markdown, as_plain_text, escape_tex
+from medvid.reports.render.tables import Table, as_markdown, as_plain_text
 from medvid.system.progress import Progress
 
 NAMES = [

@@ -22,9 +22,9 @@ from medvid.experiments.compare.energy import Energy
 from medvid.experiments.compare.grouping import group_seeds, read_groups
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.compare.page import say_result, write_comparison
-from medvid.experiments.compare.tables import choose_glance, list_tables
+from medvid.experiments.compare.tables import list_tables
 from medvid.experiments.train_many import Contender, check_folders, train_rows
-from medvid.reports.render.tables import escape_tex
+from medvid.reports.render.latex import escape_tex
 from medvid.statistics.intervals import bootstrap, by_group, difference, mean_interval, paired
 from medvid.statistics.permutation import swap_test
 from medvid.system.console import open_console
@@ -292,7 +292,7 @@ def test_different_numbers_of_seeds_have_no_swap_test(tmp_path):
 
 def test_one_run_alone_is_a_table_with_one_row(pair, tmp_path):
     result = compare(pair[:1], tmp_path / "out", resamples=RESAMPLES)
-    assert [table.title for table in list_tables(result)] == ["Results"]
+    assert [table.title for table in list_tables(result)] == ["Accuracy on views", "Results"]
     rows = list(csv.DictReader((tmp_path / "out" / "comparison.csv").open(encoding="utf-8")))
     assert [row["model"] for row in rows] == ["cnn", "constant prediction"]
 
@@ -339,9 +339,9 @@ def test_intervals_end_where_the_metric_does(tmp_path):
     assert uncut.high > 1
     assert (first.values["accuracy"].low, first.values["accuracy"].high) == (0, 1)
     assert -1 <= other.differences["accuracy"].low <= other.differences["accuracy"].high <= 1
-    for kind in ("md", "tex", "html"):
-        text = (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")
-        assert f"{uncut.value:.3f} (0.000 to 1.000)" in text
+    for kind in ("md", "html"):
+        assert f"{uncut.value:.3f} (0.000 to 1.000)" in read(tmp_path / "out", kind)
+    assert re.search(rf"0 & {uncut.value:.3f} & .*\n & \(0.000 to 1.000\) & ", read(tmp_path / "out", "tex"))
     (row, *_) = csv.DictReader((tmp_path / "out" / "comparison.csv").open(encoding="utf-8"))
     assert (row["accuracy:low"], row["accuracy:high"]) == ("0.0", "1.0")
 
@@ -373,7 +373,7 @@ def test_the_same_runs_give_the_same_files(pair, tmp_path):
     for name in ("a", "b"):
         compare(pair, tmp_path / name, resamples=RESAMPLES)
     names = sorted(path.name for path in (tmp_path / "a").iterdir())
-    assert names == [f"comparison.{kind}" for kind in ("csv", "html", "json", "md", "tex")]
+    assert names == ["comparison-details.tex", *(f"comparison.{kind}" for kind in ("csv", "html", "json", "md", "tex"))]
     for name in names:
         assert (tmp_path / "a" / name).read_bytes() == (tmp_path / "b" / name).read_bytes()
 
@@ -571,8 +571,9 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     """An estimate never fills the gap of a measurement, and never stands without its caveat."""
     by_title = {table.title: table for table in list_tables(with_cost)}
     assert list(by_title) == [
-        "At a glance",
+        "Accuracy on views",
         "Results",
+        "Settings in which the rows differ",
         "Differences from cnn",
         "Cost of a video",
         "Cost, measured",
@@ -592,7 +593,7 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
         ["9", "1,250", "7.8", "5,750", "2,000"],
     ]
     assert estimated.after == f"cnn-mamba: 1 layer never received a spike. {ENERGY_CAVEAT}"
-    assert [row[-2:] for row in by_title["At a glance"].rows] == [["250", "0.2"], ["250", "n/a"]]
+    assert [row[-1] for row in by_title["Cost of a video"].rows] == ["0.2", "n/a"]
     assert by_title["Spike rates of cnn-mamba"].rows == [["lif1", "18"], ["lif2", "0"]]
     write_comparison(with_cost, tmp_path / "out")
     assert "| lif1 | 18 |" in (tmp_path / "out" / "comparison.md").read_text("utf-8")
@@ -611,23 +612,44 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
 @pytest.mark.parametrize(
     ("outputs", "metrics", "shown"),
     [
-        ((VIEW,), ("balanced-accuracy", "accuracy", "f1"), ["accuracy", "f1"]),
-        ((OUTPUTS[2],), ("rmse", "mae", "r2"), ["mae", "r2"]),
-        ((VIEW, OUTPUTS[2]), ("auroc", "r2", "f1", "accuracy", "mae"), ["accuracy", "f1", "mae", "r2"]),
-        ((OUTPUTS[2], OUTPUTS[3]), ("rmse", "mae"), ["mae/ef", "mae/volumes"]),
-        ((OUTPUTS[4],), ("grade-mae", "kappa", "f1"), ["grade-mae", "kappa"]),  # no table of papers: the first two
-        ((VIEW,), ("auroc", "balanced-accuracy"), ["auroc", "balanced-accuracy"]),  # the usual ones were not computed
+        ((VIEW,), ("f1", "accuracy"), ["F1 ↑", "F1, a2c ↑", "F1, a4c ↑", "F1, plax ↑"]),
+        ((VIEW,), ("accuracy", "recall"), ["Accuracy ↑", "Recall, a2c ↑", "Recall, a4c ↑", "Recall, plax ↑"]),
+        ((OUTPUTS[2],), ("r2", "mae"), ["R² ↑"]),
+        ((OUTPUTS[2], OUTPUTS[3]), ("r2", "mae"), ["R², ef ↑", "R², volumes ↑"]),
     ],
 )
-def test_the_first_table_shows_what_papers_print(tmp_path, outputs, metrics, shown):
-    """Accuracy and F1 of classes, MAE and R² of numbers, whichever metric chose the checkpoint."""
+def test_the_first_table_has_the_first_metric_and_its_classes(tmp_path, outputs, metrics, shown):
     run = finish(tmp_path / "run", [of_all_tasks(n, known=True) for n in range(3)], outputs=outputs, metrics=metrics)
-    found = compare([run], tmp_path / "out", resamples=RESAMPLES)
-    assert choose_glance(found) == shown
-    (entry,) = (dataclasses.replace(entry, cost=a_cost()) for entry in found.rows)
-    first, *_ = list_tables(dataclasses.replace(found, rows=(entry,)))
-    assert first.title == "At a glance"
-    assert len(first.head) == len(shown) + 3
+    assert list_tables(comparing.compare(read_groups([run]), RESAMPLES))[0].head == ["model", *shown]
+
+
+def test_the_first_table_has_the_difference_and_the_cost_under_a_short_caption(with_cost):
+    table = list_tables(with_cost)[0]
+    gap = with_cost.rows[1].differences["accuracy"]
+    better = dict(zip(table.head, table.rows[1], strict=True))
+    assert better["difference"] == f"{gap.difference:.3f} ({gap.low:.3f} to {gap.high:.3f})"
+    assert [better[name] for name in ("parameters, M", "GFLOP per frame", "frames/s")] == ["1.5", "0.5", "250"]
+    assert table.lead == (
+        "50 cases of 25 patients, test part; one seed. Brackets hold 95 % intervals over patients. "
+        "Differences from cnn are paired by patient; p is from a permutation test. The rows differ in model.name. "
+        "Operations and speed are those of a whole video (x86_64, CPU, 2 threads, not idle)."
+    )
+
+
+def test_the_latex_keeps_the_cautions(tmp_path):
+    record = {"split": "val", "dataset": {"name": "views", "synthetic": True}}
+    compare([finish(tmp_path / "run", cases(0.6, 3), record=record)], tmp_path / "out")
+    for caution in ("The data are synthetic.", "the results are too optimistic", "n too small: 3 patients"):
+        assert caution in read(tmp_path / "out", "tex")
+
+
+def test_runs_whose_code_is_absent_are_compared_without_their_speed(tmp_path):
+    run = finish(tmp_path / "run", cases(0.9), record={"model": {"parameters": 84}})
+    command(run, "--out", tmp_path / "out", "--resamples", 100)
+    shown = read(tmp_path / "out", "md")
+    assert "cnn: operations and speed were not measured. " in shown
+    assert " | 0.000084 |\n" in shown
+    assert "frames/s" not in shown
 
 
 def test_the_load_of_the_machine_is_read_before_our_own(pair, tmp_path, monkeypatch):
