@@ -175,5 +175,6 @@ def _find_file(request: PlanRequest, machine: Machine, device: torch.device) -> 
     draft, card = request.draft, torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
     hardware = platform.node(), card, machine.processes, machine.cores, machine.loaders, machine.bf16
-    key = repr((hardware, torch.__version__, medvid_core.__version__, settings, draft.model.candidates))
+    models = draft.model.candidates, request.relatives
+    key = repr((hardware, torch.__version__, medvid_core.__version__, settings, models))
     return find_root(draft.config.cache) / "timings" / f"{hash_of(key)[:32]}.json"

@@ -20,6 +20,7 @@ class PlanRequest:
         tested: the ids of the test cases, at which the plan does not look.
         folds: of a cross-validation; 0 for a single run.
         searches: whether settings or models are compared, so that all must keep the usual validation part.
+        relatives: other models that will follow this plan, so that it must leave time and memory for them too.
         is_preview: whether the settings are only printed, so that the machine is not timed.
         indexing_s: how long listing and checking the cases has taken. The budget pays for that too.
     """
@@ -31,5 +32,6 @@ class PlanRequest:
     tested: frozenset[str] = frozenset()
     folds: int = 0
     searches: bool = False
+    relatives: tuple[str, ...] = ()
     is_preview: bool = False
     indexing_s: float = 0.0

@@ -47,15 +47,17 @@ class Planner:
         options: what the user has asked for.
         earlier: a run that the same command has made before. Its plan stays in force, and so does its lack of one.
         folds: of a cross-validation; 0 for a single run.
+        relatives: other models that will follow the same plan. The slowest and the largest of all decide.
         is_random: whether the user has asked for random weights.
         own_weights: those that the user has named.
         chooses_weights: whether the user has left the weights to the plan.
     """
 
-    def __init__(self, options: TrainingRequest, earlier: Path | None = None, folds: int = 0) -> None:
+    def __init__(self, options: TrainingRequest, earlier: Path | None = None, folds: int = 0, relatives: Sequence[str] = ()) -> None:
         self.options = options
         self.earlier = earlier if earlier and StoredRun(earlier).is_run else None
         self.folds = folds
+        self.relatives = tuple(relatives)
         self.is_random = options.weights == Path(RANDOM) and not Path(RANDOM).exists()
         self._found = (replace(options, weights=None) if self.is_random else options).find_weights()
         self.own_weights = options.describe_weights(self._found)
@@ -109,6 +111,7 @@ class Planner:
             chooses_weights=self.chooses_weights,
             tested=frozenset(case.case_id for case in tested),
             folds=self.folds,
+            relatives=self.relatives,
             is_preview=self.options.print_config,
             indexing_s=time.monotonic() - began,
         )
@@ -214,7 +217,11 @@ class Planner:
         planned = {key: value for choice in plan.choices for key, value in choice.settings.items()}
         if size := planned.get("train.batch_size"):  # it stands in for the user's "auto"
             options = replace(options, settings=[*options.settings, f"train.batch_size={size}"])
-        return rehearse(options.compose(card.get(plan.weights, self.own_weights.listed), plan), cases, seconds)
+        weights = card.get(plan.weights, self.own_weights.listed)
+        requests = [options, *(replace(options, model=name) for name in self.relatives)]
+        costs = [rehearse(each.compose(weights, plan), cases, seconds / len(requests)) for each in requests]
+        # A network that fails in bfloat16, or runs out of memory, lacks some costs: then no plan may count on them.
+        return {name: max(each[name] for each in costs) for name in costs[0] if all(name in each for each in costs)}
 
 
 def _repeat_plan(config_file: Path, needs_weights: bool) -> Plan:

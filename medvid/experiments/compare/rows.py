@@ -9,6 +9,7 @@ from medvid.experiments.train_many import Contender, runs_of
 from medvid.settings.parsing import as_word, parse_overrides
 from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
+from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import ConfigError, did_you_mean, quoted
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
@@ -28,6 +29,9 @@ _INHERITED = (
     *("model.temporal_stage", "train.short_run"),
 )
 """What the rows of one model and method take from the plan of the first of them. A stage stands in for long clips."""
+
+_ON_TOP_OF_A_PLAN = ("optimizer.", "schedule.", "loss.", "augment.", "train.accumulate")
+"""A row's own settings that leave it the plan of the others. Any other may change what a step costs, or the network."""
 
 
 def find_table(models: Sequence[Row], name: str | None) -> Table:
@@ -57,7 +61,7 @@ def parse_row(text: str) -> Row:
 
 def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]) -> list[Contender]:
     """Return the rows with all their settings: the table's, then the user's, then the row's own."""
-    named = [_name_model(model) for model in models]
+    named = [_find_base(model) for model in models]
     if "train.method" in parse_overrides(settings):  # a baseline has no method
         named = [model for model in named if registry().get(ModelSpec, model).methods] or named
     shared = [*_spell(table.settings), *settings]
@@ -67,36 +71,61 @@ def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]
         if fixed := [key for key in row.settings if key.startswith(_OF_ALL_ROWS)]:
             raise ConfigError(f"The row {row.name!r} sets {fixed[0]}, which all rows share. Give it outside the rows.")
         model = _name_model(row.model or models[0])
-        found.append(Contender(row.name, model, [*(shared if model in named else general), *_spell(row.settings)]))
+        found.append(Contender(row.name, model, [*(shared if _find_base(model) in named else general), *_spell(row.settings)]))
     return found
 
 
 def plan_contenders(
     table: Table, models: Sequence[str], request: TrainingRequest, out: Path, folds: int = 0
 ) -> list[Contender]:
-    """Return the rows with their weights and, if the comparison is planned, with plans for the same time budget."""
-    named = [_name_model(model) for model in models]
+    """Return the rows with their weights and, if the comparison is planned, with plans for the same time budget.
+
+    A model and those derived from it share one plan. Once any of them has begun, its plan stays in force.
+    """
+    named = [_find_base(model) for model in models]
     rows = list_contenders(table, models, request.settings)
     unweighted = replace(request, weights=None, source=None)
     requests = [
-        replace(request if row.model in named else unweighted, model=row.model, settings=row.settings) for row in rows
+        replace(request if _find_base(row.model) in named else unweighted, model=row.model, settings=row.settings)
+        for row in rows
     ]
-    begun = [min(runs_of(out, row.name).glob("seed*/fold*" if folds else "seed*"), default=None) for row in rows]
+    pattern = "seed*/fold*" if folds else "seed*"
+    begun = [next((run.path for run in StoredRun.find(runs_of(out, row.name), pattern)), None) for row in rows]
     if not _is_planned(table, requests, begun):
+        if any(each.given.get("train.batch_size") == "auto" and each.model_spec.base for each in requests):
+            raise ConfigError("train.batch_size=auto would give a derived model another batch. Give a number.")
         fetched = (Planner(each).settle_without_planning() for each in requests)
         return [replace(row, settled=settled) for row, settled in zip(rows, fetched, strict=True)]
+
+    shaping = [_drop_settings_on_top(each, row) for each, row in zip(requests, table.rows, strict=True)]
+    kinds = [(_find_base(row.model), *sorted(each.settings)) for row, each in zip(rows, shaping, strict=True)]
     clips: dict[tuple[str, object], list[str]] = {}
-    planned = []
-    for row, own, earlier in zip(rows, requests, begun, strict=True):
-        kind = (row.model, own.given.get("train.method") or "")
-        preset = ["preset=auto"] if own.weights or not own.wants_plan() else []
-        settings = [*preset, *clips.get(kind, ()), *row.settings]
-        settled = Planner(replace(own, settings=settings), earlier, folds).settle(searches=True)
+    plans: dict[tuple[str, ...], tuple[list[str], PlanAndWeights]] = {}
+    for place in sorted(range(len(rows)), key=lambda place: begun[place] is None):
+        kind = kinds[place]
+        own = shaping[place]
+        family = (kind[0], own.given.get("train.method") or "")
+        if kind not in plans:
+            words = [*(["preset=auto"] if own.weights or not own.wants_plan() else []), *clips.get(family, ())]
+            model, *relatives = sorted({row.model for row, other in zip(rows, kinds, strict=True) if other == kind})
+            asked = replace(own, model=model, settings=[*words, *own.settings])
+            plans[kind] = words, Planner(asked, begun[place], folds, relatives).settle(searches=True)
+        words, settled = plans[kind]
+        settings = [*words, *rows[place].settings]
+        if begun[place]:  # earlier releases have made a plan for each row
+            settled = Planner(replace(requests[place], settings=settings), begun[place], folds).settle(searches=True)
         choices = settled.plan.choices if settled.plan else ()
         chosen = {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED}
-        clips.setdefault(kind, _spell(chosen))
-        planned.append(replace(row, settings=settings, settled=settled))
-    return planned
+        clips.setdefault(family, _spell(chosen))
+        rows[place] = replace(rows[place], settings=settings, settled=settled)
+    return rows
+
+
+def _drop_settings_on_top(request: TrainingRequest, row: Row) -> TrainingRequest:
+    """Return what a row's plan is made for: the settings of all rows, and those of its own that shape a plan."""
+    shared = request.settings[: len(request.settings) - len(row.settings)]
+    own = {key: value for key, value in row.settings.items() if not key.startswith(_ON_TOP_OF_A_PLAN)}
+    return replace(request, settings=[*shared, *_spell(own)])
 
 
 def _is_planned(table: Table, requests: Sequence[TrainingRequest], begun: Sequence[Path | None]) -> bool:
@@ -110,6 +139,11 @@ def _is_planned(table: Table, requests: Sequence[TrainingRequest], begun: Sequen
         replace(each, settings=each.settings[: len(each.settings) - len(row.settings)]).wants_plan()
         for row, each in zip(table.rows, requests, strict=True)
     )
+
+
+def _find_base(model: str) -> str:
+    """Return the name of the model from which one is derived; for any other, its own."""
+    return _name_model(registry().get(ModelSpec, model).base or model)
 
 
 def _name_model(model: str) -> str:
