@@ -22,6 +22,7 @@ from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
+from medvid_core.io.json import read_json
 from medvid_core.io.tables import read_rows
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import CommandSpec, Row, load_module
@@ -85,6 +86,11 @@ class Comparison:
     def rows(self) -> list[dict[str, str]]:
         """The rows of ``comparison.csv``."""
         return list(read_rows(self.path / "comparison.csv"))
+
+    @property
+    def differing_settings(self) -> dict[str, dict[str, str]]:
+        """Each setting in which the rows differ, with its value by the name of the row."""
+        return dict(read_json(self.path / "comparison.json")["differing_settings"])
 
     def __str__(self) -> str:
         return (self.path / "comparison.md").read_text("utf-8")

@@ -14,6 +14,7 @@ from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.recordings import CaseFiles
 from medvid.evaluation.analysis.finished import read_settings
+from medvid.own.specs import identify_code, is_own, shorten_name
 from medvid.runs.records import read_identities
 from medvid.settings.composition import compose
 from medvid.settings.origins import DEFAULT, Giver, Origin, read_origins
@@ -111,11 +112,17 @@ def _list_float32_overrides(directory: Path, composed: ResolvedConfig) -> list[s
 
 
 def _describe_change(directory: Path, key: str, stored: object, current: object) -> str:
+    if key == "model.name" and is_own(str(current)) and shorten_name(str(stored)) == shorten_name(str(current)):
+        return _describe_edit(directory, str(current))
     return f"{directory} was trained with {key}={stored}, not {current}. {_START_AGAIN}"
 
 
+def _describe_edit(directory: Path, model: str) -> str:
+    return f"{directory} was trained with other code for {shorten_name(model)}, which you have edited. {_START_AGAIN}"
+
+
 def check_same_settings(directory: Path, composed: ResolvedConfig, weights: Mapping[str, Any] | None) -> None:
-    """Raise a `ConfigError` if a run has begun here with other settings or from other weights.
+    """Raise a `ConfigError` if a run has begun here with other settings or code, or from other weights.
 
     Args:
         directory: of the run.
@@ -129,6 +136,9 @@ def check_same_settings(directory: Path, composed: ResolvedConfig, weights: Mapp
     for key in sorted(stored.keys() & current.keys() - _list_ignored_keys(directory, composed)):
         if stored[key] != current[key]:
             raise ConfigError(_describe_change(directory, key, stored[key], current[key]))
+    stored_code = StoredRun(directory).record.get("model", {}).get("code")
+    if stored_code and stored_code != identify_code(composed.model):
+        raise ConfigError(_describe_edit(directory, composed.model.name))
     stored_weights = StoredRun(directory).record.get("begun_from")
     if identify_weights(stored_weights) != identify_weights(weights):
         change = f"from {_describe_weights(stored_weights)}, not from {_describe_weights(weights)}"

@@ -10,6 +10,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
+from medvid.own.code import hash_code
 from medvid.own.conventions import unwrap_partial
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.plugins import normalise, registry
@@ -52,6 +53,9 @@ _objects: dict[tuple[str, str], Any] = {}
 _specs: dict[tuple[str, str], Spec] = {}
 """Specs outlive the call, because a loaded model goes on asking for its own."""
 
+_checksums: dict[tuple[str, str], str] = {}
+"""Of the code of each model as it was brought: running it may alter the values that it uses."""
+
 
 def is_own(name: str) -> bool:
     """Whether a short or full name is that of a brought object, other than a derived model."""
@@ -65,6 +69,18 @@ def choose_name(thing: Any, with_checksum: bool = False) -> str:
     label = thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__)
     name = _make_name(label)
     return f"{name}-{zlib.crc32(_describe(thing).encode()) % 16**6:06x}" if with_checksum else name
+
+
+def shorten_name(name: str) -> str:
+    """Return a name for a table: without its distribution, and without what `choose_name` has added."""
+    return re.sub(rf"^{PREFIX}(.+)-[0-9a-f]{{6}}$", r"\1", name.rpartition("/")[2])
+
+
+def identify_code(model: ModelSpec) -> str:
+    """Return the checksum of a user's network, or of a derived model's change; empty for any other model."""
+    if (key := _make_key("model", model.name)) in _objects:
+        return _checksums[key]
+    return hash_code(resolve_change(model)) if model.base else ""
 
 
 def name_with_options(thing: Any) -> str:
@@ -117,6 +133,8 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     outer = dict(_objects)
     spec = _make_spec(kind, short, thing)
     _objects[key] = thing
+    if kind == "model":
+        _checksums[key] = hash_code(thing.change or thing.build if isinstance(thing, ModelSpec) else thing)
     if _specs.get(key) != spec:
         _specs[key] = spec
     try:

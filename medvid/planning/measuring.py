@@ -15,6 +15,7 @@ import torch
 from accelerate import Accelerator
 
 import medvid_core
+from medvid.own.specs import identify_code
 from medvid.planning.budget import Schedule
 from medvid.planning.machine import Machine, Timing, round_coarsely
 from medvid.planning.request import PlanRequest
@@ -24,6 +25,8 @@ from medvid.system.hashes import hash_of
 from medvid_core.data.cases import Case
 from medvid_core.errors import MedvidError
 from medvid_core.io.json import read_json, write_json
+from medvid_core.plugins import registry
+from medvid_core.specs import ModelSpec
 
 _SHARE, _LEAST_S = 1 / 20, 20.0
 """Measuring may take this share of the budget, or so many seconds if that is more."""
@@ -175,6 +178,7 @@ def _find_file(request: PlanRequest, machine: Machine, device: torch.device) -> 
     draft, card = request.draft, torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
     hardware = platform.node(), card, machine.processes, machine.cores, machine.loaders, machine.bf16
-    models = draft.model.candidates, request.relatives
+    timed = [draft.model, *(registry().get(ModelSpec, name) for name in request.relatives)]
+    models = [(model.name, model.candidates, identify_code(model)) for model in timed]
     key = repr((hardware, torch.__version__, medvid_core.__version__, settings, models))
     return find_root(draft.config.cache) / "timings" / f"{hash_of(key)[:32]}.json"

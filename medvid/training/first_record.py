@@ -12,6 +12,7 @@ from medvid.cohort.unlabelled import count_patients
 from medvid.fitting.session import Session
 from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
+from medvid.own.specs import identify_code
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.weights import initial_weights
 from medvid.settings.method import summarise_method
@@ -78,6 +79,7 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     by_model, masks = count_masks(data.splits["train"])
     shared = run.record.get("dataset", {}).get("shared", list(data.shared))
     method = describe_followed_method(session)
+    code = run.record.get("model", {}).get("code") or identify_code(session.composed.model)
     variant = summarise_method(method) if method else session.info.variant
     # A resumed run has shown its notes before, so only its log repeats them.
     notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else on_data(session)
@@ -95,6 +97,7 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
         model={
             "name": session.info.name,
             "version": session.info.version,
+            **({"code": code} if code else {}),
             "parameters": sum(p.numel() for p in parameters),
             "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
             "trainable": session.config.train.trainable,

@@ -53,7 +53,9 @@ class Planner:
         chooses_weights: whether the user has left the weights to the plan.
     """
 
-    def __init__(self, options: TrainingRequest, earlier: Path | None = None, folds: int = 0, relatives: Sequence[str] = ()) -> None:
+    def __init__(
+        self, options: TrainingRequest, earlier: Path | None = None, folds: int = 0, relatives: Sequence[str] = ()
+    ) -> None:
         self.options = options
         self.earlier = earlier if earlier and StoredRun(earlier).is_run else None
         self.folds = folds
@@ -164,7 +166,7 @@ class Planner:
     def _needs_new_plan(self) -> bool:
         if self.options.user.repeats_run or not self._wants_plan():
             return False
-        return not (self.earlier and (_read_plan(self.earlier) or "preset" not in self.options.given))
+        return not (self.earlier and (read_plan(self.earlier) or "preset" not in self.options.given))
 
     def _wants_plan(self) -> bool:
         is_chosen = bool(self.own_weights.weights or self.options.config) and not self.own_weights.goes_on
@@ -175,7 +177,7 @@ class Planner:
         if options.config is not None and options.user.repeats_run:
             was_planned = options.given.get("preset") == AUTO_PRESET and AUTO_PRESET not in options.model_spec.presets
             return _repeat_plan(options.config, self.chooses_weights) if was_planned else None
-        return _read_plan(self.earlier) if self.earlier and self._wants_plan() else None
+        return read_plan(self.earlier) if self.earlier and self._wants_plan() else None
 
     def _compose_draft(self) -> ResolvedConfig:
         """Return the settings from which a plan starts. The user's may be valid only for the network of a candidate."""
@@ -226,7 +228,7 @@ class Planner:
 
 def _repeat_plan(config_file: Path, needs_weights: bool) -> Plan:
     """Return the plan that repeats a planned run: its file holds the settings, and its record names the weights."""
-    before = _read_plan(config_file.parent) if needs_weights else Plan()
+    before = read_plan(config_file.parent) if needs_weights else Plan()
     if before is None:
         raise ConfigError(
             f"{config_file} is of a planned run, and the {StoredRun.RECORD} that names its weights is not beside it. "
@@ -239,7 +241,7 @@ def _repeat_plan(config_file: Path, needs_weights: bool) -> Plan:
     return plan
 
 
-def _read_plan(run: Path) -> Plan | None:
+def read_plan(run: Path) -> Plan | None:
     """Return the plan that a run has recorded."""
     stored = StoredRun(run).training_record.get("plan")
     try:

@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid.formatting import as_float
+from medvid.own.specs import shorten_name
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.defaults import default_settings
 from medvid.settings.parsing import read_config_file
@@ -114,8 +115,13 @@ class FinishedRun:
 
     @property
     def model_name(self) -> str:
-        """The name of its model, without that of the distribution."""
-        return self.info.name.rpartition("/")[2]
+        """The name of its model, without that of the distribution, and without a checksum."""
+        return shorten_name(self.info.name)
+
+    @property
+    def code(self) -> str:
+        """The checksum of the user's code in its network; empty if it has none, or has not recorded any."""
+        return str(self.record.get("model", {}).get("code", ""))
 
     @property
     def preset(self) -> str:

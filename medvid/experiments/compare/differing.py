@@ -4,10 +4,12 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.compare.grouping import NOT_OF_THE_RECIPE
-from medvid.formatting import UNDEFINED
+from medvid.formatting import UNDEFINED, joined
+from medvid.reports.render.tables import Table
 from medvid.settings.parsing import format_value
 
-_OF_THE_FOLDS = ("split.file", "split.fold")
+_NOT_LISTED = ("model.name", "split.file", "split.fold")
+_MOST_ON_CONSOLE = 8
 
 
 def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict[str, dict[str, str]]:
@@ -17,9 +19,28 @@ def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict
     the model or the loss is the difference.
     """
     rows = {name: _describe_row(group) for name, group in groups.items()}
+    models = [(group[0].model_name, group[0].info.name, group[0].code) for group in groups.values()]
+    for settings, (name, full_name, code) in zip(rows.values(), models, strict=True):
+        if len({model for model in models if model[0] == name}) > 1:
+            settings["model"] = f"{name} (code {code})" if code else full_name
     keys = dict.fromkeys(key for settings in rows.values() for key in settings)
     differing = [key for key in keys if len({settings[key] for settings in rows.values() if key in settings}) > 1]
     return {key: {name: settings.get(key, UNDEFINED) for name, settings in rows.items()} for key in differing}
+
+
+def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:
+    """Return a line for each of the settings from `find_differing_settings`, and a column for each row."""
+    names = list(next(iter(differing.values())))
+    lines = [[key, *values.values()] for key, values in differing.items()]
+    lead = "All other settings are equal, or belong to a model or a loss that only some rows have."
+    return Table("Settings that differ", ["setting", *names], lines, lead, label_columns=1 + len(names))
+
+
+def summarise_settings(differing: Mapping[str, Mapping[str, str]]) -> str:
+    """Return the names of the first few of these settings, for the console."""
+    if len(differing) > _MOST_ON_CONSOLE:
+        return f"in {', '.join(list(differing)[:_MOST_ON_CONSOLE])} and {len(differing) - _MOST_ON_CONSOLE} more"
+    return f"only in {joined(list(differing))}" if differing else "in no setting"
 
 
 def _describe_row(group: Sequence[FinishedRun]) -> dict[str, str]:
@@ -28,12 +49,12 @@ def _describe_row(group: Sequence[FinishedRun]) -> dict[str, str]:
     start = first.record.get("begun_from")
     steps = [each.steps for run in group for each in run.trainings if each.steps is not None]
     leading = {
-        "model.name": first.info.name,
+        "model": first.model_name,
         "initial weights": f"{start['file']} ({start['sha256'][:8]})" if start else "random",
         "steps": _format_range(steps),
         "seeds": ", ".join(map(str, sorted(run.seed for run in group))),
     }
-    keys = sorted(first.settings.keys() - {*NOT_OF_THE_RECIPE, *_OF_THE_FOLDS, *leading})
+    keys = sorted(first.settings.keys() - {*NOT_OF_THE_RECIPE, *_NOT_LISTED})
     return leading | {key: format_value(first.settings[key]) for key in keys}
 
 

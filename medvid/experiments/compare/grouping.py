@@ -158,11 +158,15 @@ def _list_differing_keys(runs: Sequence[FinishedRun]) -> list[str]:
 
 
 def _is_repetition(one: FinishedRun, other: FinishedRun) -> bool:
-    """Whether two runs have the same recipe, data and initial weights. The file of their split may have moved."""
+    """Whether two runs have the same recipe, code, data and initial weights. The file of their split may have moved."""
     starts = {(identify_weights(run.record.get("begun_from")), run.data.get("fingerprint")) for run in (one, other)}
     splits = [[each.splits for each in run.trainings] for run in (one, other)]
     may_differ = {"split.file"} if splits[0] == splits[1] else set()
-    return len(starts) == 1 and may_differ.issuperset(_list_differing_keys([one, other]))
+    return (
+        len(starts) == 1
+        and len({one.code, other.code} - {""}) < 2
+        and may_differ.issuperset(_list_differing_keys([one, other]))
+    )
 
 
 def _name_models(runs: Sequence[FinishedRun]) -> list[str]:

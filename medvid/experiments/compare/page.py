@@ -5,6 +5,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.experiments.compare.compare import Comparison
+from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.tables import as_data, list_csv_lines, list_tables, tabulate_headline
 from medvid.experiments.showing import plot_intervals, say_cautions, say_table
 from medvid.formatting import counted, metric_name
@@ -57,6 +58,8 @@ def _add_cautions(table: Table, found: Comparison) -> Table:
 def say_result(progress: Progress, found: Comparison, out: Path) -> None:
     """Show every row's first metric, where the comparison may deceive, and where its page is."""
     say_table(progress, tabulate_headline(found))
+    if len(found.rows) > 1:
+        progress.say(f"differ   {summarise_settings(found.differing_settings)}")
     say_cautions(progress, found.notes)
     progress.say(f"wrote    {out / 'comparison.html'}")
 

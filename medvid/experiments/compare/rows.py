@@ -6,8 +6,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.experiments.train_many import Contender, runs_of
+from medvid.own.specs import is_own, shorten_name
 from medvid.settings.parsing import as_word, parse_overrides
-from medvid.training.planner import Planner
+from medvid.settings.plan import Plan
+from medvid.training.planner import Planner, read_plan
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import ConfigError, did_you_mean, quoted
@@ -30,15 +32,15 @@ _INHERITED = (
 )
 """What the rows of one model and method take from the plan of the first of them. A stage stands in for long clips."""
 
-_ON_TOP_OF_A_PLAN = ("optimizer.", "schedule.", "loss.", "augment.", "train.accumulate")
+_ON_TOP_OF_A_PLAN = ("optimizer.", "schedule.name", "loss.", "augment.", "train.accumulate")
 """A row's own settings that leave it the plan of the others. Any other may change what a step costs, or the network."""
 
 
 def find_table(models: Sequence[Row], name: str | None) -> Table:
     """Return the first model's table of this name; without a name, the table whose rows are just the models."""
     if name is None:
-        return Table(summary="", rows=tuple(replace(row, name=row.name or _name_model(row.model)) for row in models))
-    if len(models) != 1:
+        return Table(summary="", rows=tuple(replace(row, name=row.name or _name_row(row, models)) for row in models))
+    if len(models) != 1 or models[0].name:
         raise ConfigError(f"A table belongs to one model. Name it: --models MODEL --table {quoted(name)}.")
     model = models[0].model
     tables = registry().get(ModelSpec, model).tables
@@ -47,6 +49,13 @@ def find_table(models: Sequence[Row], name: str | None) -> Table:
         advice = f"It has: {offered}." if tables else "Give your own rows with --row."
         raise ConfigError(f"{model} has no table {name!r}.{did_you_mean(name, tables)} {advice}")
     return tables[name]
+
+
+def _name_row(row: Row, rows: Sequence[Row]) -> str:
+    """Name a row after its model. Different networks of one name, such as two lambdas, are numbered."""
+    name = shorten_name(_name_model(row.model))
+    namesakes = list(dict.fromkeys(each.model for each in rows if shorten_name(each.model) == name))
+    return f"{name} {namesakes.index(row.model) + 1}" if is_own(row.model) and len(namesakes) > 1 else name
 
 
 def parse_row(text: str) -> Row:
@@ -71,7 +80,9 @@ def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]
         if fixed := [key for key in row.settings if key.startswith(_OF_ALL_ROWS)]:
             raise ConfigError(f"The row {row.name!r} sets {fixed[0]}, which all rows share. Give it outside the rows.")
         model = _name_model(row.model or models[0])
-        found.append(Contender(row.name, model, [*(shared if _find_base(model) in named else general), *_spell(row.settings)]))
+        found.append(
+            Contender(row.name, model, [*(shared if _find_base(model) in named else general), *_spell(row.settings)])
+        )
     return found
 
 
@@ -101,7 +112,8 @@ def plan_contenders(
     kinds = [(_find_base(row.model), *sorted(each.settings)) for row, each in zip(rows, shaping, strict=True)]
     clips: dict[tuple[str, object], list[str]] = {}
     plans: dict[tuple[str, ...], tuple[list[str], PlanAndWeights]] = {}
-    for place in sorted(range(len(rows)), key=lambda place: begun[place] is None):
+    has_chosen_clips = [bool(run and _spell_inherited(read_plan(run))) for run in begun]
+    for place in sorted(range(len(rows)), key=lambda place: (not has_chosen_clips[place], not begun[place])):
         kind = kinds[place]
         own = shaping[place]
         family = (kind[0], own.given.get("train.method") or "")
@@ -114,11 +126,14 @@ def plan_contenders(
         settings = [*words, *rows[place].settings]
         if begun[place]:  # earlier releases have made a plan for each row
             settled = Planner(replace(requests[place], settings=settings), begun[place], folds).settle(searches=True)
-        choices = settled.plan.choices if settled.plan else ()
-        chosen = {key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED}
-        clips.setdefault(family, _spell(chosen))
+        clips.setdefault(family, _spell_inherited(settled.plan))
         rows[place] = replace(rows[place], settings=settings, settled=settled)
     return rows
+
+
+def _spell_inherited(plan: Plan | None) -> list[str]:
+    choices = plan.choices if plan else ()
+    return _spell({key: value for choice in choices for key, value in choice.settings.items() if key in _INHERITED})
 
 
 def _drop_settings_on_top(request: TrainingRequest, row: Row) -> TrainingRequest:

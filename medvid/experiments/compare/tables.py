@@ -15,6 +15,7 @@ from medvid.evaluation.analysis.uncertainty import OF_CLASSES
 from medvid.evaluation.results import Row, metric_of, read_baselines
 from medvid.experiments.compare.compare import Comparison, Entry
 from medvid.experiments.compare.cost import Cost
+from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.showing import describe_data, say_once
 from medvid.formatting import UNDEFINED, counted, in_brackets, joined, metric_name, number
@@ -92,6 +93,8 @@ def list_tables(found: Comparison) -> list[Table]:
             f"over patients ({found.resamples} at most){correction}."
         )
         tables.append(tabulate_differences(found, found.main, f"Differences from {found.reference}", lead))
+    if found.differing_settings:
+        tables.append(tabulate_settings(found.differing_settings))
     if any(entry.trained.steps is not None for entry in found.rows):
         tables.append(_tabulate_training(found))
     if costs := {entry.label: entry.cost for entry in found.rows if entry.cost}:
@@ -313,6 +316,7 @@ def as_data(found: Comparison) -> dict[str, Any]:
         "notes": list(map(str, found.notes)),
         "resamples": found.resamples,
         "reference": found.reference,
+        "differing_settings": found.differing_settings,
         "energy_caveat": ENERGY_CAVEAT,
     }
 

@@ -153,10 +153,10 @@ def test_cross_validation_and_comparison_take_it_and_notice_edited_code(vtus, tm
     assert len(Predictor.load(folds, model=build).members) == 2
     edited = FrameByFrame(nn.Conv2d(3, 1, 1))
     edited.__name__ = "build"
-    with pytest.raises(ConfigError, match=r"was trained with model\.name=own-build-"):
+    with pytest.raises(ConfigError, match=r"was trained with other code for build, which you have edited"):
         medvid.cross_validate(edited, data, settings, folds=2, out=tmp_path / "cv")
     comparison = medvid.compare([build, "unet"], data, settings, out=tmp_path / "both")
-    assert "| own-build-" in str(comparison)
+    assert "| build |" in str(comparison)
     assert comparison.rows
 
 

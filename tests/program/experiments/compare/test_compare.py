@@ -575,6 +575,7 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
         "Results",
         "Settings in which the rows differ",
         "Differences from cnn",
+        "Settings that differ",
         "Cost of a video",
         "Cost, measured",
         "Energy, estimated",

@@ -1,0 +1,190 @@
+"""Rows share their folds and their plan, what differs is named, and differences are paired over folds and seeds."""
+
+import math
+import shutil
+
+import numpy as np
+import pytest
+from scipy import stats
+from torch import nn
+
+import medvid as api
+from medvid.experiments.compare.rows import plan_contenders
+from medvid.experiments.train_many import compose_first, compose_row
+from medvid.own.code import hash_code
+from medvid.own.models import bring_model
+from medvid.training import rehearsal
+from medvid.training.request import TrainingRequest
+from medvid_core.errors import ConfigError, MedvidError
+from medvid_core.io.json import read_json, write_json
+from medvid_core.io.tables import read_rows
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import Row, Table
+
+PHANTOM = ["dataset.cases=6", "dataset.frames=2", "dataset.size=[32,32]", "outputs=[mask]"]
+QUICK = [*PHANTOM, "preset=tiny", "train.max_steps=1", "evaluate.overlays=0", "metrics=[dice]", "train.workers=0"]
+
+
+def widen(network):
+    layer = [each for each in network.modules() if isinstance(each, nn.Conv2d)][-1]
+    layer.bias.data += 0.5
+
+
+def leave(network):
+    pass
+
+
+def compare(out, change=widen, **further):
+    rows = {"U-Net": "unet", "Ours": (api.derive("unet", name="wide", change=change), {"optimizer.lr": 0.0321})}
+    return api.compare(rows, "echo-phantom", QUICK, out=out, **{"folds": 2, "seeds": 2, **further})
+
+
+@pytest.fixture(scope="module")
+def compared(tmp_path_factory):
+    return compare(tmp_path_factory.mktemp("fair"))
+
+
+@pytest.mark.slow
+def test_differences_are_paired_by_patient_over_all_folds_and_seeds(compared):
+    def read_dice(row, seed):
+        folds = [list(read_rows(compared.path / row / f"seed{seed}/fold{fold}/cases.csv")) for fold in range(2)]
+        tested = [sorted(line["case_id"] for line in fold) for fold in folds]
+        assert tested == [sorted(fold["test"]) for fold in read_json(compared.path / "folds.json")["folds"]]
+        dice = {line["group_id"]: float(line["dice"]) for fold in folds for line in fold}
+        return [dice[patient] for patient in sorted(dice)]
+
+    base, ours = (np.mean([read_dice(row, 0), read_dice(row, 1)], axis=0) for row in ("U-Net", "Ours"))
+    assert len(base) == 6
+    assert np.std(ours - base) > 0
+    wanted = [np.mean(ours - base), *stats.ttest_rel(ours, base).confidence_interval()]
+    line = compared.rows[1]
+    assert [float(line[f"dice:difference{end}"]) for end in ("", "_low", "_high")] == pytest.approx(wanted)
+
+
+@pytest.mark.slow
+def test_the_settings_that_differ_are_named(compared):
+    assert list(compared.differing_settings) == ["model", "optimizer.lr"]
+    assert compared.differing_settings["model"] == {"U-Net": "unet", "Ours": "wide"}
+    assert " 0.0321 |" in str(compared)
+    assert "0.0321" in (compared.path / "comparison.html").read_text("utf-8")
+
+
+@pytest.mark.slow
+def test_a_stopped_comparison_goes_on_but_never_with_other_code(compared):
+    out = compared.path
+    kept = out / "Ours/seed0/fold1/model.safetensors"
+    before = kept.stat().st_mtime_ns, compared.rows[1]["dice:difference"]
+    shutil.rmtree(out / "Ours/seed1/fold1")
+    with pytest.raises(ConfigError, match="was trained with other code for wide"):
+        compare(out, leave)
+    with pytest.raises(ConfigError, match="holds 2 folds, not 3"):
+        compare(out, folds=3)
+    with pytest.raises(ConfigError, match="holds cross-validations"):
+        compare(out, folds=None)
+    again = compare(out)
+    assert (kept.stat().st_mtime_ns, again.rows[1]["dice:difference"]) == before
+
+
+@pytest.mark.slow
+def test_finished_cross_validations_need_the_same_folds(compared, medvid, refused, capsys, tmp_path):
+    first = compared.path / "U-Net/seed0"
+    second = shutil.copytree(compared.path / "U-Net/seed1", tmp_path / "second")
+    words = ("--no-cost", "--resamples", 100, "--out", tmp_path / "out")
+    medvid("compare", f"one seed={first}", f"two seeds={compared.path}/U-Net/seed*", *words)
+    assert "differ   only in seeds" in capsys.readouterr().err
+    assert [line["seeds"] for line in read_rows(tmp_path / "out/comparison.csv")][:2] == ["0", "0 1"]
+    assert f"only {first} is a cross-validation" in refused("compare", first, second / "fold0", *words)
+    record = read_json(second / StoredRun.CV)
+    write_json(second / StoredRun.CV, record | {"runs": record["runs"][:1]})
+    assert "has trained only 1 of its 2 folds" in refused("compare", first, second, *words)
+    division = read_json(second / "folds.json")
+    write_json(second / "folds.json", division | {"folds": division["folds"][::-1]})
+    assert "they have other folds" in (message := refused("compare", first, second, *words))
+    assert f"split.file={first / 'folds.json'}" in message
+    (second / StoredRun.CV).unlink()
+    assert "has not finished" in refused("compare", first, second, *words)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_two_processes_compare_on_folds_and_elsewhere_and_a_row_is_added(forked, medvid, tmp_path):
+    words = ["compare", "--models", "A=unet", "--folds", "2", *QUICK, "--no-cost", "--resamples", "100"]
+    words += ["--test-data", "echo-phantom", "--test-setting", "dataset.cases=3", "--out", str(tmp_path)]
+    forked.run_two("-m", "medvid", *words)
+    kept = tmp_path / "A/seed0/fold0/model.safetensors"
+    before = kept.stat().st_mtime_ns
+    medvid(*words, "--row", "B: loss=dice-ce")
+    assert kept.stat().st_mtime_ns == before
+    assert [line["model"] for line in read_rows(tmp_path / "test-data/comparison.csv")][:2] == ["A", "B"]
+    assert "ensemble of the models of its folds" in (tmp_path / "test-data/comparison.md").read_text("utf-8")
+
+
+def plan(rows, out):
+    """Return the settings of each row other than its model."""
+    request = TrainingRequest(data="echo-phantom", settings=[*PHANTOM, "train.minutes=2", f"cache={out / 'cache'}"])
+    planned = plan_contenders(Table(summary="", rows=rows), [row.model for row in rows], request, out)
+    first = compose_first(planned, request.data)
+    return planned, {row.name: {**compose_row(row, first).settings, "model.name": ""} for row in planned}
+
+
+@pytest.mark.slow
+def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path):
+    def rehearse(composed, cases, seconds):
+        is_heavy = composed.model.name == "heavy"
+        fits = not is_heavy or composed.config.train.batch_size <= 2 * composed.config.train.accumulate
+        return {"training_s": 0.2 if is_heavy else 0.01, "clip_gb": 0.01} if fits else {"clip_gb": math.inf}
+
+    monkeypatch.setattr(rehearsal, "rehearse", rehearse)
+    with bring_model(api.derive("unet", name="heavy", change=leave)):
+        rows = (Row("base", model="unet"), Row("ours", {"optimizer.lr": 0.0321}, "heavy"))
+        _, alone = plan(rows[:1], tmp_path)
+        planned, together = plan(rows, tmp_path)
+        assert plan(rows[::-1], tmp_path)[1] == together
+        assert together["ours"] == together["base"] | {"optimizer.lr": 0.0321}
+        assert together["base"] != alone["base"]
+        assert {**plan(rows[1:], tmp_path)[1]["ours"], "cache": ""} == {**together["ours"], "cache": ""}
+
+        begun = tmp_path / "base/seed0"
+        begun.mkdir(parents=True)
+        write_json(begun / StoredRun.RECORD, {"format": 2, "plan": planned[0].settled.plan.to_dict()})
+        monkeypatch.setattr("medvid.planning.planner.assess", pytest.fail)
+        assert plan((Row("added", model="heavy"), rows[0]), tmp_path)[1]["added"] == together["base"]
+
+
+@pytest.mark.parametrize(
+    ("edit", "is_other"),
+    [(("3", "5"), True), (("x + ", "x - "), True), (("Block()", "Block(\n)  # a comment"), False)],
+)
+def test_edits_of_what_a_change_uses_are_recognised(edit, is_other):
+    source = """
+SIZES = {"kernel": 3}
+class Block(nn.Module):
+    def forward(self, x):
+        return x + SIZES["kernel"]
+def change(network):
+    network.blocks = [Block() for _ in network.blocks]
+    network.last = Block()
+"""
+    checksums = []
+    for text in (source, edit[1].join(source.rsplit(edit[0], 1))):
+        script = {"nn": nn, "__name__": "__main__"}
+        exec(text, script)
+        checksums.append(hash_code(script["change"]))
+    assert (checksums[0] != checksums[1]) == is_other
+
+
+@pytest.mark.parametrize(
+    ("models", "further", "message"),
+    [
+        ({"": "unet"}, {}, "are not all named"),
+        ({"a": ("unet", "vivim")}, {}, "is not a row"),
+        ({"a": None}, {}, "is not a row"),
+        ({"a": ("unet", {"seed": 1})}, {}, "sets seed, which all rows share"),
+        ({"a": "unet"}, {"folds": 0}, "at least 2"),
+        ({"a": "unet", "b": ("unet", {"optimizer.rl": 1})}, {"folds": 2}, "Unknown key 'optimizer.rl'"),
+    ],
+)
+def test_bad_rows_are_refused_before_the_first_run(tmp_path, models, further, message):
+    with pytest.raises(MedvidError, match=message):
+        api.compare(models, "echo-phantom", QUICK, out=tmp_path, **further)
+    assert not StoredRun.find(tmp_path)
