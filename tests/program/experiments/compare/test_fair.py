@@ -1,7 +1,7 @@
 """Rows share their folds and their plan, what differs is named, and differences are paired over folds and seeds."""
 
-import math
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -109,7 +109,16 @@ def test_finished_cross_validations_need_the_same_folds(compared, medvid, refuse
 @pytest.mark.exhaustive
 def test_two_processes_compare_on_folds_and_elsewhere_and_a_row_is_added(forked, medvid, tmp_path):
     words = ["compare", "--models", "A=unet", "--folds", "2", *QUICK, "--no-cost", "--resamples", "100"]
-    words += ["--test-data", "echo-phantom", "--test-setting", "dataset.cases=3", "--out", str(tmp_path)]
+    words += [
+        "--test-data",
+        "echo-phantom",
+        "--test-setting",
+        "dataset.cases=3",
+        "--test-setting",
+        "dataset.seed=99",
+        "--out",
+        str(tmp_path),
+    ]
     forked.run_two("-m", "medvid", *words)
     kept = tmp_path / "A/seed0/fold0/model.safetensors"
     before = kept.stat().st_mtime_ns
@@ -121,7 +130,8 @@ def test_two_processes_compare_on_folds_and_elsewhere_and_a_row_is_added(forked,
 
 def plan(rows, out):
     """Return the settings of each row other than its model."""
-    request = TrainingRequest(data="echo-phantom", settings=[*PHANTOM, "train.minutes=2", f"cache={out / 'cache'}"])
+    settings = [*PHANTOM, "train.minutes=2", f"cache={out / 'cache'}"]
+    request = TrainingRequest(data="echo-phantom", settings=settings, weights=Path("random"))
     planned = plan_contenders(Table(summary="", rows=rows), [row.model for row in rows], request, out)
     first = compose_first(planned, request.data)
     return planned, {row.name: {**compose_row(row, first).settings, "model.name": ""} for row in planned}
@@ -130,10 +140,11 @@ def plan(rows, out):
 @pytest.mark.slow
 def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path):
     def rehearse(composed, cases, seconds):
-        is_heavy = composed.model.name == "heavy"
-        fits = not is_heavy or composed.config.train.batch_size <= 2 * composed.config.train.accumulate
-        return {"training_s": 0.2 if is_heavy else 0.01, "clip_gb": 0.01} if fits else {"clip_gb": math.inf}
+        if composed.model.name == "heavy":
+            return {"training_s": 0.2, "clip_gb": 0.01}
+        return {"training_s": 0.01, "clip_gb": 0.02, "training_bf16_s": 0.001}
 
+    monkeypatch.setattr("medvid.planning.measuring.probe_load", lambda device: {"host_s": 0.01})
     monkeypatch.setattr(rehearsal, "rehearse", rehearse)
     with bring_model(api.derive("unet", name="heavy", change=leave)):
         rows = (Row("base", model="unet"), Row("ours", {"optimizer.lr": 0.0321}, "heavy"))
@@ -142,7 +153,8 @@ def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path
         assert plan(rows[::-1], tmp_path)[1] == together
         assert together["ours"] == together["base"] | {"optimizer.lr": 0.0321}
         assert together["base"] != alone["base"]
-        assert {**plan(rows[1:], tmp_path)[1]["ours"], "cache": ""} == {**together["ours"], "cache": ""}
+        measured = planned[0].settled.plan.timings["rehearsals"][0]["measured"]
+        assert measured == pytest.approx({"training_s": 0.2, "clip_gb": 0.02}, rel=0.2)
 
         begun = tmp_path / "base/seed0"
         begun.mkdir(parents=True)
