@@ -719,7 +719,8 @@ def test_the_console_gives_each_row_one_line_and_says_a_shared_doubt_once(tmp_pa
     assert lines[1].split()[1] == f"{found.rows[1]['accuracy'].value:.3f}"
     assert legend.startswith("12 cases of 6 patients of views; in brackets the 95 % interval. Differences are from m0")
     assert printed.err.splitlines()[:-1] == [
-        "caution  All rows: may be no better than a trivial baseline, which lies within the interval."
+        "differ   only in model",
+        "caution  All rows: may be no better than a trivial baseline, which lies within the interval.",
     ]
 
 
