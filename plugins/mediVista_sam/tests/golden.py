@@ -405,7 +405,7 @@ def temporal_fusion_rows() -> Iterator[Row]:
     attention.load_state_dict(data.weights)
     x = data.inputs["x"]
     kernel = temporal_kernel(Clip(2, 5), x, normalised=False)
-    yield data.row("y", attention(x.flatten(1, 2), kernel, scale=8**0.5).view_as(x))
+    yield data.row("y", attention.fuse(x.flatten(1, 2), kernel, scale=8**0.5).view_as(x))
 
 
 def branch_block_rows() -> Iterator[Row]:
@@ -417,7 +417,7 @@ def branch_block_rows() -> Iterator[Row]:
     block.temporal = None  # the fixture's pass does not call it
     block.norm1.eps = block.norm2.eps = 1e-5
     x = data.inputs["x"]
-    y, branch = block(x, data.inputs["cnnx"], temporal_kernel(Clip(4, 1), x), None)
+    y, branch = block(x, data.inputs["cnnx"], Clip(4, 1), None)
     yield data.row("y", y)
     yield data.row("cnnx_out", branch)
 

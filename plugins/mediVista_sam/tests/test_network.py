@@ -499,7 +499,8 @@ def test_temporal_fusion_of_many_tokens_equals_its_definition(normalised, scale,
     )
     expected = attention.proj((attention.q(x) @ k.mT * (scale or 8**-0.5)).softmax(-1) @ v)
     inputs = (x, *attention.parameters())
-    torch.testing.assert_close(with_gradients(attention(x, kernel, scale), *inputs), with_gradients(expected, *inputs))
+    fused = attention.fuse(x, kernel, scale)
+    torch.testing.assert_close(with_gradients(fused, *inputs), with_gradients(expected, *inputs))
 
 
 def test_temporal_fusion_of_many_tokens_uses_layers_that_were_replaced():
@@ -508,10 +509,9 @@ def test_temporal_fusion_of_many_tokens_uses_layers_that_were_replaced():
             return 2 * super().forward(x)
 
     attention, x = TemporalFusionAttention(8), torch.randn(6, 5, 8)
-    kernel = temporal_kernel(Clip(2, 3), x)
-    before = attention(x, kernel)
+    before = attention(x, Clip(2, 3))
     attention.proj.__class__ = Doubled
-    torch.testing.assert_close(attention(x, kernel), 2 * before)
+    torch.testing.assert_close(attention(x, Clip(2, 3)), 2 * before)
 
 
 def build_quick(wiring):

@@ -326,7 +326,7 @@ def test_learnt_weights_begin_equal_and_can_choose():
 def test_concat_reads_the_features_of_all_streams():
     net = two_stream(fusion="concat")
     batch = clips()
-    features = [net.stream(name).features(clip) for name, clip in net.seen(batch).items()]
+    features = [net.stream(name)(clip) for name, clip in net.seen(batch).items()]
     assert [each.shape for each in features] == [(2, 64), (2, 64)]
     torch.testing.assert_close(net(batch)["gait"], net.joint[1](torch.cat(features, 1)))
     assert not any("proj" in name for name, _ in net.named_parameters())

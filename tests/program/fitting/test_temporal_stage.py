@@ -16,8 +16,7 @@ from medvid.fitting.stage_examples import SegmentedClip, draw_example
 from medvid.fitting.stage_proof import DrawnClip, judge_stage
 from medvid.system.progress import Progress
 from medvid_core.inference.cutting import WindowBatch
-from medvid_medivista_sam.network.attention import NearbyAttention
-from medvid_standard.layers import TemporalStage
+from medvid_medivista_sam.network.attention import AttentionStage
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.mamba import build_temporal_stage
 
@@ -26,10 +25,7 @@ KINDS = ("mamba", "causal", "attention")
 
 def build(kind, strength=1.0):
     torch.manual_seed(0)
-    if kind == "attention":
-        stage = TemporalStage(NearbyAttention(TemporalStage.WIDTH))
-    else:
-        stage = build_temporal_stage(VivimConfig(causal=kind == "causal"))
+    stage = AttentionStage() if kind == "attention" else build_temporal_stage(VivimConfig(causal=kind == "causal"))
     stage.strength.data.fill_(strength)
     stage.normalisation.copy_(torch.tensor([0.0, 1.0]))
     return stage.eval()

@@ -79,9 +79,13 @@ class NormalMemory(FittedLayer):
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Return the score [B,T]."""
+        return {self.output: self.score(self.describe_frames(batch))}
+
+    def describe_frames(self, batch: Batch) -> Tensor:
+        """Return the smoothed `CUES` [B,T,7]."""
         looks, flow, ticks = self.frames(batch)
         cues = self._measure_cues(looks, flow, ticks, batch["frame_real"], slice(None))
-        return {self.output: self.score(_smooth(cues, batch["frame_real"]))}
+        return _smooth(cues, batch["frame_real"])
 
     def _measure_cues(self, looks: Tensor, flow: Tensor, ticks: Tensor, real: Tensor, new: slice) -> Tensor:
         """Return the `CUES` of the new frames. The first frame of a video has no motion that could be unusual.

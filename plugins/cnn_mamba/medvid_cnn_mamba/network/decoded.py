@@ -39,8 +39,7 @@ class DecodedNet(VideoNet):
 
     def forward(self, batch: Batch) -> Outputs:
         """Return the logits [B,T,K] of each output."""
-        tokens, features = self.frames(batch)
-        hidden = self.sequence(tokens, batch["frame_real"])
+        hidden, features = self._encode(batch)
         logits = self.heads(hidden, None)
         return cast(Outputs, logits if self.training else self.decoders(logits, features, batch["frame_real"]))
 

@@ -1,9 +1,11 @@
 """CNN-Mamba for anomalies without labels of frames: its frame encoder, followed by a memory of looks and motion."""
 
+from torch import Tensor
+
 from medvid_cnn_mamba.config import VideoNetConfig
 from medvid_cnn_mamba.network.encoder import FrameEncoder
 from medvid_core.specs import OutputSpec
-from medvid_standard.layers import NormalMemory
+from medvid_standard.layers import NormalMemory, Video, as_batch
 from medvid_standard.prepare import CachedFeatures, ClipPlan
 
 
@@ -12,6 +14,10 @@ class MemoryNet(NormalMemory):
 
     def __init__(self, config: VideoNetConfig, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(FrameEncoder(config.encoder, size=config.encoder_size, frozen=True), outputs)
+
+    def features(self, video: Video) -> Tensor:
+        """Return the cues [B,T,7] that are weighed into the score."""
+        return self.describe_frames(as_batch(self, video))
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
         """Take the features from the cache. The frames are read too, since places need their geometry."""

@@ -12,7 +12,7 @@ from medvid_core import on_host, send
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-from medvid_standard.layers import Heads, LinearProbe, Pool, PoolState, Refinement, State
+from medvid_standard.layers import Heads, LinearProbe, Pool, PoolState, Refinement, State, Video, as_batch
 from medvid_standard.prepare import ClipPlan
 
 Batch = Mapping[str, Any]
@@ -128,7 +128,36 @@ class NetState(NamedTuple):
     sums: tuple[Tensor, ...] = ()
 
 
-class VideoNet(nn.Module):
+class SequenceNet(nn.Module):
+    """Frames -> sequence: what `VideoNet` and `ForecastNet` share."""
+
+    sequence: nn.Module
+
+    def __init__(self, config: VideoNetConfig) -> None:
+        super().__init__()
+        self.width = config.width
+        self.frames = Frames(config)
+
+    def features(self, video: Video) -> Tensor:
+        """Return the temporal network's features [B,T,D], which the heads read."""
+        return self._encode(as_batch(self, video))[0]
+
+    def _encode(self, batch: Batch) -> tuple[Tensor, Tensor]:
+        """Return the features of the temporal network [B,T,D], and those of the encoder that it has read [B,T,E]."""
+        tokens, seen = self.frames(batch)
+        return self.sequence(tokens, batch["frame_real"]), seen
+
+
+def _start_stream(block: Any, *arguments: Any) -> Any:
+    """Return the first state of a block. ConfigError: the block cannot take a video step by step."""
+    if getattr(block, "bidirectional", False):
+        raise ConfigError("This network looks ahead in time, so it cannot stream. Use a causal one.")
+    if not hasattr(block, "step"):
+        raise ConfigError(f"{type(block).__name__} has no `step`, so this network cannot stream. Use a causal one.")
+    return block.initial_state(*arguments)
+
+
+class VideoNet(SequenceNet):
     """Frames -> sequence -> pool -> heads.
 
     Args:
@@ -138,8 +167,7 @@ class VideoNet(nn.Module):
     """
 
     def __init__(self, config: VideoNetConfig, outputs: tuple[OutputSpec, ...], sequence: nn.Module) -> None:
-        super().__init__()
-        self.frames = Frames(config)
+        super().__init__(config)
         self.history = History(outputs) if config.history else None
         self.sequence = sequence
         # if only outputs for frames are requested, learnt pooling would get no training
@@ -182,8 +210,7 @@ class VideoNet(nn.Module):
 
     def _answer(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         real = batch["frame_real"]
-        tokens, seen = self.frames(batch)
-        features = self.sequence(tokens, real)
+        features, seen = self._encode(batch)
         found: Outputs = self.heads(features, self.pool(features, real))
         if self.linear is None or self.training:
             return found
@@ -199,11 +226,8 @@ class VideoNet(nn.Module):
         """
         if self.history is not None:
             raise ConfigError("A network with model.history=true forecasts from whole histories, so it cannot stream.")
-        if not hasattr(self.sequence, "initial_state") or getattr(self.sequence, "bidirectional", False):
-            raise ConfigError("This network looks ahead in time, so it cannot stream. Use a causal one.")
         like = next(self.heads.parameters())
-        sequence = cast(Any, self.sequence).initial_state(batch)
-        return NetState(None, sequence, self.pool.initial_state(batch, like))
+        return NetState(None, _start_stream(self.sequence, batch), _start_stream(self.pool, batch, like))
 
     def step(self, frames: Mapping[str, Any], state: NetState) -> tuple[dict[str, Tensor], NetState]:
         """Continue a stream by one or more frames; piece by piece this equals `forward` of the whole clip.
@@ -267,7 +291,7 @@ class ForecastState(NamedTuple):
     forecast: Tensor | None
 
 
-class ForecastNet(nn.Module):
+class ForecastNet(SequenceNet):
     """Anomaly as surprise: a causal network, trained on normal videos, predicts the features of the next frame.
 
     score_t = 1 - cos(forecast made at t-1, features of frame t), in [0, 2]; the first frame scores 0. The frame encoder
@@ -277,11 +301,10 @@ class ForecastNet(nn.Module):
     scores_error = True
 
     def __init__(self, config: VideoNetConfig, outputs: tuple[OutputSpec, ...], sequence: nn.Module) -> None:
-        super().__init__()
+        super().__init__(config)
         if [output.task for output in outputs] != ["anomaly"]:
             raise ConfigError("model.anomaly=forecast gives one anomaly score and nothing else. Choose outputs=[…].")
         self.output = outputs[0].name
-        self.frames = Frames(config)
         self.frames.encoder.requires_grad_(False)
         self.sequence = sequence
         self.foresee = nn.Linear(config.width, self.frames.encoder.width)
@@ -298,9 +321,8 @@ class ForecastNet(nn.Module):
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the score [B,T]."""
-        tokens, seen = self.frames(batch)
-        forecast = self.foresee(self.sequence(tokens, batch["frame_real"]))
-        return {self.output: self._score(seen, forecast, None)}
+        features, seen = self._encode(batch)
+        return {self.output: self._score(seen, self.foresee(features), None)}
 
     def _score(self, seen: Tensor, forecast: Tensor, before: Tensor | None) -> Tensor:
         first = seen[:, :1] if before is None else before
@@ -308,7 +330,7 @@ class ForecastNet(nn.Module):
 
     def initial_state(self, batch: int) -> ForecastState:
         """Return what ``batch`` streams start from."""
-        return ForecastState(None, cast(Any, self.sequence).initial_state(batch), None)
+        return ForecastState(None, _start_stream(self.sequence, batch), None)
 
     def step(self, frames: Mapping[str, Any], state: ForecastState) -> tuple[dict[str, Tensor], ForecastState]:
         """Go on with a stream, as `VideoNet.step`."""

@@ -1,12 +1,14 @@
 """Attention across the frames of a clip, and SAM's attention within a frame."""
 
 from collections.abc import Callable
-from typing import NamedTuple, cast
+from typing import ClassVar, NamedTuple, cast
 
 import torch
 import torch.nn.functional as F
 from timm.models.vision_transformer_sam import Attention, window_partition, window_unpartition
 from torch import Tensor, nn
+
+from medvid_standard.layers import AliasedModule, TemporalStage
 
 Change = Callable[[Tensor], tuple[Tensor, Tensor]]
 """A function from tokens [M,N,D] to the terms added to their queries and values."""
@@ -83,15 +85,32 @@ class NearbyAttention(nn.Module):
         super().__init__()
         self.qkv, self.proj, self.gate = nn.Linear(dim, 3 * dim), nn.Linear(dim, dim), nn.Linear(dim, dim)
 
-    def forward(self, tokens: Tensor, real: Tensor) -> Tensor:
-        """Tokens [B,T,D], and which of them are no padding [B,T] -> [B,T,D]."""
+    def forward(self, x: Tensor, clip: Clip) -> Tensor:
+        """[B*T,1,D] -> [B*T,1,D]."""
+        tokens = torch.unflatten(x[:, 0], 0, (clip.clips, clip.frames))
         q, k, v = (by_head(part, 4) for part in self.qkv(tokens).chunk(3, -1))
         times = torch.arange(tokens.shape[1], device=tokens.device)
         ahead = (times - times[:, None]).to(q.dtype)
         distances = torch.stack([ahead, -ahead, ahead / 3, -ahead / 3])
-        is_hidden = (distances < 0) | (ahead.abs() > _FARTHEST) | ~real[:, None, None]
+        is_hidden = (distances < 0) | (ahead.abs() > _FARTHEST)
+        if clip.real is not None:
+            is_hidden = is_hidden | ~clip.real[:, None, None]
         mixed = F.scaled_dot_product_attention(q, k, v, attn_mask=torch.where(is_hidden, -1e4, -distances))
-        return cast(Tensor, self.proj(joined(mixed) * F.silu(self.gate(tokens))))
+        return cast(Tensor, self.proj(joined(mixed) * F.silu(self.gate(tokens)))).flatten(0, 1)[:, None]
+
+
+class AttentionStage(TemporalStage, AliasedModule):
+    """A temporal stage whose attention is found, called and replaced like that of the encoder's blocks."""
+
+    ALIASES: ClassVar = {"temporal": "mixer"}
+
+    def __init__(self) -> None:
+        super().__init__(NearbyAttention(self.WIDTH))
+
+    def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
+        """Tokens [B,T,D] -> [B,T,D]."""
+        clip = Clip(tokens.shape[0], tokens.shape[1], real)
+        return torch.unflatten(self.mixer(tokens.flatten(0, 1)[:, None], clip)[:, 0], 0, tokens.shape[:2])
 
 
 class CrossFrameAttention(nn.Module):
@@ -168,7 +187,11 @@ class TemporalFusionAttention(CrossAttention):
     def __init__(self, dim: int) -> None:
         super().__init__(dim, heads=1)
 
-    def forward(self, x: Tensor, kernel: Tensor, scale: float | None = None) -> Tensor:
+    def forward(self, x: Tensor, clip: Clip) -> Tensor:  # type: ignore[override]
+        """[B*T,N,D] -> [B*T,N,D]."""
+        return self.fuse(x, temporal_kernel(clip, x))
+
+    def fuse(self, x: Tensor, kernel: Tensor, scale: float | None = None) -> Tensor:
         """[M,N,D] and weights [B or 1,T,T] -> [M,N,D]."""
         frames = kernel.shape[-1]
 

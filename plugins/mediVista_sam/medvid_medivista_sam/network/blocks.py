@@ -1,6 +1,6 @@
 """Encoder blocks: SAM's attention step, and the block of the first version around it."""
 
-from typing import cast
+from typing import ClassVar, cast
 
 import torch
 import torch.nn.functional as F
@@ -8,6 +8,7 @@ from timm.layers import Mlp
 from torch import Tensor, nn
 
 from medvid_medivista_sam.network.attention import Change, Clip, CrossFrameAttention, FrameAttention, TemporalAttention
+from medvid_standard.layers import AliasedModule
 
 MLP_RATIO = 4
 ADAPTER_SCALE = 0.5
@@ -27,6 +28,7 @@ class SamBlock(nn.Module):
 
     def __init__(self, dim: int, heads: int, window: int = 0, grid: int | None = None, eps: float = 1e-6) -> None:
         super().__init__()
+        self.width = dim
         self.window = window
         side = window or grid
         self.norm1 = nn.LayerNorm(dim, eps=eps)
@@ -55,7 +57,7 @@ class Adapter(nn.Module):
         return cast(Tensor, self.fc2(F.gelu(self.fc1(x))))
 
 
-class SpatioTemporalBlock(SamBlock):
+class SpatioTemporalBlock(SamBlock, AliasedModule):
     """The first version's block: across frames, then within them, then a feed-forward layer with an adapter beside it.
 
     ``x += across(x)``; ``x += attention(norm1(x))``; out = ``mlp(norm2(x)) + 0.5 adapter(x)``, where the adapter sees x
@@ -76,6 +78,8 @@ class SpatioTemporalBlock(SamBlock):
         mlp_residual: whether there is a skip connection around the feed-forward layer.
     """
 
+    ALIASES: ClassVar = {"temporal": "temporal_attn"}
+
     def __init__(
         self,
         dim: int,
@@ -90,8 +94,9 @@ class SpatioTemporalBlock(SamBlock):
         mlp_residual: bool = False,
     ) -> None:
         super().__init__(dim, heads, window, grid, eps)
-        self.temporal, self.cross_frame = temporal, cross_frame
+        self.cross_frame = cross_frame
         self.mlp_residual = mlp_residual
+        self.temporal_attn: nn.Module | None = None
         if temporal:
             self.temporal_norm = nn.LayerNorm(dim, eps=eps)
             self.temporal_attn = TemporalAttention(dim, heads)
@@ -110,7 +115,7 @@ class SpatioTemporalBlock(SamBlock):
         if self.cross_frame:
             for parameter in self.cross_attn.qkv.parameters():
                 parameter.chunk(3)[2].zero_()  # the values
-        elif self.temporal:
+        elif self.temporal_attn is not None:
             for parameter in self.temporal_fc.parameters():
                 parameter.zero_()
         if self.adapter is not None:
@@ -124,7 +129,7 @@ class SpatioTemporalBlock(SamBlock):
 
     def across(self, x: Tensor, clip: Clip) -> Tensor:
         """Exchange between frames: tokens [M,N,D] -> [M,N,D]."""
-        if self.temporal:
+        if self.temporal_attn is not None:
             x = self.temporal_fc(self.temporal_attn(self.temporal_norm(x), clip))
         if self.cross_frame:
             x = self.cross_attn(self.cross_norm(x), clip.previous(x.device))
@@ -132,7 +137,7 @@ class SpatioTemporalBlock(SamBlock):
 
     def forward(self, x: Tensor, clip: Clip) -> Tensor:
         """[M,h,w,D] -> [M,h,w,D]."""
-        if self.temporal or self.cross_frame:
+        if self.temporal_attn is not None or self.cross_frame:
             x = x + self.across(x.flatten(1, 2), clip).view_as(x)
         x = x + self.attention(self.norm1(x))
         y = self.mlp(self.norm2(x))

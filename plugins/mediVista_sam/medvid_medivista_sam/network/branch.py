@@ -47,6 +47,7 @@ class PixelBranch(nn.Module):
     def __init__(self, dim: int, embedding: int, temporal: bool, channels: int = 1) -> None:
         super().__init__()
         half, quarter, eighth, deepest = WIDTHS
+        self.width = deepest
         self.levels = nn.ModuleList(
             [
                 nn.Sequential(*conv_block(channels, half, 2)),

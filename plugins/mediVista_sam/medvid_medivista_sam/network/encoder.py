@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from medvid_core import send
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig, Variant
-from medvid_medivista_sam.network.attention import Clip, temporal_kernel
+from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
 from medvid_medivista_sam.network.fusion import Factors, FusionBlock, WaveletBranch
 from medvid_medivista_sam.network.layers import conv_relu, resized_positions, run, sinusoidal
@@ -150,10 +150,9 @@ class SamEncoder(nn.Module):
         """As `encode`, but return the tokens [M,h,w,D] after half of the blocks before the embedding."""
         x = self.patch_embed(image).contiguous()  # sums keep the layout, and every norm would copy a permuted one
         x = x + resized_positions(self.pos_embed, x.shape[1:3])
-        kernel = temporal_kernel(clip, x)
         halfway = x
         for number, block in enumerate(self.blocks, 1):
-            x, branch = run(block, checkpointing, x, branch, kernel, self.factors)
+            x, branch = run(block, checkpointing, x, branch, clip, self.factors)
             if number == self.shape.depth // 2:
                 halfway = x
         return halfway, self.neck(x.permute(0, 3, 1, 2))

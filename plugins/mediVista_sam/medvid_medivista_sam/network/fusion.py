@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
-from medvid_medivista_sam.network.attention import CrossAttention, TemporalFusionAttention
+from medvid_medivista_sam.network.attention import Clip, CrossAttention, TemporalFusionAttention
 from medvid_medivista_sam.network.blocks import SamBlock
 from medvid_medivista_sam.network.layers import conv_norm, double_conv, run
 
@@ -185,14 +185,14 @@ class FusionBlock(SamBlock):
         self.cores = Cores(rank) if rank else None
 
     def forward(
-        self, x: Tensor, branch: Tensor | None, kernel: Tensor, factors: Factors | None
+        self, x: Tensor, branch: Tensor | None, clip: Clip, factors: Factors | None
     ) -> tuple[Tensor, Tensor | None]:
         """Run the block.
 
         Args:
             x: tokens [M,h,w,D].
             branch: convolutional features [M,h,w,D], where there are any.
-            kernel: weights of frames in frames [B or 1,T,T].
+            clip: how the M frames form clips.
             factors: the outer low-rank factors, where there are any.
 
         Returns:
@@ -200,7 +200,7 @@ class FusionBlock(SamBlock):
         """
         if self.temporal is not None:
             places = F.layer_norm(x, x.shape[-1:], eps=1e-6).flatten(1, 2)
-            x = x + self.temporal(places, kernel).view_as(x)
+            x = x + self.temporal(places, clip).reshape(x.shape)
         y = self.norm1(x)
         if self.cross is not None and branch is not None:
             more, branch = self.cross(y, branch)

@@ -11,7 +11,7 @@ from torch.utils.checkpoint import checkpoint
 from medvid_core import send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig, count_channels
-from medvid_medivista_sam.network.attention import Clip, NearbyAttention
+from medvid_medivista_sam.network.attention import AttentionStage, Clip
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.detail import DetailPath
@@ -23,7 +23,6 @@ from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import Prompt, carried_prompt
 from medvid_medivista_sam.network.stem import Skips
 from medvid_medivista_sam.network.up_path import transposed_convs
-from medvid_standard.layers import TemporalStage
 from medvid_standard.prepare import CachedFeatures, ClipPlan
 
 SAM_MASKS = 4
@@ -115,14 +114,12 @@ class IntactSam(MediViSTA):
             if config.full_resolution
             else None
         )
-        self.temporal_stage = TemporalStage(NearbyAttention(TemporalStage.WIDTH)) if config.temporal_stage else None
+        self.temporal_stage = AttentionStage() if config.temporal_stage else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Segment clips, as `MediViSTA.forward`; cached ``features`` stand in for `embed`."""
         video: Tensor = batch["video"]
-        self._check_video(video)
-        clip, frames = Clip(video.shape[0], video.shape[1], batch.get("frame_real")), video.flatten(0, 1)
-        image = (batch["features"] if "features" in batch else self.embed(video, clip.real)).flatten(0, 1)
+        frames, image, clip = self._embed_batch(batch)
         prompts = self._prompts(batch)
         jitter = None
         if self.training and self.config.jitter:  # prompts point at the frame as it is, so their clips stay in place
@@ -134,11 +131,7 @@ class IntactSam(MediViSTA):
         if stage is not None:  # the features are bent after the encoder, so that they can come from the cache
             views = stage.choose_views(batch)
             frames, image = views.bend(frames), views.bend(image)
-        image, halfway = image[:, :EMBEDDING], image[:, EMBEDDING:]
-        features = Features(image, None)
-        if self.pixel_branch is not None:
-            more, skips = run(self.pixel_branch, self.config.checkpointing, frames, halfway, clip)
-            features = Features(image + more, skips)
+        features = self._add_branch(frames, image, clip)
         if self.config.checkpointing and torch.is_grad_enabled():
             coarse = checkpoint(self._classes, features, use_reentrant=False)
         else:
@@ -153,6 +146,26 @@ class IntactSam(MediViSTA):
         elif stage is not None:
             logits = stage(video, logits, clip.real)
         return {self.output_name: logits}
+
+    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[Features, Clip]:
+        frames, image, clip = self._embed_batch(batch)
+        return self._add_branch(frames, image, clip), clip
+
+    def _embed_batch(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor, Clip]:
+        """Return the frames [M,C,H,W], what `embed` makes of them, and how they form clips."""
+        video: Tensor = batch["video"]
+        self._check_video(video)
+        clip = Clip(video.shape[0], video.shape[1], batch.get("frame_real"))
+        image = batch["features"] if "features" in batch else self.embed(video, clip.real)
+        return video.flatten(0, 1), image.flatten(0, 1), clip
+
+    def _add_branch(self, frames: Tensor, image: Tensor, clip: Clip) -> Features:
+        """Return the inputs of the decoder, given the results of `_embed_batch`."""
+        embedding = image[:, :EMBEDDING]
+        if self.pixel_branch is None:
+            return Features(embedding, None)
+        more, skips = run(self.pixel_branch, self.config.checkpointing, frames, image[:, EMBEDDING:], clip)
+        return Features(embedding + more, skips)
 
     def embed(self, video: Tensor, real: Tensor | None = None) -> Tensor:
         """Run SAM's encoder on frames [B,T,C,H,W] in 0..1, of which `real` [B,T] are no padding.

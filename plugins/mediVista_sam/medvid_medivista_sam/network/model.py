@@ -25,6 +25,7 @@ from medvid_medivista_sam.network.prompting import (
     mask_odds,
 )
 from medvid_medivista_sam.network.stem import Skips
+from medvid_standard.layers import Video, as_batch
 
 UP_STAGES = 4
 """Transposed convolutions from tokens to pixels, each of which doubles the resolution."""
@@ -99,18 +100,25 @@ class MediViSTA(nn.Module):
             ConfigError: the video has another shape.
             DataError: a prompt is invalid.
         """
-        video: Tensor = batch["video"]
-        self._check_video(video)
-        real: Tensor | None = batch.get("frame_real")
-        if self.config.wiring != "fusion":  # its encoder expects frames as SAM does
-            video = min_max(video, real)
-        clip = Clip(video.shape[0], video.shape[1], real)
-        features = self.encode(video, clip)
-        logits = torch.unflatten(self.decode(features), 0, video.shape[:2])
+        features, clip = self._encode_batch(batch)
+        logits = torch.unflatten(self.decode(features), 0, (clip.clips, clip.frames))
         prompts = self._prompts(batch)
         if any(prompts):
             logits = self._follow(logits, features, prompts, clip)
         return {self.output_name: logits}
+
+    def features(self, video: Video) -> Tensor:
+        """Return the embedding [B,T,256,H/16,W/16] that the mask decoder reads."""
+        features, clip = self._encode_batch(as_batch(self, video))
+        return torch.unflatten(features.image, 0, (clip.clips, clip.frames))
+
+    def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[Features, Clip]:
+        video: Tensor = batch["video"]
+        self._check_video(video)
+        clip = Clip(video.shape[0], video.shape[1], batch.get("frame_real"))
+        if self.config.wiring != "fusion":  # its encoder expects frames as SAM does
+            video = min_max(video, clip.real)
+        return self.encode(video, clip), clip
 
     def encode(self, video: Tensor, clip: Clip) -> Features:
         """Frames [B,T,1,H,W] in 0..1 -> the inputs of the decoder."""

@@ -1,5 +1,8 @@
 """Names that are loaded when first used. docs/write-a-plugin.md says which of them a plugin may import."""
 
+from .blocks import AliasedModule as AliasedModule
+from .blocks import Video as Video
+from .blocks import as_batch as as_batch
 from .dinov2 import dinov2_for_timm as dinov2_for_timm
 from .fitted import Decoders as Decoders
 from .fitted import LinearProbe as LinearProbe

@@ -63,6 +63,7 @@ class Head(nn.Module):
         super().__init__()
         self.norm_of_peaks = nn.BatchNorm3d(width) if peak else None  # maxima share a large mean, which slows learning
         self.width = width
+        self.classes = classes
         self.window = window
         self.one_logit = one_logit and classes == 2
         self.per_frame = per_frame
@@ -82,12 +83,10 @@ class Head(nn.Module):
         window = [min(side, most) for side, most in zip(self.window, maps.shape[2:], strict=True)]
         return F.avg_pool3d(maps, window, stride=1).permute(0, 2, 3, 4, 1)
 
-    def features(self, maps: Tensor) -> Tensor:
-        """Maps [B,D,T,H,W] -> [B,D], or for every frame [B,T,D]."""
-        return self.pool(maps).mean((2, 3) if self.per_frame else (1, 2, 3))
-
     def forward(self, maps: Tensor) -> Tensor:
-        """Maps [B,D,T,H,W] -> logits [B,K], or of every frame [B,T,K]."""
+        """Maps [B,D,T,H,W] -> logits [B,K], or of every frame [B,T,K]. Without classes, D features take their place."""
+        if not self.classes:
+            return self.pool(maps).mean((2, 3) if self.per_frame else (1, 2, 3))
         logits = self.proj(self.dropout(self.pool(maps))).mean((2, 3) if self.per_frame else (1, 2, 3))
         return F.pad(logits, (1, 0)) if self.one_logit else logits
 
@@ -107,6 +106,11 @@ class Stream(nn.Module):
         super().__init__()
         self.out = nn.Identity()
 
+    @property
+    def width(self) -> int:
+        """The channels D of its last maps."""
+        return self.classifier.width
+
     def look(self, x: Tensor) -> Tensor:
         """[B,C,T,H,W] -> [B,D,T',H',W']."""
         raise NotImplementedError
@@ -120,12 +124,8 @@ class Stream(nn.Module):
         """[B,C,T,H,W] -> features [B,D,T',H',W'], passed through the module ``out``, which attribution explains."""
         return cast(Tensor, self.out(self.look(x)))
 
-    def features(self, x: Tensor) -> Tensor:
-        """[B,C,T,H,W] -> [B,D], or of every frame [B,T,D]."""
-        return self.classifier.features(self.maps(x))
-
     def forward(self, x: Tensor) -> Tensor:
-        """[B,C,T,H,W] -> logits [B,K], or of every frame [B,T,K]."""
+        """[B,C,T,H,W] -> logits [B,K], or of every frame [B,T,K]. Without classes, the D features take their place."""
         return cast(Tensor, self.classifier(self.maps(x)))
 
 

@@ -6,7 +6,9 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
+from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers import Video, as_batch
 from medvid_two_stream.config import TORCHVISION_IMAGE, TwoStreamConfig
 from medvid_two_stream.network.decision import (
     log_mean_probability,
@@ -53,7 +55,7 @@ class TwoStream(nn.Module):
             {name: make_stream(config, config.trunk_of(name), name, 0 if joint else classes) for name in config.inputs}
         )
         if joint:
-            width = sum(self.stream(name).classifier.width for name in config.inputs)
+            width = sum(self.stream(name).width for name in config.inputs)
             self.joint = nn.Sequential(nn.Dropout(config.dropout), nn.Linear(width, classes))
         if config.fusion == "learnt":
             self.weights = nn.Parameter(torch.zeros(len(config.inputs)))
@@ -61,7 +63,7 @@ class TwoStream(nn.Module):
     @property
     def attribution_layer(self) -> dict[str, str]:
         """For each input, the module whose output [B,D,T',H',W'] is explained: the last features of its stream."""
-        return {name: f"streams.{name}.out" for name in self.streams}
+        return {name: f"streams.{name}.out" for name, stream in self.streams.items() if isinstance(stream, Stream)}
 
     def stream(self, name: str) -> Stream:
         """Return the stream of an input."""
@@ -69,6 +71,8 @@ class TwoStream(nn.Module):
 
     def seen(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the input of every stream, [B,C,T',H,W]."""
+        if self.config.shuffled:  # drawn anew for every training step, otherwise always the same
+            batch = shuffled(batch, None if self.training else torch.Generator().manual_seed(0))
         found = {name: look(batch, name) for name in self.streams}
         per_frame = {name: self.config.trunk_of(name) in TORCHVISION_IMAGE for name in found}
         if "flow" not in found or len(found) == 1:
@@ -82,17 +86,22 @@ class TwoStream(nn.Module):
                 found[name] = clip[:, :, uniform_temporal_subsample(clip.shape[2] - 1, COMPAT_FRAMES)]
         return found
 
+    def features(self, video: Video) -> dict[str, Tensor]:
+        """Return the last maps [B,T',D,h,w] of each stream, which its classifier reads, by the name of its input."""
+        if others := [name for name, stream in self.streams.items() if not isinstance(stream, Stream)]:
+            raise ConfigError(f"The stream {others[0]} has been replaced, so its maps are unknown. Call it directly.")
+        seen = self.seen(as_batch(self, video))
+        return {name: self.stream(name).maps(clip).transpose(1, 2) for name, clip in seen.items()}
+
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return the decision [B,K] and the trained logits.
 
         Args:
             batch: with ``frame_real`` [B,T] and the streams that `two_stream_needs` names.
         """
-        if self.config.shuffled:  # drawn anew for every training step, otherwise always the same
-            batch = shuffled(batch, None if self.training else torch.Generator().manual_seed(0))
         seen, real, name = self.seen(batch), batch["frame_real"], self.output.name
         if self.config.fusion == "concat":
-            features = [mean_features(self.stream(key).features(clip), real) for key, clip in seen.items()]
+            features = [mean_features(self.streams[key](clip), real) for key, clip in seen.items()]
             return {name: self.joint(torch.cat(features, 1))}
         logits = {key: cast(Tensor, self.streams[key](clip)) for key, clip in seen.items()}
         mean = log_mean_probability([log_probability(each, real) for each in logits.values()])

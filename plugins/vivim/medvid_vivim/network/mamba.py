@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from typing import cast
+from typing import ClassVar, cast
 
 import torch
 import torch.nn.functional as F
@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
 from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv
-from medvid_standard.layers import TemporalStage
+from medvid_standard.layers import AliasedModule, TemporalStage
 from medvid_vivim.config import SCANS, VivimConfig
 from medvid_vivim.network.segformer import EPS, DropPath, drop_path_rate, on_grid
 
@@ -142,17 +142,10 @@ class BidirectionalScan(BidirectionalMixer):
         return super().forward(tokens, real)
 
 
-class MambaStage(TemporalStage):
+class MambaStage(TemporalStage, AliasedModule):
     """A temporal stage whose mixer is found, called and replaced like that of a `MambaLayer`."""
 
-    @property
-    def mamba(self) -> nn.Module:
-        """The mixer. Its weights are stored under ``mixer``."""
-        return self.mixer
-
-    def __setattr__(self, name: str, value: Tensor | nn.Module) -> None:
-        """Assign ``mamba`` to ``mixer``. PyTorch would bypass the setter of a property."""
-        super().__setattr__("mixer" if name == "mamba" else name, value)
+    ALIASES: ClassVar = {"mamba": "mixer"}
 
     def mix(self, tokens: Tensor, real: Tensor) -> Tensor:
         """Tokens [B,T,C] -> [B,T,C]. A replacement of the scan gets zeros for padding."""

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
-from medvid_standard.layers import Pyramid, StageState, UpPath, resized
+from medvid_standard.layers import Pyramid, StageState, UpPath, Video, as_batch, resized
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.details import Motion, add_to_frames, over_time
 from medvid_vivim.network.mamba import MambaLayer, build_temporal_stage, mamba_stages, over_clips
@@ -67,6 +67,8 @@ class PyramidVivim(nn.Module):
             config.full_resolution,
             config.local_contrast,
         )
+        self.widths = tuple(self.encoder.widths)
+        self.width = self.widths[0]
         self.stages = mamba_stages(config, self.encoder.widths[-len(config.mamba_depths) :])
         if config.mamba_start == "identity":
             for layer in self.stages.modules():
@@ -92,6 +94,17 @@ class PyramidVivim(nn.Module):
         logits = self._segment(video.index_select(1, order), real.index_select(1, order))
         return {self.output_name: logits.index_select(1, order.argsort())}
 
+    def features(self, video: Video) -> Tensor:
+        """Return the decoder's maps [B,T,C,h,w], which the classifier of pixels reads. A temporal stage comes later."""
+        batch = as_batch(self, video)
+        clips = batch["video"]
+        real = batch.get("frame_real", clips.new_ones(clips.shape[:2], dtype=torch.bool))
+        if self.temporal_stage is None:
+            maps = self._encode(clips, real)
+        else:
+            maps = self._encode(clips.flatten(0, 1)[:, None], real.new_ones(real.numel(), 1))
+        return torch.unflatten(maps, 0, clips.shape[:2])
+
     def initial_state(self, clips: int) -> StageState:
         """Return the state before the first frame of a stream. ConfigError: the network is not causal."""
         if self.temporal_stage is None or not self.temporal_stage.causal:
@@ -115,6 +128,10 @@ class PyramidVivim(nn.Module):
         return logits
 
     def _segment(self, video: Tensor, real: Tensor) -> Tensor:
+        logits = resized(self.out(self._encode(video, real)).contiguous(), video)
+        return logits.view(*video.shape[:2], *logits.shape[1:])
+
+    def _encode(self, video: Tensor, real: Tensor) -> Tensor:
         levels = self.encoder(video.flatten(0, 1))
         for level, maximum in enumerate(self.maxima):
             levels[level] = maximum(levels[level], video.shape[1])
@@ -122,8 +139,7 @@ class PyramidVivim(nn.Module):
             levels[level] = statistics(levels[level], real)
         for level, layers in enumerate(self.stages, len(levels) - len(self.stages)):
             levels[level] = over_clips(layers, levels[level], video.shape[1])
-        features = self.decoder(levels)
+        features: Tensor = self.decoder(levels)
         if self.motion is not None:
             features = add_to_frames(features, self.motion(torch.unflatten(features, 0, real.shape), real))
-        logits = resized(self.out(features).contiguous(), video)
-        return logits.view(*video.shape[:2], *logits.shape[1:])
+        return features

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers import Video, as_batch
 from medvid_vivim.config import TO_VARIANT, VivimConfig
 from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import Details, Outlines
@@ -50,6 +51,8 @@ class Vivim(nn.Module):
         super().__init__()
         self.config = config
         self.output_name = output.name
+        self.widths = tuple(config.stage_widths)
+        self.width = config.fused_width
         self.encoder = Encoder(config)
         self.decoder = Decoder(
             config.stage_widths,
@@ -100,14 +103,7 @@ class Vivim(nn.Module):
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W] (and ``edge`` logits [B,T,C,H,W])."""
         video: Tensor = batch["video"]
-        if video.shape[2] != self.config.in_channels:
-            raise ConfigError(
-                f"The video has {video.shape[2]} channels, the model is made for {self.config.in_channels}. "
-                f"Set model.in_channels={video.shape[2]}."
-            )
-        details, tokens = self.details(video) if self.config.details else (None, None)
-        features = self.encoder(video, tokens)
-        fused = self.decoder(features)
+        fused, finest, details = self._encode(video)
         coarse = self.out(fused)
         logits = _resized(coarse, video)
         if details is not None:
@@ -115,8 +111,24 @@ class Vivim(nn.Module):
             logits = logits + _resized(self.outlines(coarse, fused, details, real), video)
         outputs = {self.output_name: logits}
         if self.config.edge:
-            outputs[EDGE_OUTPUT] = _resized(self.edgeocr_cls_head(features[0]), video)
+            outputs[EDGE_OUTPUT] = _resized(self.edgeocr_cls_head(finest), video)
         return outputs
+
+    def features(self, video: Video) -> Tensor:
+        """Return the decoder's maps [B,T,C,H/4,W/4], which the classifier of pixels reads."""
+        clips = as_batch(self, video)["video"]
+        return torch.unflatten(self._encode(clips)[0], 0, clips.shape[:2])
+
+    def _encode(self, video: Tensor) -> tuple[Tensor, Tensor, Tensor | None]:
+        """Return the maps [B*T,C,h,w] of the decoder, of the first stage, and of `Details` if there are any."""
+        if video.shape[2] != self.config.in_channels:
+            raise ConfigError(
+                f"The video has {video.shape[2]} channels, the model is made for {self.config.in_channels}. "
+                f"Set model.in_channels={video.shape[2]}."
+            )
+        details, tokens = self.details(video) if self.config.details else (None, None)
+        levels = self.encoder(video, tokens)
+        return self.decoder(levels), levels[0], details
 
 
 def _edge_head(config: VivimConfig) -> nn.Module:
