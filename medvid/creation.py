@@ -1,4 +1,4 @@
-"""Build a model in Python, from random weights or from published ones."""
+"""Build a model in Python, from random weights or from those that a training could start from."""
 
 from collections.abc import Sequence
 from dataclasses import fields
@@ -7,24 +7,36 @@ from typing import Any
 
 from torch import nn
 
-from medvid.hub.published import find
-from medvid_core.errors import CheckpointError
+from medvid.api import Place, as_path
+from medvid.own.models import bring_model
+from medvid.settings.wording import in_python
+from medvid.training.pretrained import build_from_weights
+from medvid.training.request import TrainingRequest
+from medvid_core.errors import MedvidError
 from medvid_core.models import build
-from medvid_core.specs import OutputSpec, resolve
+from medvid_core.specs import RANDOM, ModelSpec, OutputSpec, resolve
 
 
 def create_model(
-    name: str, *, outputs: Sequence[OutputSpec], preset: str = "full", checkpoint: Path | str = "", **config: Any
+    name: str | ModelSpec,
+    *,
+    outputs: Sequence[OutputSpec],
+    preset: str = "",
+    weights: Place | None = None,
+    source: str | None = None,
+    accept_terms: bool = False,
+    **config: Any,
 ) -> nn.Module:
-    """Build an installed model, freshly initialised or from published weights. No weights are downloaded.
+    """Build a model. With ``weights``, it is the network that `train` builds for these on your data.
 
     Args:
-        name: as in `list_models`, or ``distribution/name``.
+        name: as in `list_models`, or a model from `derive`.
         outputs: what it predicts.
-        preset: the model's named partial settings, which override its recipe.
-        checkpoint: a file of weights that the model's card lists, such as SAM's, or their name if they have been
-            downloaded. They bring their settings, such as ``variant``. If the model has a setting of this name, the
-            value goes to that setting instead.
+        preset: the model's named partial settings, which override its recipe; empty for its full size.
+        weights: a name from the model's card, which is downloaded, a file, or a run. They bring their settings. If the
+            model has a setting of this name, the value goes there instead.
+        source: the kind of that file, if its keys do not tell.
+        accept_terms: whether weights that are large or have restricted terms may be downloaded without asking.
         config: the model's own settings, which override the preset and those of the weights.
 
     Returns:
@@ -32,22 +44,27 @@ def create_model(
 
     Raises:
         PluginError: no such model. ConfigError: no such preset or setting, or a task it cannot do.
-        CheckpointError: the weights are missing or unknown, or do not fit.
+        CheckpointError: the weights are unknown, were not downloaded, or do not fit.
     """
-    spec = build.model_spec(name)
-    if checkpoint != "" and any(field.name == "checkpoint" for field in fields(resolve(spec.config))):
-        return build.create_model(name, outputs=outputs, preset=preset, checkpoint=checkpoint, **config)
-    if not checkpoint:
-        return build.create_model(name, outputs=outputs, preset=preset, **config)
-    found = find([spec], Path(checkpoint))
-    if found.listed and not found.present:
-        address = found.listed.address or found.listed.page
-        raise CheckpointError(f"create_model does not download {checkpoint}. Get {address}, and give that file.")
-    if found.source is None:
-        raise CheckpointError(
-            f"{checkpoint} holds none of the weights that {name} lists. Use load_model for a model of medvid, and "
-            f"import_weights(model, path, source) for these kinds of files: {', '.join(spec.importers) or 'none'}."
-        )
-    model = build.build_model(build.planned(name, outputs, preset, config, found.listed))
-    build.import_weights(model, found.fetch(), found.source)
-    return model
+    with bring_model(name) as brought:
+        model = str(brought)
+        settings = {field.name for field in fields(resolve(build.model_spec(model).config))}
+        if weights is not None and "weights" in settings:
+            config["weights"] = weights
+            weights = None
+        if "checkpoint" not in settings and (checkpoint := config.pop("checkpoint", "")):  # the spelling of 0.8.0
+            weights = checkpoint
+            preset = preset or "full"
+        if (path := as_path("weights", weights)) in (None, Path(RANDOM)) and not source:
+            return build.create_model(model, outputs=outputs, preset=preset or "full", **config)
+        words = [f"preset={preset}"] if preset else []
+        request = TrainingRequest(model=model, settings=words, weights=path, source=source, yes=accept_terms)
+        try:
+            found = request.find_weights()
+            listed = request.describe_weights(found).listed
+            info = build.planned(model, outputs, preset, config, listed)  # a wrong setting costs no download
+            start = request.fetch_found(found)
+            return build_from_weights(info, start.weights, start.source)[0]
+        except MedvidError as error:
+            error.args = (in_python(str(error)),)
+            raise

@@ -51,11 +51,7 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
     composed, config = start.composed, start.composed.config
     torch.manual_seed(config.seed)
     header = checkpoint.peek(start.weights) if start.weights else {}
-    is_changed_later = precedes_change(header, info)
-    model = build_model(info.of_base if is_changed_later else info)
-    begun = None if start.weights is None else start_from(model, start.weights, start.source)
-    if is_changed_later:
-        model = derive_model(model, info)
+    model, begun = build_from_weights(info, start.weights, start.source)
     if describe(model).clip != info.clip:  # the weights bring the normalisation they were trained with
         info = describe(model)
         config.clip.mean, config.clip.std = info.clip.mean, info.clip.std
@@ -83,6 +79,16 @@ def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo
         lost = tuple(words for name, words in fits.items() if getattr(theirs, name) and not getattr(info, name))
         begun = dataclasses.replace(begun, lost_fits=lost) if isinstance(begun, Transfer) else begun
     return model, info, begun
+
+
+def build_from_weights(
+    info: ModelInfo, weights: Path | None, source: str | None
+) -> tuple[nn.Module, ImportReport | None]:
+    """Build a network and load any weights, before the change of a derived model; also return what was loaded."""
+    is_changed_later = precedes_change(checkpoint.peek(weights) if weights else {}, info)
+    model = build_model(info.of_base if is_changed_later else info)
+    begun = None if weights is None else start_from(model, weights, source)
+    return derive_model(model, info) if is_changed_later else model, begun
 
 
 def _rename_lesions(ours: ModelInfo, theirs: ModelInfo) -> tuple[str, ...]:

@@ -10,6 +10,7 @@ from huggingface_hub import constants
 from safetensors.torch import save_file
 
 import medvid
+from medvid.training.request import TrainingRequest
 from medvid_core.models import build
 from medvid_medivista_sam import plugin
 
@@ -31,7 +32,7 @@ def tiny_card(monkeypatch, tmp_path):
         plugin._sam_on_hub("tiny", "mini", width=32, megabytes=1, pinned=("", "")),
         plugin._sam_encoder("tiny", "tiny", width=32),
     )
-    monkeypatch.setattr(build, "model_spec", lambda name: replace(SAM, card=replace(SAM.card, weights=tiny)))
+    monkeypatch.setattr(TrainingRequest, "model_spec", replace(SAM, card=replace(SAM.card, weights=tiny)))
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr("medvid.hub.published.download", lambda *_: pytest.fail("downloaded"))
@@ -56,35 +57,58 @@ def write_checkpoint(source, folder):
 @pytest.mark.parametrize("source", ["meta", "timm", pytest.param("hf", marks=pytest.mark.slow)])
 def test_a_checkpoint_gives_the_variant_and_the_weights(source, wiring, tmp_path):
     file, wanted = write_checkpoint(source, tmp_path)
-    model = medvid.create_model("medivista-sam", outputs=[MASK], checkpoint=file, wiring=wiring)
+    model = medvid.create_model("medivista-sam", outputs=[MASK], weights=file, wiring=wiring)
     assert (model.medvid.config["variant"], model.medvid.config["wiring"]) == ("tiny", wiring)
     assert any(torch.equal(value, wanted) for value in model.state_dict().values())
 
 
-def test_a_name_is_not_downloaded_but_is_found_once_it_is_there(tmp_path):
-    with pytest.raises(medvid.CheckpointError, match=r"does not download sam-tiny\. Get https://"):
-        medvid.create_model("medivista-sam", outputs=[MASK], checkpoint="sam-tiny")
+def test_sam_stays_intact_unless_a_preset_is_named(tmp_path):
+    file = write_checkpoint("meta", tmp_path)[0]
+    for options, wiring in (
+        ({"weights": file}, "sam"),
+        ({"weights": file, "preset": "full"}, "paper"),
+        ({"checkpoint": file}, "paper"),
+    ):
+        assert medvid.create_model("medivista-sam", outputs=[MASK], **options).medvid.config["wiring"] == wiring
+
+
+@pytest.mark.slow
+def test_it_equals_the_model_of_a_run_without_steps(tmp_path):
+    file = write_checkpoint("meta", tmp_path)[0]
+    words = ["dataset.cases=4", "dataset.frames=4", "train.max_steps=0", "clip.size=[32,32]", "clip.frames=2"]
+    trained = medvid.load_model(
+        medvid.train("medivista-sam", "echo-phantom", words, weights=file, out=tmp_path / "run")
+    )
+    torch.manual_seed(0)
+    created = medvid.create_model("medivista-sam", outputs=trained.medvid.outputs, weights=file)
+    assert created.medvid.config == trained.medvid.config
+    torch.testing.assert_close(created.state_dict(), trained.state_dict(), rtol=0, atol=0)
+
+
+def test_a_name_is_found_once_it_is_there(tmp_path):
     (folder := tmp_path / "torch/hub/checkpoints").mkdir(parents=True)
     write_checkpoint("meta", folder)[0].rename(folder / "sam_tiny.pth")
-    model = medvid.create_model("medivista-sam", outputs=[MASK], checkpoint="sam-tiny")
+    model = medvid.create_model("medivista-sam", outputs=[MASK], weights="sam-tiny")
     assert model.medvid.weights["name"] == "sam-tiny"
 
 
 def test_another_file_is_refused(tmp_path):
     torch.save({"w": torch.ones(1)}, tmp_path / "other.pth")
-    with pytest.raises(medvid.CheckpointError, match=r"holds none of the weights.*import_weights"):
-        medvid.create_model("medivista-sam", outputs=[MASK], checkpoint=tmp_path / "other.pth")
+    with pytest.raises(medvid.CheckpointError, match=r"are not those of weights that this model lists.*source=KIND"):
+        medvid.create_model("medivista-sam", outputs=[MASK], weights=tmp_path / "other.pth")
     with pytest.raises(medvid.CheckpointError, match="does not exist"):
-        medvid.create_model("medivista-sam", outputs=[MASK], checkpoint=tmp_path / "absent.pth")
+        medvid.create_model("medivista-sam", outputs=[MASK], weights=tmp_path / "absent.pth")
 
 
 @dataclass
 class WithCheckpoint:
     checkpoint: bool = True
+    weights: str = ""
 
 
 def test_a_setting_of_that_name_keeps_its_meaning(monkeypatch):
     monkeypatch.setattr("medvid.creation.resolve", lambda reference: WithCheckpoint)
     monkeypatch.setattr(build, "create_model", lambda name, **arguments: arguments)
-    assert medvid.create_model("theirs", outputs=[MASK], checkpoint=False)["checkpoint"] is False
-    assert "checkpoint" not in medvid.create_model("theirs", outputs=[MASK])
+    assert medvid.create_model("unet", outputs=[MASK], checkpoint=False)["checkpoint"] is False
+    assert "checkpoint" not in medvid.create_model("unet", outputs=[MASK])
+    assert medvid.create_model("unet", outputs=[MASK], weights="theirs")["weights"] == "theirs"

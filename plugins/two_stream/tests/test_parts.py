@@ -102,7 +102,7 @@ def test_kinetics_weights_are_known_by_name_and_by_their_keys(serve, tmp_path):
     state = SlowResNet(3, Head(2048, 400), (3, 4, 6, 3), 64).state_dict()
     path = TrainingRequest(yes=True).fetch(serve(KINETICS, {"model_state": state}))
     assert find([model_spec("two-stream")], path).listed == KINETICS
-    model = medvid.create_model("two-stream", outputs=[LABEL], checkpoint=KINETICS.name)
+    model = medvid.create_model("two-stream", outputs=[LABEL], weights=KINETICS.name)
     key = "blocks.4.res_blocks.2.branch2.conv_c.weight"
     assert all(torch.equal(model.state_dict()[f"streams.{name}.{key}"], state[key]) for name in ("rgb", "flow"))
 

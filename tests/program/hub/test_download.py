@@ -16,7 +16,6 @@ from safetensors.torch import save
 from medvid import create_model
 from medvid.hub.published import find
 from medvid_core import Card, CheckpointError, ModelSpec, OutputSpec, Weights
-from medvid_core.models.build import model_spec
 
 CONTENT, COMMIT = save({"w": torch.ones(3)}), "c" * 40
 LISTED = Weights(
@@ -99,11 +98,10 @@ def test_segformer_arrives_with_consent_and_loads(mirror, monkeypatch, tmp_path)
     torch.save(state, tmp_path / "served.bin")
     mirror.content = (tmp_path / "served.bin").read_bytes()
     monkeypatch.setitem(globals(), "CONTENT", mirror.content)
-    wanted = find([model_spec("vivim")], Path("segformer-b3"))
-    with pytest.raises(CheckpointError, match="add --yes"):
-        wanted.fetch()
+    with pytest.raises(CheckpointError, match="add accept_terms=True"):
+        create_model("vivim", outputs=[output], weights="segformer-b3")
     assert not mirror.asked
-    model = create_model("vivim", outputs=[output], checkpoint=wanted.fetch(agreed=True))
+    model = create_model("vivim", outputs=[output], weights="segformer-b3", accept_terms=True)
     assert model.medvid.weights["name"] == "segformer-b3"
     assert all(torch.equal(model.state_dict()[key], ours[key]) for key in ours if key.startswith(tuple(names)))
 

@@ -150,10 +150,11 @@ class SequenceNet(nn.Module):
 
 def _start_stream(block: Any, *arguments: Any) -> Any:
     """Return the first state of a block. ConfigError: the block cannot take a video step by step."""
-    if getattr(block, "bidirectional", False):
-        raise ConfigError("This network looks ahead in time, so it cannot stream. Use a causal one.")
-    if not hasattr(block, "step"):
-        raise ConfigError(f"{type(block).__name__} has no `step`, so this network cannot stream. Use a causal one.")
+    if not hasattr(block, "step") or getattr(block, "bidirectional", False):
+        raise ConfigError(
+            "This network looks ahead in time, so it cannot stream. Use a causal one, in which a replaced block has "
+            "`initial_state` and `step`."
+        )
     return block.initial_state(*arguments)
 
 
