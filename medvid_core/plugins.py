@@ -425,16 +425,17 @@ class Observers:
     pluggy calls them, so ``tryfirst``, ``wrapper`` and the like work as its documentation says.
 
     Args:
-        loaded: the installed plugins.
+        loaded: the installed plugins; None if only ``own`` observe.
         own: observers of this run only, by name.
         enabled: false on all but the main process.
     """
 
-    def __init__(self, loaded: Registry, own: Mapping[str, object] | None = None, enabled: bool = True) -> None:
+    def __init__(self, loaded: Registry | None, own: Mapping[str, object] | None = None, enabled: bool = True) -> None:
         self._manager = _create_manager()
         for observer in (own or {}).values():
             refuse_removed_hooks(observer)
-        for name, plugin in (*loaded.manager.list_name_plugin(), *(own or {}).items()) if enabled else ():
+        installed = loaded.manager.list_name_plugin() if loaded else ()
+        for name, plugin in (*installed, *(own or {}).items()) if enabled else ():
             self._manager.register(_guarded(plugin, name), name)
 
     def notify(self, hook: str, **arguments: Any) -> None:

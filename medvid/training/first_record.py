@@ -13,6 +13,7 @@ from medvid.fitting.session import Session
 from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
 from medvid.own.specs import identify_code
+from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.weights import initial_weights
 from medvid.settings.method import summarise_method
@@ -104,6 +105,7 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
             **({"variant": variant} if variant else {}),
         },
         **({"method": method} if method else {}),
+        **({"experiment": experiment} if (experiment := describe_experiment(run.directory)) else {}),
         dataset={
             "name": config.dataset.name,
             "root": config.data_root,

@@ -17,6 +17,7 @@ from medvid_core import plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import ConfigError
 from medvid_core.hookspecs import hookimpl
+from medvid_core.io.tables import read_rows
 from medvid_core.plugins import Observers
 from medvid_core.runs.record import Run
 from medvid_core.training import validate
@@ -335,6 +336,7 @@ def wandb(monkeypatch, tmp_path):
     module = pytest.importorskip("wandb", reason="W&B is not installed (medvid-standard[wandb])")
     for name in [name for name in os.environ if name.startswith("WANDB_")]:
         monkeypatch.delenv(name)
+    monkeypatch.setenv("WANDB_ERROR_REPORTING", "false")
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     return module
 
@@ -407,3 +409,62 @@ def test_nothing_of_patients_or_places_is_written(medvid, vtus, monkeypatch, tmp
         assert b"val/dice" in written
         for word in (*people, "MOE-MARY", "COE-CHRIS", "ward-of-st-elsewhere"):
             assert word.encode() not in written, f"{name} holds {word}"
+
+
+BRIEF = ("preset=tiny", "dataset.cases=6", "dataset.frames=3", "dataset.size=[32,32]", "train.max_steps=1")
+BRIEF += ("evaluate.overlays=0", "metrics=[dice]", "--resamples", "100", "--folds", "2")
+
+
+@pytest.mark.slow
+def test_a_cross_validation_sends_its_folds_and_its_pooled_result(medvid, monkeypatch, tmp_path):
+    accumulator = pytest.importorskip("tensorboard.backend.event_processing.event_accumulator")
+    started = {}
+    open_files = trackers.TensorBoard.open
+
+    def remember(tracker, run):
+        started[trackers.name_run(run)] = tracker.list_settings(run)
+        return open_files(tracker, run)
+
+    monkeypatch.setattr(trackers.TensorBoard, "open", remember)
+    out = tmp_path / "study"
+    for _ in range(2):  # a repeated command replaces the result
+        medvid("cv", "--model", "unet", *BRIEF, "train.trackers=[tensorboard]", "--out", out)
+    places = {name: (each["experiment"], each.get("split.fold")) for name, each in started.items()}
+    assert places == {"study/fold0": ("study", 0), "study/fold1": ("study", 1), "study/pooled": ("study", None)}
+    stored = json.loads((out / "cv.json").read_text("utf-8"))
+    for tag, field_name in (("dice", "value"), ("dice_low", "low")):
+        assert scalars(out / "pooled")[f"pooled-test/{tag}"] == [
+            (1, pytest.approx(stored["pooled"]["dice"][field_name]))
+        ]
+    (matrix,) = stored["classes"]
+    events = accumulator.EventAccumulator(str(out / "pooled" / "tensorboard")).Reload()
+    text = events.Tensors(f"confusion/{matrix['output']}/text_summary")[-1].tensor_proto.string_val[0].decode()
+    assert f"| {matrix['classes'][1]} | {' | '.join(map(str, matrix['confusion'][1]))} |" in text
+    written = everything_in(out / "pooled")
+    assert not any(row["case_id"].encode() in written for row in read_rows(out / "cases.csv"))
+
+
+@pytest.mark.slow
+def test_a_comparison_groups_its_rows_seeds_and_folds(wandb, medvid, monkeypatch, tmp_path):
+    pytest.importorskip("trackio", reason="trackio is not installed (medvid-standard[trackio])")
+    monkeypatch.delenv("TRACKIO_DIR", raising=False)
+    out = tmp_path / "ablation"
+    rows = ("--models", "unet", "--row", "low rate: optimizer.lr=1e-5", "--no-cost")
+    medvid("compare", *rows, *BRIEF, "train.trackers=[wandb,trackio]", "--out", out)
+    with sqlite3.connect(out / "trackio" / "medvid.db") as base:
+        configs = {name: json.loads(text) for name, text in base.execute("select run_name, config from configs")}
+    runs = ("seed0/fold0", "seed0/fold1", "pooled")
+    assert set(configs) == {f"ablation/{row}/{run}" for row in ("unet", "low-rate") for run in runs}
+    assert {each["_Group"] for each in configs.values()} == {"ablation"}
+    fold = configs["ablation/low-rate/seed0/fold1"]
+    assert (fold["row"], fold["seed"], fold["split.fold"]) == ("low rate", 0, 1)
+    numbers, matrix = (each for name, _, _, each in trackio_rows(out / "trackio") if name == "ablation/low-rate/pooled")
+    entry = json.loads((out / "comparison.json").read_text("utf-8"))["entries"][1]
+    assert numbers["pooled-test/dice"] == pytest.approx(entry["values"]["dice"]["value"])
+    assert numbers["pooled-test/dice_difference"] == pytest.approx(entry["differences"]["dice"]["difference"])
+    assert "true / predicted" in str(matrix)
+    written = everything_in(out / "low-rate" / "pooled" / "wandb")
+    for word in ("ablation/low-rate/pooled", "pooled-test/dice_difference", "wandb/confusion_matrix/v1"):
+        assert word.encode() in written
+    written += everything_in(out / "trackio")
+    assert not any(row["case_id"].encode() in written for row in read_rows(out / "unet" / "seed0" / "cases.csv"))

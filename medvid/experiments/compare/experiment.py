@@ -16,7 +16,9 @@ from medvid.experiments.compare.rows import find_table, list_contenders, parse_r
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.showing import say_once
-from medvid.experiments.train_many import check_folders, check_resamples, train_rows
+from medvid.experiments.tracking import track_result
+from medvid.experiments.train_many import check_folders, check_resamples, compose_first, runs_of, train_rows
+from medvid.runs.experiment import group_runs
 from medvid.statistics.intervals import RESAMPLES
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserved
@@ -65,7 +67,8 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
         raise ConfigError(
             "This table only measures costs. Run it in one process, without --folds, --test-data or --no-cost."
         )
-    with reserved(accelerator, out) as folder:
+    row_names = {runs_of(out, row.name): row.name for row in table.rows}
+    with reserved(accelerator, out) as folder, group_runs(folder, row_names):
         check_folders(folder, [row.name for row in table.rows])
         if table.costs_only:
             rows = list_contenders(table, models, request.settings)
@@ -96,6 +99,9 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
             say_result(progress, found, folder)
             if evaluations:
                 say_result(progress, elsewhere, folder / FOLDER)
+            trackers = compose_first(rows, request.data).config.train.trackers if options.models else ()
+            for entry in found.rows:
+                track_result(trackers, runs_of(folder, entry.name), entry, entry.runs)
     return folder
 
 

@@ -17,8 +17,10 @@ from medvid.experiments.cv.grid import Point, choose_point, score_point
 from medvid.experiments.cv.options import CvOptions, Search, settle_search, usual_folder
 from medvid.experiments.cv.page import say_result, write_cv
 from medvid.experiments.cv.pooled import CrossValidation, Final, pool
+from medvid.experiments.tracking import track_result
 from medvid.experiments.train_many import Say, train_or_resume
 from medvid.formatting import counted
+from medvid.runs.experiment import group_runs
 from medvid.runs.records import require_resumable
 from medvid.settings.explanation import explain_settings
 from medvid.settings.origins import COMMAND_LINE
@@ -91,9 +93,11 @@ def cross_validate(request: TrainingRequest, options: CvOptions) -> Path:
     _check_poolings({composed.config.study.pool for composed in configs}, options.final)
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
-    with reserved(accelerator, request.out or usual_folder(configs[0].model.name, configs[0].dataset.name)) as out:
+    folder = request.out or usual_folder(configs[0].model.name, configs[0].dataset.name)
+    with reserved(accelerator, folder) as out, group_runs(out):
         if found := train_and_pool(search, options, out, progress):
             say_result(progress, found)
+            track_result(configs[0].config.train.trackers, out, found.pooled, [found.joined])
     return out
 
 

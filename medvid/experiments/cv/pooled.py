@@ -176,7 +176,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
         per_patient=per_patient,
         over_folds=over_folds,
         patient_answers=patient_answers,
-        confusions=list(_count_confusions(joined, patient_answers)),
+        confusions=list(count_confusions(joined, patient_answers)),
         measurements=measurements_of(list(joined.rows.values()), outputs),
         shortcuts=shortcuts,
         rivals=rivals(shortcuts, studies, answers, outputs, metrics, resamples),
@@ -197,14 +197,16 @@ def _average_baselines(runs: Sequence[FinishedRun]) -> dict[str, Row]:
     return {name: _average_scores(BASELINES[name], [fold[name] for fold in folds]) for name in common}
 
 
-def _count_confusions(joined: JoinedFolds, patient_answers: Sequence[ScoredCase]) -> Iterator[Confusion]:
+def count_confusions(joined: FinishedRun, patient_answers: Sequence[ScoredCase] = ()) -> Iterator[Confusion]:
     """Yield the confusion of the classes of every output, in pixels, frames, or cases and patients."""
     cases = list(joined.scored.values())
     for output in joined.info.outputs:
         task = task_of(output)
         if task.belongs_to == "pixel":
-            counts = np.sum([each for run in joined.folds for each in read_pixels(run.directory, output).values()], 0)
-            frames = np.sum([count_frames_holding(run.stored, output.mask_classes) for run in joined.folds], 0)
+            counts = np.sum(
+                [each for run in joined.trainings for each in read_pixels(run.directory, output).values()], 0
+            )
+            frames = np.sum([count_frames_holding(run.stored, output.mask_classes) for run in joined.trainings], 0)
             yield Confusion(output, "pixels", counts, class_results(counts, output.mask_classes, frames))
         elif task.belongs_to == "frame" and task.exclusive:
             counts = confusion_of(output, cases)

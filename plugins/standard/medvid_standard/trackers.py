@@ -2,6 +2,8 @@
 
 They receive losses, learning rate, evaluation results, and settings that name neither a patient nor a path. Rows of
 cases, notes, console output and the command line, which contain ids and paths, are never sent.
+
+The runs of a cross-validation or a comparison are grouped under its name, and its pooled result is one more run.
 """
 
 import importlib
@@ -11,10 +13,11 @@ import math
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
+from medvid.reports.render.markdown import markdown_table
 from medvid.settings.run import RunConfig
 from medvid.system.packages import install_command
 from medvid_core.config.settings import CHOSEN
@@ -29,6 +32,7 @@ PROJECT = "medvid"
 Setting = bool | int | float | str
 
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_+-]*")
+_CORNER = "true / predicted"
 _OF_DATA = ("dataset.", "preprocess.", "split.")
 
 
@@ -84,13 +88,20 @@ class Tracker:
         self._tracker: Any = None
         self._result: tuple[int, Mapping[str, float]] | None = None
 
-    @property
-    def settings(self) -> dict[str, Setting]:
-        """The hyper-parameters sent to the tracker."""
-        return hyperparameters(self.config)
+    def list_settings(self, run: Run) -> dict[str, Setting]:
+        """Return the hyperparameters, and the run's experiment and row. A pooled result has no seed and no fold."""
+        experiment = run.record.get("experiment", {})
+        names = {"experiment": experiment.get("name"), "row": experiment.get("row")}
+        left_out = ("seed", "split.fold") if run.record.get("pooled") else ()
+        settings = {key: value for key, value in hyperparameters(self.config).items() if key not in left_out}
+        return settings | {key: name for key, name in names.items() if name}
 
     def open(self, run: Run) -> Any:
         """Return Accelerate's tracker, started; for a resumed run, it continues the earlier one."""
+        raise NotImplementedError
+
+    def log_confusion(self, name: str, classes: Sequence[str], counts: Sequence[Sequence[int]]) -> None:
+        """Log a confusion matrix whose rows are the true classes."""
         raise NotImplementedError
 
     def close(self, status: str, result: Mapping[str, float]) -> None:
@@ -123,7 +134,10 @@ class Tracker:
         sent: dict[str, float] = {}
         if status == "done" and self._result is not None:
             part = run.record["split"]
-            sent = self._log("test" if part == "test" else f"final-{part}", *self._result)
+            group = "test" if part == "test" else f"final-{part}"
+            sent = self._log(f"pooled-{group}" if run.record.get("pooled") else group, *self._result)
+            for output, matrix in run.record.get("confusions", {}).items():
+                self.log_confusion(f"confusion/{output}", matrix["classes"], matrix["counts"])
         self.close(status, sent)
 
     def _log(self, group: str, step: int, values: Mapping[str, float]) -> dict[str, float]:
@@ -148,9 +162,14 @@ class TensorBoard(Tracker):
         tracker.start()
         if not run.has_begun:
             # Accelerate itself would create a folder named after the time, which TensorBoard treats as another run
-            for summary in hparams(self.settings, {}):  # type: ignore[no-untyped-call]
+            for summary in hparams(self.list_settings(run), {}):  # type: ignore[no-untyped-call]
                 tracker.tracker.file_writer.add_summary(summary)
         return tracker
+
+    def log_confusion(self, name: str, classes: Sequence[str], counts: Sequence[Sequence[int]]) -> None:
+        """Log the matrix as a text, which TensorBoard shows as a table."""
+        rows = [[label, *map(str, line)] for label, line in zip(classes, counts, strict=True)]
+        self._tracker.log({name: markdown_table([_CORNER, *classes], rows, numbers=True)}, step=1)
 
 
 class WandB(Tracker):
@@ -171,12 +190,13 @@ class WandB(Tracker):
         earlier = sorted(path.name for path in (run.directory / "wandb").glob("*run-*-*"))
         tracker = WandBTracker(
             os.environ.get("WANDB_PROJECT", PROJECT),
-            name=run.directory.name,
+            name=name_run(run),
+            group=run.record.get("experiment", {}).get("name"),
             id=earlier[-1].rpartition("-")[2] if earlier else None,
             resume="allow",
             dir=str(run.directory.resolve()),
             mode=mode,
-            config=self.settings,
+            config=self.list_settings(run),
             settings=wandb.Settings(
                 console="off",  # notes name cases, and the header names the data folder
                 x_disable_meta=True,  # so does the command line
@@ -190,6 +210,15 @@ class WandB(Tracker):
         tracker.start()
         return tracker
 
+    def log_confusion(self, name: str, classes: Sequence[str], counts: Sequence[Sequence[int]]) -> None:
+        """Log the chart of ``wandb.plot.confusion_matrix``, which itself needs the class of every case or pixel."""
+        import wandb
+
+        fields = {column: column for column in ("Actual", "Predicted", "nPredictions")}
+        cells = [[true, said, counts[i][j]] for i, true in enumerate(classes) for j, said in enumerate(classes)]
+        table = wandb.Table(columns=list(fields), data=cells)
+        self._tracker.log({name: wandb.plot_table("wandb/confusion_matrix/v1", table, fields, {"title": name})})
+
     def close(self, status: str, result: Mapping[str, float]) -> None:
         """End the run with its true status."""
         # if only the end is repeated, its steps have passed and would be ignored
@@ -198,7 +227,7 @@ class WandB(Tracker):
 
 
 class Trackio(Tracker):
-    """trackio's database in ``trackio/``, or in ``TRACKIO_DIR``. Repeated steps appear twice."""
+    """A database in ``trackio/`` of the run or its experiment, or in ``TRACKIO_DIR``. Repeated steps appear twice."""
 
     package = "trackio"
 
@@ -207,11 +236,36 @@ class Trackio(Tracker):
         from accelerate.tracking import TrackioTracker
 
         if "TRACKIO_DIR" not in os.environ:
-            _import_trackio(run.directory.resolve() / "trackio")
-        resume = "allow" if run.has_begun else "never"
-        tracker = TrackioTracker(PROJECT, name=run.directory.name, config=self.settings, resume=resume)
+            _import_trackio(_find_experiment_folder(run) / "trackio")
+        tracker = TrackioTracker(
+            PROJECT,
+            name=name_run(run),
+            group=run.record.get("experiment", {}).get("name"),
+            config=self.list_settings(run),
+            resume="allow" if run.has_begun or run.record.get("pooled") else "never",
+        )
         tracker.start()
         return tracker
+
+    def log_confusion(self, name: str, classes: Sequence[str], counts: Sequence[Sequence[int]]) -> None:
+        """Log the matrix as a table."""
+        import trackio
+
+        rows = [[label, *line] for label, line in zip(classes, counts, strict=True)]
+        self._tracker.log({name: trackio.Table(columns=[_CORNER, *classes], data=rows)}, step=1)
+
+
+def name_run(run: Run) -> str:
+    """Return the name of a run's folder; in an experiment, its path from there, as ``ablation/Ours/seed0/fold1``."""
+    experiment = run.record.get("experiment")
+    return f"{experiment['name']}/{experiment['run']}" if experiment else run.directory.name
+
+
+def _find_experiment_folder(run: Run) -> Path:
+    """Return the folder of a run's experiment; the run's own if it has none, or was moved out of it."""
+    directory = run.directory.resolve()
+    within = run.record.get("experiment", {}).get("run")
+    return next((folder for folder in directory.parents if within and folder / within == directory), directory)
 
 
 def _import_trackio(folder: Path) -> None:

@@ -1,0 +1,57 @@
+"""Send the pooled result of a cross-validation, or of a comparison's row, to the trackers, as one more run."""
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from medvid.evaluation.analysis.finished import FinishedRun
+from medvid.evaluation.results import Row
+from medvid.experiments.cv.pooled import count_confusions
+from medvid.runs.experiment import describe_experiment
+from medvid.settings.composition import compose
+from medvid.settings.parsing import as_word
+from medvid.training.trainer import build_trackers
+from medvid_core.plugins import Observers, registry
+from medvid_core.runs.record import Run
+from medvid_core.runs.stored import StoredRun
+
+
+def track_result(trackers: Sequence[str], folder: Path, result: Row, runs: Sequence[FinishedRun]) -> None:
+    """Send a result to the named trackers, whose files go to ``folder/pooled``. ``runs`` has one for each seed."""
+    if not trackers:
+        return
+    first = runs[0].trainings[0]
+    words = [as_word("train.trackers", list(trackers))]
+    config = compose(registry(), overrides=words, config_file=first.directory / StoredRun.CONFIG).config
+    observers = Observers(None, build_trackers(config))
+    directory = folder / "pooled"
+    directory.mkdir(exist_ok=True)
+    pooled = {"experiment": describe_experiment(directory), "pooled": True, "confusions": _sum_confusions(runs)}
+    run = Run(directory, {**first.record, **pooled}, main=False)
+    observers.notify("medvid_run_started", run=run, cases=(), clip=config.clip)
+    observers.notify("medvid_evaluated", run=run, step=1, final=True, rows=(), summary=_list_numbers(result))
+    observers.notify("medvid_run_ended", run=run, status="done")
+
+
+def _list_numbers(result: Row) -> dict[str, float]:
+    """Return the values and their differences from the reference, each with the ends of its interval."""
+    numbers = result.numbers
+    for name, value in result.values.items():
+        numbers |= {f"{name}_low": value.low, f"{name}_high": value.high}
+    for name, gap in result.differences.items():
+        key = f"{name}_difference"
+        numbers |= {key: gap.difference, f"{key}_low": gap.low, f"{key}_high": gap.high}
+    return numbers
+
+
+def _sum_confusions(runs: Sequence[FinishedRun]) -> dict[str, dict[str, object]]:
+    """Return the ``classes`` and ``counts`` (rows true) of each output that has a matrix, summed over the seeds."""
+    return {
+        first.output.name: {
+            "classes": first.names,
+            "counts": np.sum([np.asarray(each.counts) for each in (first, *others)], axis=0).tolist(),
+        }
+        for first, *others in zip(*map(count_confusions, runs), strict=True)
+        if first.counts is not None
+    }
