@@ -15,10 +15,10 @@ from medvid.evaluation.analysis.uncertainty import OF_CLASSES
 from medvid.evaluation.results import Row, metric_of, read_baselines
 from medvid.experiments.compare.compare import Comparison, Entry
 from medvid.experiments.compare.cost import Cost
-from medvid.experiments.compare.differing import tabulate_settings
+from medvid.experiments.compare.differing import summarise_settings, tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.showing import describe_data, say_once
-from medvid.formatting import UNDEFINED, counted, in_brackets, joined, metric_name, number
+from medvid.formatting import UNDEFINED, counted, in_brackets, metric_name, number
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import (
     describe_cases,
@@ -83,9 +83,6 @@ def format_quantity(value: float | None, absent: str = "n/a") -> str:
 def list_tables(found: Comparison) -> list[Table]:
     """Return all tables that are not empty. The first is the one for a paper."""
     tables = [_tabulate_summary(found), _tabulate_results(found)]
-    if found.differing_settings:
-        lines = [[key, *values.values()] for key, values in found.differing_settings.items()]
-        tables.append(Table("Settings in which the rows differ", ["setting", *(row.name for row in found.rows)], lines))
     if compared := sum(bool(entry.differences) for entry in found.rows):
         correction = f", and with Holm's correction for {compared} models" if compared > 1 else ""
         lead = (
@@ -181,8 +178,8 @@ def _write_caption(found: Comparison) -> Iterator[str]:
     if compared := sum(bool(entry.differences) for entry in found.rows):
         test = "a permutation test" + (" with Holm's correction" if compared > 1 else "")
         yield f"Differences from {found.reference} are paired by patient; p is from {test}."
-    if keys := list(found.differing_settings):
-        yield f"The rows differ in {joined(keys) if len(keys) <= 5 else counted(len(keys), 'setting')}."
+    if found.differing_settings:
+        yield f"The rows differ {summarise_settings(found.differing_settings)}."
     if cost := next((entry.cost for entry in found.rows if entry.cost), None):
         machine = f"{cost.device}, {counted(cost.threads, 'thread')}{', not idle' if cost.was_busy else ''}"
         yield f"Operations and speed are those of a whole video ({machine})."

@@ -46,7 +46,7 @@ def _group_columns(table: Table) -> list[list[int]]:
     """Return the places of the columns of each block. Blocks are about equally wide, and begin with the names."""
     columns = zip(_break_head(table), *([_break_cell(cell) for cell in row] for row in table.rows), strict=True)
     widths = [2 + max(len(line) for cell in column for line in cell) for column in columns]
-    labels = range(table.label_columns)
+    labels = range(table.label_columns if table.label_columns < len(widths) else 1)  # a table of texts repeats one
     ends = list(itertools.accumulate(widths[len(labels) :]))
     room = max(_PAGE_CHARACTERS - sum(widths[: len(labels)]), _CELL_CHARACTERS)
     count = math.ceil(ends[-1] / room)
@@ -63,7 +63,7 @@ def _format_block(table: Table, columns: Sequence[int]) -> str:
         lines = itertools.zip_longest(*(cells[place] for place in columns), fillvalue="")
         return [" & ".join(map(escape_tex, line)) + r" \\" for line in lines]
 
-    alignment = ("l" * table.label_columns).ljust(len(columns), "r")
+    alignment = "".join("l" if place < table.label_columns else "r" for place in columns)
     body = [line for row in table.rows for line in format_row([_break_cell(cell) for cell in row])]
     opening = [
         r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%",

@@ -573,7 +573,6 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     assert list(by_title) == [
         "Accuracy on views",
         "Results",
-        "Settings in which the rows differ",
         "Differences from cnn",
         "Settings that differ",
         "Cost of a video",
@@ -632,7 +631,7 @@ def test_the_first_table_has_the_difference_and_the_cost_under_a_short_caption(w
     assert [better[name] for name in ("parameters, M", "GFLOP per frame", "frames/s")] == ["1.5", "0.5", "250"]
     assert table.lead == (
         "50 cases of 25 patients, test part; one seed. Brackets hold 95 % intervals over patients. "
-        "Differences from cnn are paired by patient; p is from a permutation test. The rows differ in model.name. "
+        "Differences from cnn are paired by patient; p is from a permutation test. The rows differ only in model. "
         "Operations and speed are those of a whole video (x86_64, CPU, 2 threads, not idle)."
     )
 

@@ -23,6 +23,11 @@ def test_a_large_table_is_continued_and_loses_no_cell():
     assert "\n & ($-$0.944 to $-$0.880) & " in text
 
 
+def test_a_wide_table_of_texts_repeats_its_first_column():
+    text = as_latex([Table("Settings", ["setting", *"abcdef"], [["loss", *["x" * 28] * 6]], label_columns=7)])
+    assert text.count("\\begin{tabular}{llll}") == text.count("loss & ") == 2
+
+
 def test_letters_stay_letters_and_hyphens_hyphens():
     assert escape_tex("Gro\N{COMBINING DIAERESIS}ße Δλ sam-2") == "Größe $\\Delta$$\\lambda$ sam-2"
     assert escape_tex("ą") == "\\medvidletter{ą}{0105}"
