@@ -15,8 +15,8 @@ from medvid.experiments.compare.page import say_result, write_comparison
 from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
+from medvid.experiments.cv.tracking import track_result
 from medvid.experiments.showing import say_once
-from medvid.experiments.tracking import track_result
 from medvid.experiments.train_many import check_folders, check_resamples, compose_first, runs_of, train_rows
 from medvid.runs.experiment import group_runs
 from medvid.statistics.intervals import RESAMPLES

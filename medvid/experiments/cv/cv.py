@@ -17,7 +17,7 @@ from medvid.experiments.cv.grid import Point, choose_point, score_point
 from medvid.experiments.cv.options import CvOptions, Search, settle_search, usual_folder
 from medvid.experiments.cv.page import say_result, write_cv
 from medvid.experiments.cv.pooled import CrossValidation, Final, pool
-from medvid.experiments.tracking import track_result
+from medvid.experiments.cv.tracking import track_result
 from medvid.experiments.train_many import Say, train_or_resume
 from medvid.formatting import counted
 from medvid.runs.experiment import group_runs
