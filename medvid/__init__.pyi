@@ -45,13 +45,13 @@ from .framework import TaskSpec as TaskSpec
 from .framework import Value as Value
 from .framework import Weights as Weights
 from .framework import config_from_upstream as config_from_upstream
-from .framework import derive as derive
 from .framework import hookimpl as hookimpl
 from .framework import import_weights as import_weights
 from .framework import list_models as list_models
 from .framework import on_host as on_host
 from .framework import read_images as read_images
 from .framework import send as send
+from .own.derivation import derive as derive
 from .own.layers import AsVolume as AsVolume
 from .own.layers import FrameByFrame as FrameByFrame
 from .own.models import load_model as load_model

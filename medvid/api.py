@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from medvid import run as runs
 from medvid.own.components import Function, bring_components
-from medvid.own.models import bring_for, bring_model
+from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
 from medvid.settings.launcher import refuse_sharding
 from medvid.settings.parsing import GivenSettings, to_words
@@ -55,7 +55,7 @@ def train(
 
     Args:
         model: its name, see `list_models`; or a network of your own, as a function ``build(outputs)`` that returns a
-            module, as a module, of which a copy is trained, or as a `ModelSpec`.
+            module, as a module, of which a copy is trained, or as a `ModelSpec`, such as that of `derive`.
         data: a data set by name, or a folder or file. Network, weights, clips and schedule are then chosen from the
             data, unless a ``preset`` is set. None: the built-in phantom.
         settings: such as ``{"train.epochs": 20}``, ``{"train": {"epochs": 20}}`` or ``["train.epochs=20"]``.
@@ -92,8 +92,9 @@ def train(
         "yes": accept_terms,
     }
     earlier = options["resume"] or options["weights"]
+    bring_earlier = bring_trained if resume else bring_for
     with (
-        bring_for(earlier, model) if earlier else bring_model(model) as name,
+        bring_earlier(earlier, model) if earlier else bring_model(model) as name,
         bring_components(loss, metrics, callbacks) as chosen,
     ):
         # A stopped run has its names already, and needs only the objects.
@@ -162,7 +163,7 @@ def evaluate(
         )
         return scored.folder
 
-    with bring_for(stored, model), bring_components(None, metrics) as chosen:
+    with bring_trained(stored, model), bring_components(None, metrics) as chosen:
         words += chosen
         return run_as_command("evaluate", work, options, words, device, verbose)
 

@@ -16,7 +16,7 @@ from medvid.experiments.compare.experiment import CompareOptions, train_and_comp
 from medvid.experiments.cv import cv
 from medvid.experiments.cv.options import CvOptions
 from medvid.own.components import Function, bring_components
-from medvid.own.models import bring_for, bring_model
+from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
 from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.training.request import TrainingRequest
@@ -191,7 +191,7 @@ def export(run: Place, out: Place = "export", *, model: Network | None = None, v
     command = plugins.registry().get(CommandSpec, "export")  # its error names the package to install
     folder = _as_folder(out)
     work = partial(load_module(command.module).export_model, Path(source), folder)
-    with bring_for(source, model), patch_environment(WORLD_SIZE=1):  # a script may call it in one process
+    with bring_trained(source, model), patch_environment(WORLD_SIZE=1):  # a script may call it in one process
         return run_as_command("export", work, {"out": folder}, [source], None, verbose).path
 
 

@@ -26,7 +26,6 @@ from .models.build import import_weights as import_weights
 from .models.build import list_models as list_models
 from .models.build import load_model as load_model
 from .models.build import save_model as save_model
-from .plugins import derive as derive
 from .runs.stored import StoredRun as StoredRun
 from .runtime.transfers import on_host as on_host
 from .runtime.transfers import send as send

@@ -55,7 +55,7 @@ _MARK = f"{hookspecs.PROJECT}_impl"
 
 UPGRADE = "Upgrade the plugin; its author finds what changed in medvid's changelog."
 
-_is_loading = ContextVar("is_loading", default=False)
+is_loading = ContextVar("is_loading", default=False)
 """Whether plugins are being loaded, so that the registry cannot be asked yet."""
 
 
@@ -335,7 +335,7 @@ def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None =
     if entry_points is None:
         entry_points = list(importlib.metadata.entry_points(group=GROUP))
     registry = Registry(_create_manager())
-    with _is_loading.set(True):
+    with is_loading.set(True):
         for entry_point in sorted(entry_points, key=lambda ep: (ep.dist.name if ep.dist else "", ep.name)):
             _load_one(registry, entry_point)
     _complete_derived_models(registry)
@@ -343,42 +343,17 @@ def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None =
     return registry
 
 
-def derive(model: str | ModelSpec, *, name: str, change: Callable[[Any], Any] | str) -> ModelSpec:
-    """Return a model that has the settings, presets, methods, plan and weights of another, but a changed network.
-
-    Pretrained weights are loaded first, and the change follows. Its new layers learn at the full rate, even among
-    frozen ones. Pass the result wherever a model is taken, or return it from a plugin's ``medvid_models``.
-
-    Args:
-        model: the name of an installed model.
-        name: of the new model.
-        change: a function that gets the network, and edits it in place or returns another. A plugin names the
-            function as ``"module:attribute"``.
-
-    Raises:
-        PluginError: there is no such model. ConfigError: it is derived itself, or the name or the change is not valid.
-    """
-    if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][\w-]*", name):
-        raise ConfigError(f"{name!r} cannot name a model. Use letters, digits and '-', such as 'my-model'.")
-    if not callable(change) and not (isinstance(change, str) and ":" in change):
-        raise ConfigError(f"change={change!r} is no function. Give the function itself, without calling it.")
-    if isinstance(model, ModelSpec) and model.base:
-        raise ConfigError(_explain_second_change(model))
-    base = model.name if isinstance(model, ModelSpec) else model
-    draft = ModelSpec(name=name, tasks=(), build="", base=base, change=change)
-    return draft if _is_loading.get() else _inherit(registry(), draft)
+def refuse_derived_base(base: ModelSpec) -> None:
+    """Raise a `ConfigError` if the model to derive from is derived itself."""
+    if base.base:
+        raise ConfigError(f"{base.name} is derived itself. Derive from {base.base}, and make both changes in one.")
 
 
-def _explain_second_change(model: ModelSpec) -> str:
-    return f"{model.name} is derived itself. Derive from {model.base}, with a function that makes both changes."
-
-
-def _inherit(registry: Registry, draft: ModelSpec) -> ModelSpec:
+def inherit(registry: Registry, draft: ModelSpec) -> ModelSpec:
     """Return a derived model with all that its base model has, except for what is true only of the papers' network."""
     provided = registry.find("model", draft.base)
     base = cast(ModelSpec, provided.spec)
-    if base.base:
-        raise ConfigError(_explain_second_change(base))
+    refuse_derived_base(base)
     summary = f"{base.name} with a changed network. What was published about {base.name} does not hold for it."
     card = Card(summary=summary, weights=base.card.weights, weights_license=base.card.weights_license)
     return replace(base, name=draft.name, base=provided.full_name, change=draft.change, card=card, tables={})
@@ -390,7 +365,7 @@ def _complete_derived_models(registry: Registry) -> None:
     for entry in registry.provided["model"]:
         spec = cast(ModelSpec, entry.spec)
         try:
-            models.append(replace(entry, spec=_inherit(registry, spec)) if spec.base and not spec.build else entry)
+            models.append(replace(entry, spec=inherit(registry, spec)) if spec.base and not spec.build else entry)
         except MedvidError as error:
             registry.note_problem(entry.distribution, KINDS["model"][0], error)
     registry.provided["model"] = models

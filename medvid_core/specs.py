@@ -384,8 +384,8 @@ class ModelSpec:
             `medvid.prediction.prompts.Pointing`. It is empty if the model takes no prompts.
         methods: the methods of its papers.
         tables: the comparisons of its papers, by name.
-        base: for a model from `derive`, the full name of the installed model whose network it changes.
-        change: for such a model, ``(network) -> network | None``.
+        base: set by ``medvid.derive``: the full name of the installed model whose network this one changes.
+        change: set by ``medvid.derive``: returns the changed network, given that of ``base``.
     """
 
     name: str
@@ -416,7 +416,7 @@ class ModelSpec:
     methods: tuple[PublishedMethod, ...] = ()
     tables: Mapping[str, Table] = field(default_factory=dict)
     base: str = ""
-    change: str | Callable[[Any], Any] = ""
+    change: Callable[[Any], Any] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -720,11 +720,6 @@ def resolve(reference: str) -> Any:
     except AttributeError as error:
         meant = did_you_mean(attribute, dir(module))
         raise PluginError(f"Module {module_name!r} has no attribute {attribute!r}.{meant}") from error
-
-
-def resolve_change(spec: ModelSpec) -> Callable[[Any], Any]:
-    """Return the function that changes the network of a derived model. Errors: as in `resolve`."""
-    return resolve(spec.change) if isinstance(spec.change, str) else spec.change  # type: ignore[no-any-return]
 
 
 def read_signature(function: Callable[..., Any]) -> inspect.Signature:

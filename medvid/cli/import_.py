@@ -63,7 +63,8 @@ def run(arguments: argparse.Namespace) -> None:
     _require_free(out)
     registry = plugins.registry()
     models = [model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
-    models.sort(key=lambda spec: "encoder" not in spec.importers)  # an encoder that several list goes to its own model
+    # an encoder that several list goes to its own model
+    models.sort(key=lambda spec: (bool(spec.base), "encoder" not in spec.importers))
     found = find(models, arguments.weights, arguments.source)
     file = found.listed.file if found.listed else ""
     listing = (spec for spec in models if any((w.file, w.source) == (file, found.source) for w in spec.card.weights))

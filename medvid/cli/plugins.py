@@ -1,12 +1,14 @@
 """List everything the installed plugins offer, and every plugin that failed to load with the reason.
 
-``new NAME`` writes a plugin of your own: a package that works as it is, to go on from.
+``new NAME`` writes a plugin of your own: a package that works as it is, to go on from. With ``--from MODEL``, it
+holds only a change to the network of an installed model.
 """
 
 import argparse
 import json
 import re
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +16,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from medvid.formatting import printable
+from medvid.own.derivation import derive
 from medvid.system.console import open_console
 from medvid.system.packages import install_command
 from medvid_core import plugins
@@ -22,6 +25,7 @@ from medvid_core.plugins import Registry
 from medvid_core.specs import ModelSpec
 
 TEMPLATE = Path(__file__).parents[1] / "template"
+DERIVED = TEMPLATE / "derived"
 _NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
 
@@ -35,6 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="list (the default), weights (what --weights takes by name), or new",
     )
     parser.add_argument("name", metavar="NAME", nargs="?", help="the name of the new plugin, e.g. aorta")
+    parser.add_argument("--from", dest="base", metavar="MODEL", help="with new: the model whose network it changes")
     parser.add_argument("--json", action="store_true", help="as JSON")
 
 
@@ -85,8 +90,12 @@ def _weights(registry: Registry) -> dict[str, dict[str, Any]]:
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``plugins``."""
     if arguments.action == "new":
-        _write(arguments.name)
+        _write(arguments.name, arguments.base or "")
         return
+    if arguments.base:
+        raise ConfigError(
+            f"--from is for a new plugin. Type: medvid-run plugins new NAME --from {quoted(arguments.base)}"
+        )
     if arguments.name:
         raise ConfigError(f"list takes no name. To write a plugin: medvid-run plugins new {quoted(arguments.name)}")
     registry = plugins.registry()
@@ -128,31 +137,38 @@ def _print_summaries(registry: Registry, listing: dict[str, Any]) -> None:
             print(f"  {name:<{wide}}  {distribution:<{wider}}  {summary}".rstrip())
 
 
-def _write(name: str | None) -> None:
+def _write(name: str | None, base: str) -> None:
     """Write a plugin, and say how to go on."""
     if not name:
         raise ConfigError("The new plugin has no name. Type: medvid-run plugins new NAME")
-    home = write_plugin(name, Path())
+    home = write_plugin(name, Path(), base)
     model = home.name.removeprefix("medvid-")
-    print(f"{home}/ holds a model, a data set, a loss and a metric that work as they are. Go on with:")
+    content = (
+        f"{base} with an example of a change"
+        if base
+        else "a model, a data set, a loss and a metric that work as they are"
+    )
+    print(f"{home}/ holds {content}. Go on with:")
     print(" ", install_command("-e", f"./{home}[test]"))
     print(f"  medvid-run --model {quoted(model)}")
     print(f"  pytest --medvid-plugin {quoted(home.name)}")
-    print(f"The network is in {quoted(home / home.name.replace('-', '_') / 'network.py')}.")
+    part = "change" if base else "network"
+    print(f"The {part} is in {quoted(home / home.name.replace('-', '_') / f'{part}.py')}.")
 
 
-def write_plugin(name: str, folder: Path) -> Path:
+def write_plugin(name: str, folder: Path, base: str = "") -> Path:
     """Write the package ``medvid-NAME``: a model, a data set, a loss and a metric, with tests and a file for CI.
 
     Args:
         name: what the model will be called.
         folder: where to.
+        base: an installed model. If it is given, the package holds only a model that is derived from it.
 
     Returns:
         The folder of the package.
 
     Raises:
-        ConfigError: the name is not valid, or its folder exists.
+        ConfigError: the name is not valid, or its folder exists. PluginError: there is no such base.
     """
     short = name.lower().replace("_", "-").removeprefix("medvid-")
     if not _NAME.fullmatch(short):
@@ -161,10 +177,25 @@ def write_plugin(name: str, folder: Path) -> Path:
     if home.exists():
         raise ConfigError(f"{home} exists. Choose another name, or remove it.")
     words = {"medvid_pulse": f"medvid_{short.replace('-', '_')}", "pulse": short}
-    for source in sorted(path for path in TEMPLATE.rglob("*") if path.is_file() and path.suffix != ".pyc"):
-        path, text = source.relative_to(TEMPLATE).as_posix(), source.read_text("utf-8")
-        for old, new in words.items():
-            path, text = path.replace(old, new), text.replace(old, new)
-        (home / path).parent.mkdir(parents=True, exist_ok=True)
-        (home / path).write_text(text, encoding="utf-8")
+    sources = {path: file for path, file in _list_files(TEMPLATE).items() if DERIVED not in file.parents}
+    if base:
+        registry = plugins.registry()
+        if short in registry.names("model"):
+            raise ConfigError(f"An installed model is called {short!r}. Choose another name, such as {short}-2.")
+        offered = registry.find("model", derive(base, name=short, change="medvid_pulse.change:change").base)
+        words["unet"] = registry.name_of("model", offered.spec)
+        words["medvid-standard>=0.9"] = f"{offered.distribution}>={offered.version.partition('+')[0]}"
+        sources = {path: sources[path] for path in ("pyproject.toml", "medvid_pulse/__init__.py")} | _list_files(
+            DERIVED
+        )
+    fill_in = partial(re.compile("|".join(map(re.escape, words))).sub, lambda match: words[match[0]])
+    for path, source in sources.items():
+        target = home / fill_in(path)
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.write_text(fill_in(source.read_text("utf-8")), encoding="utf-8")
     return home
+
+
+def _list_files(template: Path) -> dict[str, Path]:
+    files = (file for file in template.rglob("*") if file.is_file() and file.suffix != ".pyc")
+    return {file.relative_to(template).as_posix(): file for file in files}

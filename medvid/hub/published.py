@@ -179,7 +179,7 @@ def _own(models: Sequence[ModelSpec], file: Path, source: str | None, header: Ma
     info = ModelInfo.from_header(header)
     theirs = info.spec
     weights = as_weights(info, theirs, file.name)
-    ours = theirs if theirs in models else models[0]
+    ours = theirs if theirs in models or models[0].base == info.name else models[0]  # a change follows the weights
     if "encoder" in ours.importers and "encoder" in theirs.importers:
         source = source or ("encoder" if ours is not theirs or header.get("kind") != "model" else None)
     elif ours is not theirs:

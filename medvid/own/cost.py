@@ -60,6 +60,7 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
     def try_on(clip: ClipSpec) -> Candidate | None:
         with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries refuse a shape with any kind of error
             network = build.build_network(draft.model, config.model.config, outputs, clip)
+            network = draft.model.change(network) if draft.model.change else network
             network.register_forward_hook(Outputs(draft.model.name, outputs))
             with announce_compiling(Progress(enabled=os.environ.get("RANK", "0") == "0")):
                 return count_cost(candidate, network, clip)

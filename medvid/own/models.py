@@ -11,14 +11,16 @@ from weakref import WeakKeyDictionary
 from torch import nn
 
 from medvid.hub.published import choose_model_file, warn_if_unfinished
+from medvid.own.code import hash_code
+from medvid.own.derivation import get_change
 from medvid.own.network import Network, OwnNetwork, make_trial_batch, set_to_evaluation
 from medvid.own.probing import describe_probabilities
-from medvid.own.specs import bring, choose_name, is_own
+from medvid.own.specs import DISTRIBUTION, bring, choose_name, is_own
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.models import build
 from medvid_core.models.info import ModelInfo
-from medvid_core.plugins import registry
+from medvid_core.plugins import normalise, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
 
@@ -54,12 +56,25 @@ def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> Ab
     """Like `bring_model`, under the name that a run, cross-validation or model file has for its network."""
     if isinstance(model, str | None):
         return nullcontext(model)
-    name = read_model_name(Path(stored))
     if isinstance(model, ModelSpec) and model.base:  # it keeps its own name, also with the weights of its base model
         return bring_model(model)
+    name = read_model_name(Path(stored))
     if name and not is_own(name) and not isinstance(model, ModelSpec):
-        raise ConfigError(f"{os.fspath(stored)} holds {name}, which its plugin builds. Leave model out.")
+        remedy = "needs what derive returns" if name.startswith(DISTRIBUTION) else "its plugin builds. Leave model out"
+        raise ConfigError(f"{os.fspath(stored)} holds {name}, which {remedy}.")
     return bring_model(model, name)
+
+
+def bring_trained(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:
+    """Like `bring_for`, to use the stored model itself, and not only its weights."""
+    path = Path(stored)
+    if isinstance(model, ModelSpec) and model.base and (name := read_model_name(path).rpartition("/")[2]):
+        if normalise(name) != normalise(model.name):
+            raise ConfigError(f"{path} holds {name}, not {model.name}. Give the model that it holds.")
+        run = StoredRun.of_model(path) if path.is_file() else next(iter(StoredRun(path).runs), StoredRun(path))
+        if run.training_record.get("model", {}).get("code") not in (None, hash_code(get_change(model))):
+            warnings.warn(f"The change of {name} has been edited since {path} was trained.", stacklevel=3)
+    return bring_for(stored, model)
 
 
 def read_model_name(path: Path) -> str:
@@ -96,13 +111,14 @@ def save_model(
 def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None) -> nn.Module:
     """Load a trained model from a run directory or a model file, in evaluation mode.
 
-    A network of your own needs its ``model`` again, as `train` took it. The result holds it as ``network``.
+    A network of your own, or a derived one, needs its ``model`` again, as `train` took it. The result holds the
+    former as ``network``.
 
     Raises:
         CheckpointError: the file is absent, damaged, or not a model; or its weights do not fit.
         PluginError: the plugin that offers the architecture is not installed, or your ``model`` is missing.
     """
-    with bring_for(run_or_file, model):
+    with bring_trained(run_or_file, model):
         for note in warn_if_unfinished(Path(run_or_file)):
             warnings.warn(f"{run_or_file}: {note}.", stacklevel=2)
             run_or_file = choose_model_file(run_or_file)

@@ -5,13 +5,14 @@ import inspect
 import os
 import re
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any
 
 from medvid.own.code import hash_code
 from medvid.own.conventions import unwrap_partial
+from medvid.own.derivation import Change, get_change
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.plugins import normalise, registry
 from medvid_core.specs import (
@@ -24,7 +25,6 @@ from medvid_core.specs import (
     Spec,
     TaskSpec,
     resolve,
-    resolve_change,
 )
 
 PREFIX = "own-"
@@ -80,7 +80,7 @@ def identify_code(model: ModelSpec) -> str:
     """Return the checksum of a user's network, or of a derived model's change; empty for any other model."""
     if (key := _make_key("model", model.name)) in _objects:
         return _checksums[key]
-    return hash_code(resolve_change(model)) if model.base else ""
+    return hash_code(get_change(model)) if model.base else ""
 
 
 def name_with_options(thing: Any) -> str:
@@ -134,7 +134,7 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     spec = _make_spec(kind, short, thing)
     _objects[key] = thing
     if kind == "model":
-        _checksums[key] = hash_code(thing.change or thing.build if isinstance(thing, ModelSpec) else thing)
+        _checksums[key] = hash_code(_get_code(thing))
     if _specs.get(key) != spec:
         _specs[key] = spec
     try:
@@ -142,6 +142,12 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     finally:
         _objects.clear()
         _objects.update(outer)
+
+
+def _get_code(model: Any) -> object:
+    if not isinstance(model, ModelSpec):
+        return model
+    return get_change(model) if model.base else model.build
 
 
 def _make_key(kind: str, name: str) -> tuple[str, str]:
@@ -187,7 +193,7 @@ def _make_spec(kind: str, name: str, thing: Any) -> Spec:
     tasks = tuple(spec.name for spec in registry().specs(TaskSpec))
     build, card = f"{__name__}:{kind} {name}", Card(summary=f"A {kind} that a program has brought.")
     if isinstance(thing, ModelSpec) and thing.base:
-        return replace(thing, name=name, change=f"{__name__}:change {name}")
+        return replace(thing, name=name, change=Change(name, f"{__name__}:change {name}"))
     if isinstance(thing, ModelSpec):
         return replace(thing, name=name, build=build)
     if kind == "loss":
@@ -207,11 +213,11 @@ def _make_spec(kind: str, name: str, thing: Any) -> Spec:
     )
 
 
-def __getattr__(reference: str) -> Callable[..., Any]:
+def __getattr__(reference: str) -> Any:
     """Resolve the ``build`` or ``change`` of a spec from `_make_spec`."""
     kind, _, name = reference.partition(" ")
     if kind == "change" and name:
-        return resolve_change(get_object("model", name))
+        return get_change(get_object("model", name))
     if kind not in _ADAPTERS or not name:
         raise AttributeError(reference)
     return functools.partial(resolve(_ADAPTERS[kind]), name)

@@ -11,6 +11,8 @@ from typing import Any
 
 from torch import nn
 
+from medvid.own.changes import is_changed
+from medvid.own.stepping import has_exact_steps
 from medvid.prediction.ensemble import Ensemble, list_members
 from medvid_core.errors import ConfigError
 from medvid_core.inference.cutting import PlainWindows
@@ -32,6 +34,8 @@ class _Stepping:
         if not hasattr(self.network, "step"):
             return False
         try:
+            if not has_exact_steps(self.network):
+                return False
             self.network.initial_state(1)
         except ConfigError:  # it is configured to look ahead
             return False
@@ -115,7 +119,8 @@ class Abilities:
     def has_frame_encoder(self) -> bool:
         """Whether all pixels pass through its module ``frames``, which remembers only the previous frame."""
         encoder = getattr(self.network, "frames", None)
-        return hasattr(encoder, "remember") and not getattr(encoder, "probe_stride", 0)
+        is_known = isinstance(encoder, nn.Module) and hasattr(encoder, "remember") and not is_changed(encoder)
+        return is_known and not getattr(encoder, "probe_stride", 0)
 
     @cached_property
     def is_causal(self) -> bool:
@@ -170,7 +175,7 @@ def find_abilities(model: nn.Module | Abilities) -> Abilities:
         temporal_stage=stage if hasattr(stage, "follow_video") else None,
         stepping=_Stepping(network),
         is_tracker=hasattr(network, "track_video"),
-        revises_answers=hasattr(network, "revise_answers"),
+        revises_answers=hasattr(network, "revise_answers") and has_exact_steps(network),
         scores_error=bool(getattr(network, "scores_error", False)),
         is_pretrained=bool(getattr(network, "pretrained", False)),
     )

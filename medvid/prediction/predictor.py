@@ -19,8 +19,9 @@ from medvid.cohort.recordings import video_fingerprint
 from medvid.faults import report_failed
 from medvid.hub.published import warn_if_unfinished
 from medvid.media.formats import format_notes
-from medvid.own.models import adapt, bring_for
+from medvid.own.models import adapt, bring_trained
 from medvid.own.network import Network
+from medvid.own.stepping import has_exact_steps
 from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.alarm_rule import describe_alarms
@@ -156,7 +157,7 @@ class Predictor:
         path = Path(source) if isinstance(source, os.PathLike | str) else None
         given: object = source
         if path is not None:
-            with bring_for(path, model):
+            with bring_trained(path, model):
                 given = load(path)
         loaded = given if isinstance(given, Loaded) else None
         model = loaded.model if loaded else adapt(cast(nn.Module, given))
@@ -164,6 +165,8 @@ class Predictor:
         if precision == "bf16":
             if not has_bfloat16(processes.device):
                 raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
+            for member in list_members(model):
+                has_exact_steps(member)  # the copy keeps the answer, which rounding would spoil
             model = copy.deepcopy(model)
             loaded = loaded and replace(loaded, model=model)
             enable_bfloat16(model, processes.device)

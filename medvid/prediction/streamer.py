@@ -179,4 +179,9 @@ def _require_streaming(abilities: Abilities) -> None:
         raise ConfigError("A stream is predicted by one model, not by several. Name one run.")
     knows_single_frames = info.frames == 1 or abilities.temporal_stage is not None
     if not abilities.is_causal and (without_masks(info.outputs) or not knows_single_frames):
+        if info.spec.base:
+            raise ConfigError(
+                f"{model} cannot stream: frame by frame, its changed network does not give the answers for a whole "
+                "clip. Use medvid-run predict."
+            )
         abilities.network.initial_state(1)  # its error says how to train a causal one

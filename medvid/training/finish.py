@@ -41,7 +41,7 @@ from medvid_core.errors import MedvidError, quoted
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.answers import Answers
 from medvid_core.io import checkpoint
-from medvid_core.models.build import build_model, describe, save_model
+from medvid_core.models.build import build_model, describe, write_model
 from medvid_core.plugins import Observers
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import drop_unneeded_masks
@@ -175,7 +175,7 @@ def _load_best(session: Session, strategy: Strategy) -> nn.Module:
 
 def _save_model(session: Session) -> None:
     if session.run.main:
-        save_model(session.network, session.run.stored.model_file, base=session.base)
+        write_model(session.network, session.run.stored.model_file, None, session.base)
 
 
 def _describe_best(session: Session) -> None:

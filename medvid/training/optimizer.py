@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from medvid.fitting.muon import Muon
+from medvid.own.changes import Changes, get_changes
 from medvid.settings.training import OptimizerConfig, ScheduleConfig
 from medvid.system.packages import install_command
 from medvid_core.errors import ConfigError, did_you_mean
@@ -29,7 +30,8 @@ def build_optimizer(
     A group's ``lr_scale`` is its factor; the training loop multiplies the rate of each step with it. The
     parameters of a ``loss`` form a group that does not decay. If either trains in stages, its frozen parameters
     are included too. If the trained parameters are a selection by ``train.trainable``, a factor may name the others.
-    The ``optional`` patterns of factors need not fit any parameter.
+    The ``optional`` patterns of factors need not fit any parameter. The new layers of a derived model take only the
+    factors whose patterns fit nothing in its base model.
 
     Raises:
         ConfigError: ``optimizer.lr_scale`` names parameters that do not exist or are not trained; or the optimiser's
@@ -41,19 +43,20 @@ def build_optimizer(
     frozen = {name: parameter for name, parameter in model.named_parameters() if name not in trained}
     late = frozen if find_methods(model).has_stages else {}
     names = (*trained, *(frozen if is_selection else late))
+    changes = get_changes(model)
     for pattern in config.lr_scale:
-        if pattern not in optional and not any(_fits(name, pattern) for name in names):
+        if pattern not in optional and not any(_fits(name, pattern) for name in (*names, *changes.original)):
             roots = list(dict.fromkeys(".".join(name.split(".")[:2]) for name in trained))
             raise ConfigError(
                 f"optimizer.lr_scale names {pattern!r}, which fits no trained parameter."
                 f"{did_you_mean(pattern, [*roots, *trained])} Their names begin: {', '.join(roots)}."
             )
-    described = _group_parameters(config, trained)
+    described = _group_parameters(config, trained, changes)
     loss_has_stages = find_methods(loss).has_stages
     loss_parameters = () if loss is None else loss.parameters()
     if of_loss := [each for each in loss_parameters if each.requires_grad or loss_has_stages]:
         described.append({"params": of_loss, "lr_scale": 1.0, "weight_decay": 0.0})
-    described += _group_parameters(config, late)  # last, because checkpoints know parameters by their number
+    described += _group_parameters(config, late, changes)  # last, because checkpoints know parameters by their number
     if config.name == "madgrad":
         try:
             from timm.optim.madgrad import MADGRAD
@@ -69,10 +72,15 @@ def build_optimizer(
     return kind(described, lr=config.lr, betas=config.betas, fused=True)  # on a CPU, a fifth of the time
 
 
-def _group_parameters(config: OptimizerConfig, parameters: dict[str, nn.Parameter]) -> list[dict[str, Any]]:
+def _group_parameters(
+    config: OptimizerConfig, parameters: dict[str, nn.Parameter], changes: Changes
+) -> list[dict[str, Any]]:
+    for_new_layers = [each for each in config.lr_scale if not any(_fits(name, each) for name in changes.original)]
     groups: dict[tuple[float, float], list[nn.Parameter]] = {}
     for name, parameter in parameters.items():
-        factor = config.lr_scale.get(max((p for p in config.lr_scale if _fits(name, p)), key=len, default=""), 1.0)
+        patterns = for_new_layers if name in changes.new else config.lr_scale
+        fitting = [each for each in patterns if _fits(name, each) or _fits(changes.former_names.get(name, name), each)]
+        factor = config.lr_scale.get(max(fitting, key=len, default=""), 1.0)
         # mamba-ssm's attribute marks parameters that must not decay, whatever their shape
         decays = config.decay == "all" or (parameter.ndim > 1 and not getattr(parameter, "_no_weight_decay", False))
         groups.setdefault((factor, config.weight_decay if decays else 0.0), []).append(parameter)
@@ -85,7 +93,7 @@ def _fits(name: str, pattern: str) -> bool:
 
 
 def freeze(model: nn.Module, spec: ModelSpec, choice: str) -> None:
-    """Leave only the parameters of the named choice trainable.
+    """Leave only the parameters of the named choice trainable, and the new layers of a derived model.
 
     Raises:
         ConfigError: the model has no such choice.
@@ -98,8 +106,10 @@ def freeze(model: nn.Module, spec: ModelSpec, choice: str) -> None:
             f"train.trainable={choice!r}: model {spec.name!r} has no such choice.{did_you_mean(choice, known)} "
             f"Known: {', '.join(known)}."
         )
+    changes = get_changes(model)
     for name, parameter in model.named_parameters():
-        parameter.requires_grad_(any(_fits(name, pattern) for pattern in spec.trainable[choice]))
+        is_chosen = any(_fits(changes.former_names.get(name, name), pattern) for pattern in spec.trainable[choice])
+        parameter.requires_grad_(changes.learning.get(name, is_chosen))
 
 
 def learning_rate(step: int, total: int, per_epoch: int, optimizer: OptimizerConfig, schedule: ScheduleConfig) -> float:

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from medvid.fitting.session import Session
+from medvid.own.changes import get_changes, is_changed
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.runs.cautions import answers_for
@@ -229,13 +230,14 @@ def base_of(start: Start, model: nn.Module, begun: ImportReport | None) -> Base 
         return None
     if start.past is not None:
         return Base.from_dict(StoredRun(start.directory).training_record["base"])
-    frozen = set(find_frozen_parameters(model))
+    owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in find_frozen_parameters(model)}
+    frozen = {name for name, layer in owners.items() if not is_changed(layer)}  # a change may draw random numbers
     if begun is None or weights is None or source is None or not frozen:
         raise ConfigError(
             "train.save=trained leaves out frozen weights that can be obtained again: start from published weights "
             "(--weights FILE --source KIND) and freeze a part of the model (train.trainable), or set train.save=all."
         )
-    if lost := sorted(frozen - set(begun.loaded)):
+    if lost := sorted({get_changes(model).former_names.get(name, name) for name in frozen} - set(begun.loaded)):
         raise ConfigError(
             f"train.save=trained would lose {len(lost)} frozen parameters that {weights} does not hold: "
             f"{few(lost)}. Set train.save=all."

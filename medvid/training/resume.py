@@ -16,11 +16,12 @@ from medvid.cohort.identity import restore_listed_groups
 from medvid.cohort.memory import SYNTHETIC, Memory
 from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import key_fingerprint
+from medvid.own.specs import identify_code
 from medvid.runs.records import read_identities, read_omitted, read_unlabelled, require_resumable
 from medvid.system.sharing import collector_paused
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.sampling import ClipItem
-from medvid_core.errors import DataError, few
+from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.io import checkpoint
 from medvid_core.models.info import OF_ANSWERS, ModelInfo, outputs_from, read_record
 from medvid_core.models.training_videos import VideoForm
@@ -82,9 +83,14 @@ class ResumeState:
         """Return the model as described when the run began: numbers stay standardised over the same training cases.
 
         Raises:
-            DataError: the classes of the data have changed.
+            DataError: the classes of the data have changed. ConfigError: the code of a derived model has.
         """
         record = StoredRun(self.directory).training_record
+        if info.spec.base and record.get("model", {}).get("code") not in (None, identify_code(info.spec)):
+            raise ConfigError(
+                f"The change of {info.spec.name} has been edited since {self.directory} began. Restore its code, or "
+                "start a new run."
+            )
         recorded = record.get("dataset") or {}
         if "outputs" not in recorded:
             return info

@@ -15,6 +15,7 @@ from medvid.evaluation.scorer import Scorer
 from medvid.fitting.session import Session
 from medvid.media.fan import check_fans
 from medvid.media.thinning import thin_videos
+from medvid.own.changes import refuse_idle_change
 from medvid.own.functions import FunctionLoss
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.adapting.reading import harmonise_all
@@ -76,6 +77,8 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
     clips = cohort.clips
     cases = () if is_trial else cohort.data.index.cases
     model, info, begun = initial_network(start, cohort.info)
+    if not is_trial:  # a plan may time networks that it does not choose
+        refuse_idle_change(model, composed.model)
     layers = [name for name, _ in model.named_modules()]
     if (layer := config.study.features) not in layers:
         raise ConfigError(f"study.features={layer}: the model has no such layer.{did_you_mean(layer, layers)}")

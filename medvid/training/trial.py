@@ -11,6 +11,7 @@ from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
 
 from medvid.fitting.session import Session
+from medvid.own.changes import get_changes
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
 from medvid.own.probing import copy_module, describe_probabilities, find_leaves, leave_no_trace, quote_error
 from medvid.own.specs import is_own
@@ -33,7 +34,7 @@ def try_own_code(session: Session) -> list[str]:
     """
     with leave_no_trace():
         notes = _try_metrics(session)
-        has_own_step = is_own(session.info.name) or isinstance(session.loss, FunctionLoss)
+        has_own_step = is_own(session.info.name) or session.info.spec.base or isinstance(session.loss, FunctionLoss)
         if has_own_step and not session.config.train.shard:  # a sharded network may not fit on one device
             notes += _try_step_within_memory(session)
     return notes
@@ -56,7 +57,8 @@ def _try_step(session: Session, most_clips: int) -> list[str]:
     if is_own(session.info.name):  # some networks add their sigmoid only in evaluation
         with suppress(Exception), session.accelerator.autocast():  # that mode may not allow for gradients
             problem = describe_probabilities(session.info.outputs, network.eval()(batch))
-    failure = f"The network fails on a training batch {list(batch['video'].shape)}"
+    whose = f", as the change of {session.info.spec.name} has left it," if session.info.spec.base else ""
+    failure = f"The network{whose} fails on a training batch {list(batch['video'].shape)}"
     with _explain_failure(failure), session.accelerator.autocast():
         outputs = convert_to_fp32(network.train()(batch))
     if is_own(session.info.name) and (problem := problem or describe_probabilities(session.info.outputs, outputs)):
@@ -65,7 +67,10 @@ def _try_step(session: Session, most_clips: int) -> list[str]:
         return []
     with _explain_failure("The loss fails on a training batch"):
         notes = _try_loss(session, network, outputs, batch)
-    return [*notes, *_describe_layers(network)] if is_own(session.info.name) else notes
+    idle = [name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None]
+    if unreached := sorted(get_changes(network).new.intersection(idle)):
+        notes.append(f"the loss does not reach the new {few(unreached)} on a trial batch. Does the network call them?")
+    return [*notes, *_describe_layers(network, idle)] if is_own(session.info.name) else notes
 
 
 def _load_labelled_batch(session: Session, most_clips: int) -> Batch:
@@ -108,9 +113,9 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     return notes
 
 
-def _describe_layers(network: nn.Module) -> Iterator[str]:
-    """Yield notes on layers that will not do what their author may expect; the network holds a step's gradients."""
-    if idle := [name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None]:
+def _describe_layers(network: nn.Module, idle: list[str]) -> Iterator[str]:
+    """Yield notes on layers that will not do what their author may expect; ``idle`` parameters have no gradient."""
+    if idle:
         yield (
             f"the loss does not reach {few(idle)} on a trial batch. To train auxiliary heads, write a loss of "
             "(heads: list, target)"

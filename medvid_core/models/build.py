@@ -16,11 +16,10 @@ from medvid_core import plugins
 from medvid_core.config.model import derive_settings, get_preset_settings, input_of
 from medvid_core.config.sections import build_section
 from medvid_core.contract import Outputs, call, output_specs, require
-from medvid_core.errors import CheckpointError, ConfigError, DataError, MedvidError, did_you_mean, quoted
+from medvid_core.errors import CheckpointError, ConfigError, DataError, MedvidError, did_you_mean, few, quoted
 from medvid_core.io import checkpoint
 from medvid_core.io.files import sha256
 from medvid_core.io.json import read_json, restored
-from medvid_core.models.change import apply_change, get_changes
 from medvid_core.models.info import ModelInfo, terms_of
 from medvid_core.models.inputs import Inputs
 from medvid_core.runs.stored import StoredRun, for_run
@@ -78,15 +77,24 @@ def derive_model(unchanged: nn.Module, info: ModelInfo) -> nn.Module:
     for hooks in (unchanged._forward_pre_hooks, unchanged._forward_hooks):  # the change may wrap the network
         for key in [key for key, hook in hooks.items() if isinstance(hook, Inputs | Outputs)]:
             del hooks[key]
-    return _attach(apply_change(unchanged, info.spec), dataclasses.replace(info, clip=clip))
+    assert info.spec.change is not None
+    return _attach(info.spec.change(unchanged), dataclasses.replace(info, clip=clip))
 
 
 def _attach(module: nn.Module, info: ModelInfo) -> nn.Module:
     """Give a network its description, and the checks of its inputs and outputs."""
+    vars(module)["medvid_layers"] = _describe_layers(module)
     module.medvid = info  # type: ignore[assignment]  # plain data on a module
     module.register_forward_pre_hook(Inputs(info), prepend=True)  # the network's own hooks may convert the video
     module.register_forward_hook(Outputs(info.name, info.outputs))
     return module
+
+
+def _describe_layers(network: nn.Module) -> dict[str, object]:
+    """Return the class of each layer and the shape of each parameter, by name, whether compiled or not."""
+    layers = {f"{name}.": type(layer).__name__ for name, layer in network.named_modules()}
+    shapes = {name: tuple(weight.shape) for name, weight in network.named_parameters()}
+    return {name.replace("_orig_mod.", "").rstrip("."): each for name, each in {**layers, **shapes}.items()}
 
 
 def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "full", **config: Any) -> nn.Module:
@@ -206,9 +214,24 @@ class Base:
 def save_model(
     model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None = None, base: Base | None = None
 ) -> None:
-    """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds."""
+    """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
+
+    Raises:
+        CheckpointError: layers were added, removed or replaced after the model was built.
+    """
     model = getattr(model, "_orig_mod", model)  # as torch.compile has wrapped it
     model = model.module if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel) else model
+    layers = _describe_layers(model).items()
+    if edited := sorted({name for name, _ in layers ^ vars(model).get("medvid_layers", dict(layers)).items()}):
+        raise CheckpointError(
+            f"This network was edited after it was built, at {few(edited)}, so its file could not be loaded. Make the "
+            "edit in a function, and give create_model the result of medvid.derive(MODEL, name=NAME, change=FUNCTION)."
+        )
+    write_model(model, path, extra, base)
+
+
+def write_model(model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: Base | None) -> None:
+    """Write the file of `save_model`, for a model that only training has changed."""
     header = {"kind": "model", **describe(model).to_header(), **(extra or {})}
     tensors = model.state_dict()
     if base is not None:
@@ -364,10 +387,9 @@ def _import_before_change(model: nn.Module, path: Path | str, source: str) -> Im
     info = describe(model)
     with torch.random.fork_rng(devices=()):
         unchanged = build_model(info.of_base)
-    theirs = unchanged.state_dict()
-    for name, former in get_changes(model).former_names.items():  # what the file lacks keeps its value
-        if (weight := model.get_parameter(name)).shape == theirs[former].shape:
-            theirs[former].copy_(weight.detach())
+    state = model.state_dict()
+    alike = [name for name, each in unchanged.state_dict().items() if name in state and state[name].shape == each.shape]
+    unchanged.load_state_dict({name: state[name] for name in alike}, strict=False)  # for all that the file lacks
     report = import_weights(unchanged, path, source)
     changed = derive_model(unchanged, info)
     model.load_state_dict(changed.state_dict())

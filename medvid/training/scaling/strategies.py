@@ -13,6 +13,7 @@ from torch import Tensor, distributed, nn
 from torch.utils.checkpoint import checkpoint
 
 from medvid.fitting.session import Session
+from medvid.own.changes import get_changes
 from medvid_core.errors import ConfigError
 from medvid_core.optional_methods import find_methods
 from medvid_core.remarks import Note, Remark
@@ -27,6 +28,7 @@ class DataParallel(Strategy):
 
     Attributes:
         unused: the names of the parameters that the model declares to receive no gradient.
+        always_trained: the parameters that the change of a derived model has added, which no stage may freeze.
         first_stage: whether each parameter learns at the start.
         late_parameters: those that begin frozen, if the network may let them learn in a later stage.
         recomputed: the blocks whose activations are not kept.
@@ -43,6 +45,8 @@ class DataParallel(Strategy):
         names = dict(session.network.named_parameters())
         patterns = session.composed.model.unused_parameters
         self.unused = [name for pattern in patterns for name in fnmatch.filter(names, pattern)]
+        learning = get_changes(session.network).learning
+        self.always_trained = [weight for name, weight in names.items() if learning.get(name)]
         self.first_stage = self._read_stage()
         self.late_parameters: list[nn.Parameter] = []
         self.notes: list[Note] = []
@@ -80,7 +84,9 @@ class DataParallel(Strategy):
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the network and the optimiser, wrapped for the processes."""
-        may_skip_some = bool(self.unused) or find_methods(self.session.network).has_stages
+        may_skip_some = (
+            bool(self.unused or self.session.composed.model.base) or find_methods(self.session.network).has_stages
+        )
         self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_skip_some)
         model, optimizer = self.accelerator.prepare(self.session.network, self.session.optimizer)
         # Accelerate has made every call of the network use mixed precision. Undo that, so that scoring uses float32.
@@ -88,7 +94,9 @@ class DataParallel(Strategy):
         return model, optimizer
 
     def before_step(self, step: int, steps: int) -> None:
-        """Refuse a new stage under the settings that count on frozen parameters staying so."""
+        """Keep new layers learning, and refuse a new stage under the settings that count on frozen parameters."""
+        for weight in self.always_trained:
+            weight.requires_grad_(True)
         must_stay_frozen = self.train.shard or self.session.base is not None
         if must_stay_frozen and any(weight.requires_grad for weight in self.late_parameters):
             setting = "train.shard" if self.train.shard else "train.save=trained"

@@ -86,6 +86,8 @@ class Frames(nn.Module):
         if not (self.encoder.frozen and self.motion_size):
             return None
         clips = clips if self.probe_stride else self.cached_clips(clips)
+        if clips.features is None and not self.probe_stride:  # the encoder has been changed, and reads full frames
+            return None
         return replace(clips, config=replace(clips.config, size=(self.motion_size, self.motion_size)))
 
     def _cacheable(self, video: Tensor) -> Tensor:

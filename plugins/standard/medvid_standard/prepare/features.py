@@ -11,6 +11,7 @@ from safetensors.torch import load, save
 from torch import Tensor, nn
 
 from medvid.media.fan import find_crop
+from medvid.own.changes import is_changed
 from medvid.prediction.adaptation import Adaptation
 from medvid.runs.weights import weights_hash
 from medvid.system.bfloat16 import uses_bfloat16
@@ -66,7 +67,7 @@ class CachedFeatures:
         self.settings = hash_of(
             {
                 "version": VERSION,
-                "weights": _remembered_hash(encoder),
+                "weights": "" if is_changed(encoder) else _remembered_hash(encoder),
                 "clip": (clips.config.size, clips.config.padding, clips.config.fan_crop),
                 **({"black_out": True} if clips.config.black_out else {}),  # older entries stay valid
                 **({"precision": "bf16"} if clips.feature_precision == "bf16" else {}),  # as in training
@@ -77,8 +78,11 @@ class CachedFeatures:
         )
 
     def plan(self, pixels: bool = False) -> ClipPlan:
-        """Return the plan whose clips hold these features; with ``pixels``, also frames, masks and points."""
-        return replace(self.clips, features=self, pixels=pixels)
+        """Return the plan whose clips hold these features; with ``pixels``, also frames, masks and points.
+
+        An encoder that a derived model has changed is not cached: it may learn, and its weights do not identify it.
+        """
+        return self.clips if is_changed(self.encoder) else replace(self.clips, features=self, pixels=pixels)
 
     def __str__(self) -> str:
         return f"the encoder's features are computed when first needed, then read from {self.cache.root}"

@@ -2,14 +2,15 @@
 
 import dataclasses
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
+from medvid.own.conventions import unwrap_partial
 from medvid_core.errors import ConfigError, few
-from medvid_core.specs import ModelSpec, resolve_change
+from medvid_core.specs import ModelSpec
 
 _MARK = "medvid_is_changed"
 """The attribute by which a layer of a derived model says whether the change has added or altered it."""
@@ -42,8 +43,8 @@ def is_changed(part: nn.Module) -> bool:
     return any(getattr(layer, _MARK, False) for layer in part.modules())
 
 
-def apply_change(network: nn.Module, spec: ModelSpec) -> nn.Module:
-    """Return the network as a derived model has it. Later random numbers are those that the base model would get.
+def apply_change(network: nn.Module, change: Callable[[nn.Module], object], model: str) -> nn.Module:
+    """Return the network as the derived ``model`` has it. Later random numbers are those that the base model would get.
 
     Raises:
         ConfigError: the change fails, returns something else than a network, or adds layers without a size.
@@ -53,9 +54,10 @@ def apply_change(network: nn.Module, spec: ModelSpec) -> nn.Module:
     for layer in network.modules():
         setattr(layer, _MARK, False)  # a copy of the layer will carry this too
     before = {layer: _take_snapshot(layer) for layer in network.modules()}
-    changed = _call_change(network, spec)
+    whose = f"The change of {model}, {getattr(unwrap_partial(change), '__name__', type(change).__name__)},"
+    changed = _call_change(network, change, whose)
     if lazy := [name for name, weight in changed.named_parameters() if nn.parameter.is_lazy(weight)]:
-        raise ConfigError(f"The change of {spec.name} adds the lazy {few(lazy)}. State sizes, as in nn.Linear(64, 2).")
+        raise ConfigError(f"{whose} adds the lazy {few(lazy)}. State their sizes, as in nn.Linear(64, 2).")
     for layer in changed.modules():
         if layer not in before and hasattr(layer, _MARK):  # the copy of a frozen layer is a new layer, and learns
             for weight in layer.parameters(recurse=False):
@@ -71,9 +73,16 @@ def apply_change(network: nn.Module, spec: ModelSpec) -> nn.Module:
     return changed
 
 
-def _call_change(network: nn.Module, spec: ModelSpec) -> nn.Module:
-    change = resolve_change(spec)
-    whose = f"The change of {spec.name}, {getattr(change, '__name__', type(change).__name__)},"
+def refuse_idle_change(network: nn.Module, spec: ModelSpec) -> None:
+    """Raise a `ConfigError` if a derived model has just the network of its base model."""
+    if spec.base and not is_changed(network):
+        raise ConfigError(
+            f"The change of {spec.name} changes nothing in this {type(network).__name__}, whose layers depend on the "
+            "plan, the preset and train.method. Assign new layers to their parents, as in parent.layer = MyLayer()."
+        )
+
+
+def _call_change(network: nn.Module, change: Callable[[nn.Module], object], whose: str) -> nn.Module:
     try:
         with torch.random.fork_rng(devices=()):
             returned = change(network)
