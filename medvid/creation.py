@@ -8,6 +8,7 @@ from typing import Any
 from torch import nn
 
 from medvid.api import Place, as_path
+from medvid.own.changes import refuse_idle_change
 from medvid.own.models import bring_model
 from medvid.settings.wording import in_python
 from medvid.training.pretrained import build_from_weights
@@ -56,7 +57,9 @@ def create_model(
             weights = checkpoint
             preset = preset or "full"
         if (path := as_path("weights", weights)) in (None, Path(RANDOM)) and not source:
-            return build.create_model(model, outputs=outputs, preset=preset or "full", **config)
+            network = build.create_model(model, outputs=outputs, preset=preset or "full", **config)
+            refuse_idle_change(network, build.model_spec(model))
+            return network
         words = [f"preset={preset}"] if preset else []
         request = TrainingRequest(model=model, settings=words, weights=path, source=source, yes=accept_terms)
         try:
@@ -64,7 +67,9 @@ def create_model(
             listed = request.describe_weights(found).listed
             info = build.planned(model, outputs, preset, config, listed)  # a wrong setting costs no download
             start = request.fetch_found(found)
-            return build_from_weights(info, start.weights, start.source)[0]
+            network, _ = build_from_weights(info, start.weights, start.source)
+            refuse_idle_change(network, info.spec)
+            return network
         except MedvidError as error:
             error.args = (in_python(str(error)),)
             raise

@@ -27,7 +27,7 @@ def derive(model: str | ModelSpec, *, name: str, change: Callable[[Any], Any] | 
     """
     if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][\w-]*", name):
         raise ConfigError(f"{name!r} cannot name a model. Use letters, digits and '-', such as 'my-model'.")
-    if hasattr(change, "state_dict") or not (callable(change) or (isinstance(change, str) and ":" in change)):
+    if hasattr(type(change), "state_dict") or not (callable(change) or (isinstance(change, str) and ":" in change)):
         raise ConfigError(f"change has the type {type(change).__name__}. Give a function that takes the network.")
     if isinstance(model, ModelSpec):
         plugins.refuse_derived_base(model)

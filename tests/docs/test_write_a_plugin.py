@@ -13,7 +13,7 @@ import pytest
 from medvid.cli.plugins import write_plugin
 from medvid.testing.installed import install
 from medvid.testing.parity import load_module
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, MedvidError
 
 guide = load_module(Path(__file__).with_name("plugin_guide.py"))
 NAME = "aorta-flow"
@@ -138,3 +138,39 @@ def test_names_that_cannot_be(name, why, home):
     with pytest.raises(ConfigError) as error:
         write_plugin(name, home.parent)
     assert str(error.value) == why.format(home=home)
+
+
+@pytest.fixture(scope="module")
+def derived(tmp_path_factory) -> Path:
+    """A folder on the search path with a plugin that is derived from Vivim, and is loaded before it."""
+    return install_project(
+        write_plugin("a-unet", tmp_path_factory.mktemp("new"), "vivim"), tmp_path_factory.mktemp("site")
+    )
+
+
+@pytest.mark.slow
+def test_a_derived_plugin_trains_and_is_listed_without_torch(derived, forked, tmp_path):
+    listing = "from medvid_core import ModelSpec, plugins; print(plugins.registry().get(ModelSpec, 'a-unet').base)"
+    listing += "; import sys; assert 'torch' not in sys.modules"
+    assert python(derived, "-c", listing, cwd=tmp_path) == "medvid-vivim/vivim\n"
+    environment = {"PYTHONPATH": os.pathsep.join([str(derived), os.environ.get("PYTHONPATH", "")])}
+    forked.run(
+        "-m", "medvid", "--model", "a-unet", "preset=tiny", *SHORT, "--out", "run", cwd=tmp_path, env=environment
+    )
+    assert "a changed vivim, not the published network" in (tmp_path / "run/report.html").read_text("utf-8")
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_a_derived_plugin_conforms_and_runs_under_accelerate(derived, tmp_path):
+    python(derived, "-m", "pytest", "-q", "--medvid-plugin", "medvid-a-unet", cwd=tmp_path)
+    launch = ("-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes=2", "-m", "medvid")
+    python(derived, *launch, "--model", "a-unet", "preset=tiny", *SHORT, "--out", "run", cwd=tmp_path)
+    assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["hardware"]["processes"] == 2
+
+
+@pytest.mark.parametrize(("name", "base", "error"), [("vivim", "unet", "An installed model"), ("a", "vivm", "vivim")])
+def test_a_derived_plugin_needs_a_free_name_and_an_installed_base(name, base, error, tmp_path):
+    with pytest.raises(MedvidError, match=error):
+        write_plugin(name, tmp_path, base)
+    assert not list(tmp_path.iterdir())

@@ -1,0 +1,302 @@
+"""A derived model is a full model: it inherits all but the change, and claims nothing that the change has broken."""
+
+import copy
+import functools
+import json
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+from torch import nn
+
+import medvid
+from medvid import CheckpointError, ConfigError, OutputSpec, PluginError, Predictor
+from medvid.own import specs
+from medvid.prediction.abilities import find_abilities
+from medvid.settings.training import OptimizerConfig
+from medvid.training.optimizer import build_optimizer, freeze
+from medvid_core.config.settings import ClipConfig
+from medvid_core.data.loader import ClipPlan
+from medvid_core.io.files import sha256
+from medvid_core.models.build import Base, model_spec
+from medvid_standard.tools import Streamer
+
+MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "a"))
+PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b"))
+QUICK = {"preset": "tiny", "train.max_steps": 2, "train.workers": 0, "evaluate.overlays": 0, "dataset.cases": 6}
+MIXER = "encoder.stages.0.0.0.mamba"
+
+
+class Mixer(nn.Linear):
+    def forward(self, tokens, frames):
+        return super().forward(tokens)
+
+
+class Around(nn.Module):
+    def __init__(self, inner):
+        super().__init__()
+        self.inner = inner
+        self.gain = nn.Parameter(torch.ones(()))
+
+    def forward(self, batch):
+        return {name: self.gain * value for name, value in self.inner(batch).items()}
+
+
+def replace_mixers(network):
+    for layer in [module for module in network.modules() if hasattr(module, "mamba")]:
+        width = layer.norm1.normalized_shape[0]
+        layer.mamba = Mixer(width, width)
+
+
+def derive(change=replace_mixers, base="vivim"):
+    return medvid.derive(base, name="Ours", change=change)
+
+
+def create(model, output=MASK, **config):
+    torch.manual_seed(0)
+    return medvid.create_model(model, outputs=[output], preset="tiny", **config)
+
+
+def list_factors(network, lr_scale):
+    groups = build_optimizer(OptimizerConfig(lr_scale=lr_scale), network, is_selection=True).param_groups
+    factors = {weight: group["lr_scale"] for group in groups for weight in group["params"]}
+    return {name: factors.get(weight) for name, weight in network.named_parameters()}
+
+
+def test_it_inherits_all_but_the_claims_of_the_paper():
+    ours = derive()
+    theirs = model_spec("vivim")
+    assert (ours.name, ours.base, ours.methods) == ("Ours", "medvid-vivim/vivim", theirs.methods)
+    assert (ours.card.weights, ours.card.paper, ours.card.reproduced) == (theirs.card.weights, "", "")
+    assert create(ours).medvid.variant.startswith("a changed vivim, not the published network")
+
+
+def test_other_layers_and_later_random_numbers_are_those_of_the_base_model():
+    theirs, next_of_theirs = create("vivim").state_dict(), torch.rand(1)
+    ours, next_of_ours = create(derive()).state_dict(), torch.rand(1)
+    kept = [name for name in theirs if ".mamba." not in name]
+    assert all(torch.equal(ours[name], theirs[name]) for name in kept)
+    assert next_of_ours == next_of_theirs
+
+
+def test_new_layers_learn_at_the_full_rate_among_frozen_ones():
+    network = create(derive())
+    freeze(network, network.medvid.spec, "decoder")
+    factors = list_factors(network, {"encoder": 0.1, f"{MIXER}.in_proj": 0.2, f"{MIXER}.bias": 0.3, "out": 0.4})
+    assert (factors[f"{MIXER}.weight"], factors[f"{MIXER}.bias"], factors["out.weight"]) == (1.0, 0.3, 0.4)
+    assert factors[MIXER.replace("mamba", "norm1.weight")] is None
+
+
+def test_a_wrapped_network_keeps_its_frozen_parts_and_factors():
+    network = create(derive(Around))
+    freeze(network, network.medvid.spec, "decoder")
+    factors = list_factors(network, {"out": 0.4})
+    assert (factors["gain"], factors["inner.out.weight"], factors[f"inner.{MIXER}.in_proj.weight"]) == (1.0, 0.4, None)
+    assert network(torch.zeros(1, 2, 3, 32, 32))["mask"].shape == (1, 2, 2, 32, 32)
+
+
+def test_the_copy_of_a_frozen_layer_learns_and_a_layer_frozen_on_purpose_does_not():
+    def change(network):
+        convolution = next(each for each in network.frames.encoder.modules() if isinstance(each, nn.Conv2d))
+        network.again = copy.deepcopy(convolution)
+        network.fixed = nn.Linear(1, 1).requires_grad_(False)
+
+    network = create(derive(change, "cnn-mamba"), PHASE, frozen=True)
+    assert (network.again.weight.requires_grad, network.fixed.weight.requires_grad) == (True, False)
+
+
+def add_activation(network):
+    network.frames.encoder.net = nn.Sequential(network.frames.encoder.net, nn.Tanh())
+
+
+def widen_heads(network):
+    network.heads.register_forward_hook(lambda *_: None)
+
+
+@pytest.mark.parametrize(("change", "is_cached"), [(add_activation, False), (widen_heads, True)])
+def test_features_are_cached_only_if_the_encoder_is_unchanged(change, is_cached, tmp_path):
+    network = create(derive(change, "cnn-mamba"), PHASE, frozen=True)
+    plan = ClipPlan(spec=network.medvid.clip, config=ClipConfig(), cache=str(tmp_path))
+    assert (plan.adapt_to(network).features is not None) == is_cached
+
+
+def look_ahead(network):
+    """It begins without any effect, and only ``forward`` runs it."""
+    network.sequence.gain = nn.Parameter(torch.zeros(1))
+    network.sequence.register_forward_hook(lambda layer, _, tokens: tokens + layer.gain * tokens.flip(1))
+
+
+def drop_steps(network):
+    network.sequence.layers[0].mixer = nn.Identity()
+
+
+@pytest.mark.parametrize("config", [{}, {"decoder": True}])
+@pytest.mark.parametrize(("change", "streams"), [(add_activation, True), (look_ahead, False), (drop_steps, False)])
+def test_it_streams_only_if_its_steps_give_the_answers_of_a_clip(change, streams, config):
+    abilities = find_abilities(create(derive(change, "cnn-mamba"), PHASE, **config))
+    assert (abilities.has_state, abilities.revises_answers) == (streams, streams and bool(config))
+
+
+def test_a_stream_is_refused_with_the_reason():
+    with pytest.raises(ConfigError, match="'Ours' cannot stream: frame by frame, its changed network"):
+        Streamer(create(derive(look_ahead, "cnn-mamba"), PHASE), torch.device("cpu"))
+
+
+@pytest.mark.parametrize("edit", [replace_mixers, lambda network: setattr(network.decoder, "more", nn.Tanh())])
+def test_a_network_that_was_edited_by_hand_is_not_saved(edit, tmp_path):
+    edit(network := create("vivim"))
+    with pytest.raises(CheckpointError, match=r"edited after it was built.*medvid\.derive"):
+        medvid.save_model(network, tmp_path / "model.safetensors")
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_file_needs_the_model_that_it_holds(tmp_path, monkeypatch):
+    network = create(derive(Around))
+    medvid.save_model(network, file := tmp_path / "model.safetensors")
+    torch.testing.assert_close(medvid.load_model(file, derive(Around)).state_dict(), network.state_dict())
+    for _ in ("in this process", "in a new one"):
+        with pytest.raises(PluginError, match=r"'Ours' was made by medvid\.derive.*as model=ours"):
+            medvid.load_model(file)
+        monkeypatch.setattr(specs, "_specs", {})
+    with pytest.raises(ConfigError, match="holds Ours, not other"):
+        medvid.load_model(file, medvid.derive("vivim", name="other", change=Around))
+
+
+def test_a_file_may_leave_the_frozen_weights_to_a_published_one(tmp_path):
+    published = {name: torch.rand_like(each.float()).to(each) for name, each in create("vivim").state_dict().items()}
+    save_file({name: each.contiguous() for name, each in published.items()}, weights := tmp_path / "w.safetensors")
+    ours = derive(Around)
+    with specs.bring("model", "Ours", ours):
+        medvid.import_weights(network := create(ours), weights)
+    assert torch.equal(network.inner.out.weight, published["out.weight"])
+    base = Base(weights.name, sha256(weights), "upstream", ("inner.out.weight",))
+    medvid.save_model(network, file := tmp_path / "model.safetensors", base=base)
+    torch.testing.assert_close(medvid.load_model(file, ours).state_dict(), network.state_dict())
+
+
+@pytest.mark.parametrize(
+    ("change", "error"),
+    [
+        (lambda network: network.absent, r"change of Ours, <lambda>, fails at line \d+ of .*test_derive.py: Attrib"),
+        (lambda: None, "change of Ours, <lambda>, fails: TypeError"),
+        (lambda network: [network], "returned a list"),
+        (lambda network: setattr(network, "more", nn.LazyLinear(2)), "adds the lazy more.weight"),
+        (lambda network: None, "change of Ours changes nothing in this Vivim"),
+        (nn.Tanh(), "change has the type Tanh"),
+    ],
+)
+def test_a_faulty_change_is_named(change, error):
+    with pytest.raises(ConfigError, match=error):
+        create(derive(change))
+
+
+def test_names_and_bases_that_cannot_be_used_are_refused():
+    with pytest.raises(ConfigError, match=r"Ours is derived itself\. Derive from medvid-vivim/vivim"):
+        derive(base=derive())
+    with pytest.raises(ConfigError, match="Another model is called 'vivim'"):
+        create(medvid.derive("vivim", name="vivim", change=Around))
+    with specs.bring("model", "Ours", derive()), pytest.raises(ConfigError, match="Another model is called 'Ours'"):
+        create(derive(Around))
+    with pytest.raises(ConfigError, match="cannot name a model"):
+        medvid.derive("vivim", name="a/b", change=Around)
+
+
+@pytest.mark.slow
+def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_path):
+    ours, still = derive(), QUICK | {"train.max_steps": 0}
+    theirs = medvid.train("vivim", None, QUICK, out=tmp_path / "theirs")
+    first = medvid.train(ours, None, QUICK | {"train.trainable": "decoder"}, weights=theirs, out=tmp_path / "first")
+    network, kept = medvid.load_model(first, ours), MIXER.replace("mamba", "norm1.weight")
+    assert torch.equal(network.get_parameter(kept), medvid.load_model(theirs).get_parameter(kept))
+    assert (first.record["model"]["name"], first.record["model"]["variant"][:15]) == ("python/Ours", "a changed vivim")
+    second = medvid.train(ours, None, still, weights=first, out=tmp_path / "second")
+    torch.testing.assert_close(medvid.load_model(second, ours).state_dict(), network.state_dict())
+    assert medvid.evaluate(first, model=ours).record["results"] == first.record["results"]
+    assert Predictor.load(first, model=ours)(np.zeros((4, 32, 32), np.uint8)).masks.shape == (4, 32, 32)
+
+    edited = derive(lambda network: replace_mixers(network))
+    with pytest.raises(ConfigError, match="The change of Ours has been edited since"):
+        medvid.train(edited, resume=first)
+    with pytest.warns(UserWarning, match="The change of Ours has been edited since"):
+        medvid.load_model(first, edited)
+    with pytest.raises(PluginError, match="as model=ours"):
+        medvid.train(resume=first)
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+def test_a_cross_validation_does_not_go_on_with_edited_code(tmp_path):
+    cross_validate = functools.partial(medvid.cross_validate, settings=QUICK, folds=2, out=tmp_path / "cv")
+    assert cross_validate(derive()).summary == cross_validate(derive()).summary
+    with pytest.raises(ConfigError, match="with other code for Ours"):
+        cross_validate(derive(Around))
+
+
+class Staged(nn.Module):
+    """Its encoder is frozen in every step."""
+
+    def __init__(self, inner):
+        super().__init__()
+        self.inner = inner
+        self.gain = nn.Parameter(torch.ones(()))
+
+    forward = Around.forward
+
+    def before_step(self, step, steps):
+        self.inner.encoder.requires_grad_(False)
+
+
+@pytest.mark.slow
+def test_new_layers_learn_in_a_stage_that_freezes_their_surroundings(tmp_path):
+    def change(network):
+        replace_mixers(network)
+        nn.init.zeros_(network.get_parameter(f"{MIXER}.bias"))
+        return Staged(network)
+
+    ours = derive(change)
+    trained = medvid.load_model(medvid.train(ours, None, QUICK, out=tmp_path / "run"), ours).inner
+    assert trained.get_parameter(f"{MIXER}.bias").any()
+    assert not trained.get_parameter(MIXER.replace("mamba", "norm1.bias")).any()
+
+
+SCRIPT = """
+import os, sys
+import torch
+import medvid
+from medvid_core.training.trainer import Trainer
+
+def change(network):
+    for name, layer in list(network.named_modules()):
+        if isinstance(layer, torch.nn.ReLU | torch.nn.GELU):
+            network.set_submodule(name, torch.nn.PReLU())
+    network.unused = torch.nn.Linear(1, 1)
+
+def save(trainer, write=Trainer.save):
+    write(trainer)
+    trainer.accelerator.wait_for_everyone()
+    if trainer.state.step == 2:
+        os._exit(9)
+
+ours = medvid.derive(sys.argv[1], name="ours", change=change)
+if not os.path.exists("run"):
+    Trainer.save = save
+    medvid.train(ours, None, sys.argv[2:], out="run")
+run = medvid.train(ours, resume="run")
+slopes = [each.weight.item() for each in medvid.load_model(run, ours).modules() if isinstance(each, torch.nn.PReLU)]
+assert any(slope != 0.25 for slope in slopes), slopes
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("system", ["vivim", "medivista-sam", "two-stream", "cnn-mamba"])
+def test_each_system_trains_in_two_processes_resumes_and_loads(system, forked, tmp_path):
+    (tmp_path / "script.py").write_text(SCRIPT, encoding="utf-8")
+    settings = QUICK | {"train.max_steps": 3, "train.save_every_s": 0, "train.batch_size": 2, "dataset.cases": 8}
+    words = ("script.py", system, *(f"{key}={value}" for key, value in settings.items()))
+    forked.run_two(*words, cwd=tmp_path, check=False)
+    assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["status"] == "running"
+    forked.run_two(*words, cwd=tmp_path)
+    record = medvid.StoredRun(tmp_path / "run").record
+    assert (record["status"], record["hardware"]["processes"]) == ("done", 2)
+    assert any("does not reach the new unused.bias" in str(note) for note in record["notes"].values())
