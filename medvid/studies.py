@@ -123,6 +123,9 @@ def compare(
     ``seeds``, on one split or on the same ``folds``. A named row may be ``(model, {its own settings})``. Or all are
     finished runs or cross-validations, of which a named row may list one for each seed. The others are compared with
     the first. The other arguments are those of `train`.
+
+    ``out`` gets the tables, and figures as PDF and PNG: ``comparison-differences``, and ``comparison-cases`` for masks
+    or ``comparison-predictions-OUTPUT`` for other outputs.
     """
     with ExitStack() as stack:
         words = stack.enter_context(bring_components(loss, metrics, with_checksum=True))

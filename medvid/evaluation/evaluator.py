@@ -168,7 +168,7 @@ def score_validation(loaded: Loaded, data: str | None, settings: Sequence[str]) 
         raise DataError(f"These are not the validation cases of {loaded.home}. Use the data that it was trained with.")
     if plan.composed.config.evaluate.map or plan.outputs != plan.info.outputs:
         raise ConfigError("Validation needs the model's own classes. Use its data as they were, without evaluate.map.")
-    scorer, videos, prepared = _prepare(plan, predictor)
+    scorer, videos, prepared = prepare_scoring(plan, predictor)
     with progress:
         rows = score_cases(
             loaded.model, plan.studies(videos), scorer, accelerator, lambda c: progress.track(c, "validation")
@@ -189,7 +189,7 @@ def _measure(plan: EvaluationPlan, predictor: Predictor) -> tuple[EvaluationPlan
     """Return `measure_stated`, if the model measures anything and the data state numbers."""
     if not (_can_measure(plan) and any(map(list_stated, plan.cases))):
         return None
-    scorer, videos, prepared = _prepare(plan, predictor)
+    scorer, videos, prepared = prepare_scoring(plan, predictor)
     plan = dataclasses.replace(plan, notes=[*plan.notes, *_note_unprepared(prepared)])
     return measure_stated(plan, predictor, videos, scorer.windows)
 
@@ -226,7 +226,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
     loaded = predictor.stored
     scan = predictor.scan
     progress = predictor.progress
-    scorer, videos, prepared = _prepare(plan, predictor)
+    scorer, videos, prepared = prepare_scoring(plan, predictor)
     cases = plan.studies(videos)
     alarms = plan.info.alarms or StoredRun(loaded.home).training_record.get("alarm_thresholds") or {}
     notes = [*plan.notes, *_note_unprepared(prepared), *describe_alarms(plan.info)]
@@ -359,7 +359,7 @@ def _notes_on(cases: Sequence[Case], rows: Sequence[CaseRow], outputs: Sequence[
         yield f"no scored case holds {few(unseen)}: the result says nothing about it"
 
 
-def _prepare(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer, Sequence[Case], PreparedCases]:
+def prepare_scoring(plan: EvaluationPlan, predictor: Predictor) -> tuple[Scorer, Sequence[Case], PreparedCases]:
     """Return the scorer, the cases that can be scored, and what was prepared."""
     config = plan.composed.config
     info = plan.info

@@ -6,7 +6,7 @@ from typing import Any
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import Results, Row
 from medvid.formatting import joined, metric_name
-from medvid.reports.render.plots import INK, Axes, plot
+from medvid.reports.render.plots import INK, Axes, plot, wrap
 from medvid.reports.render.tables import Table, as_plain_text
 from medvid.reports.result_tables import name_with_arrow
 from medvid.system.progress import Progress
@@ -71,6 +71,9 @@ def plot_intervals(results: Results[Row], rows: Sequence[Row], colours: Sequence
 
 
 def _plot_metric(results: Results[Row], name: str, rows: Sequence[Row], colours: Sequence[str]) -> str:
+    labels = [wrap(row.label, 2) for row in rows]
+    row_height = max(0.35, *(0.19 * len(label.splitlines()) for label in labels))
+
     def draw(axes: Axes) -> None:
         for place, (row, colour) in enumerate(zip(rows, colours, strict=True)):
             value = row[name]
@@ -81,10 +84,10 @@ def _plot_metric(results: Results[Row], name: str, rows: Sequence[Row], colours:
         constant = results.baselines.get("constant")
         if constant and constant[name].is_defined:
             axes.axvline(constant[name].value, color=INK, linewidth=1, linestyle=":")
-        axes.set_yticks(range(len(rows)), [row.label for row in rows])
+        axes.set_yticks(range(len(rows)), labels)
         axes.set_ylim(len(rows) - 0.5, -0.5)
         axes.grid(axis="y", visible=False)
         axes.locator_params(axis="x", nbins=5)
         axes.set_title(name_with_arrow(results, name))
 
-    return plot(draw, f"{metric_name(name)} of every row with 95 % interval", height=1.1 + 0.35 * len(rows))
+    return plot(draw, f"{metric_name(name)} of every row with 95 % interval", height=1.1 + row_height * len(rows))

@@ -56,6 +56,7 @@ class Entry(Row):
         name: of the row. Its `label` adds whether it has no result.
         runs: with the cases on which they are compared; in a cross-validation, those of all folds.
         trained: the first run, or its first fold, as it was trained, with its own test.
+        directory: of the first run or cross-validation, as it was trained.
         defeat: why it has no result; None if it has one.
         cost: of the first run; None if it was not measured.
     """
@@ -63,6 +64,7 @@ class Entry(Row):
     name: str
     runs: Sequence[FinishedRun]
     trained: FinishedRun
+    directory: Path
     defeat: Defeat | None
     cost: Cost | None = None
 
@@ -135,6 +137,7 @@ def compare(
             name=name,
             runs=group,
             trained=trained[name][0].trainings[0],
+            directory=trained[name][0].directory,
             defeat=defeats[name],
         )
         for name, group in groups.items()

@@ -10,6 +10,7 @@ from medvid.experiments.compare.compare import Comparison, compare
 from medvid.experiments.compare.cost import CostSettings, measure_cost
 from medvid.experiments.compare.cross_validating import check_same_design, cross_validate_rows
 from medvid.experiments.compare.elsewhere import FOLDER, OtherData, read_evaluations
+from medvid.experiments.compare.figures import write_figures
 from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import say_result, write_comparison
 from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders
@@ -91,11 +92,12 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
         if accelerator.is_main_process:
             if evaluations:
                 elsewhere = compare(read_evaluations(groups, evaluations), options.resamples, progress.say, groups)
-                write_comparison(elsewhere, folder / FOLDER)
+                figures = write_figures(elsewhere, folder / FOLDER, accelerator.device, progress.say, other)
+                write_comparison(elsewhere, folder / FOLDER, figures)
             found = compare(groups, options.resamples, progress.say)
             if options.measures_cost:
                 found = _add_costs(found, accelerator.device, options, progress)
-            write_comparison(found, folder)
+            write_comparison(found, folder, write_figures(found, folder, accelerator.device, progress.say))
             say_result(progress, found, folder)
             if evaluations:
                 say_result(progress, elsewhere, folder / FOLDER)

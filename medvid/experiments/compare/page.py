@@ -6,6 +6,7 @@ from pathlib import Path
 
 from medvid.experiments.compare.compare import Comparison
 from medvid.experiments.compare.differing import summarise_settings
+from medvid.experiments.compare.figures import PaperFigure
 from medvid.experiments.compare.tables import as_data, list_csv_lines, list_tables, tabulate_headline
 from medvid.experiments.showing import plot_intervals, say_cautions, say_table
 from medvid.formatting import counted, metric_name
@@ -21,7 +22,7 @@ from medvid_core.io.json import write_json
 from medvid_core.io.tables import write_rows
 
 
-def write_comparison(found: Comparison, out: Path) -> None:
+def write_comparison(found: Comparison, out: Path, figures: Sequence[PaperFigure] = ()) -> None:
     """Write ``comparison.json``, ``.csv``, ``.md``, ``.tex`` and ``.html`` to a folder, replacing older ones."""
     title = f"{counted(len(found.rows), 'model')} on {found.first_run.data_name}"
     notes = list(map(str, found.notes))
@@ -35,6 +36,7 @@ def write_comparison(found: Comparison, out: Path) -> None:
         variants=dict.fromkeys(entry.trained.variant for entry in found.rows if entry.trained.variant),
         notes=notes,
         tables=tables,
+        figures=figures,
         intervals=plot_intervals(found, found.rows, colours),
         against_time=_plot_against_time(found, colours),
     )

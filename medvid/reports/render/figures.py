@@ -12,7 +12,7 @@ from markupsafe import Markup
 from medvid.formatting import counted, number, shortened
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.pages import render
-from medvid.reports.render.plots import ACCENT, INK, Axes, draw_points, in_legend, plot
+from medvid.reports.render.plots import ACCENT, INK, Axes, draw_points, in_legend, plot, wrap
 from medvid.reports.render.tables import Table
 from medvid.statistics.agreement import bias_and_half_width, slope
 from medvid.statistics.curves import auroc
@@ -22,6 +22,7 @@ MOST_POINTS = 2000
 """Maximum number of points in a scatter plot and of corners in a curve: keeps the page small."""
 MOST_CURVES = 10
 _NAMED_CELLS = 12
+_LONGEST_NAME = 48
 _STYLES = ("-", "--", "-.", ":")
 _TINT = 0.5  # opacity of a full cell: dark and light text both stay readable on it
 _NORMAL, _ABNORMAL = (to_hex(colour) for colour in palette(3)[1:])
@@ -88,24 +89,27 @@ def few(count: int, most: int = MOST_POINTS) -> Integers:
 
 def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
     """Return the ROC curves that are defined, with their areas; empty if none is."""
-    drawn = [curve for curve in curves if not math.isnan(curve.area)][:MOST_CURVES]
+    defined = [curve for curve in curves if not math.isnan(curve.area)]
+    drawn = defined[:MOST_CURVES]
     if not drawn:
         return ""
+    if len(defined) > len(drawn):
+        title += f", {len(drawn)} of {len(defined)} curves"
+    labels = [f"{wrap(shortened(curve.name, _LONGEST_NAME), 2.7)} (AUROC {number(curve.area)})" for curve in drawn]
 
     def draw(axes: Axes) -> None:
         axes.plot([0, 1], [0, 1], color=INK, linewidth=0.8, linestyle=(0, (1, 3)), label="chance")
         for i, curve in enumerate(drawn):
             x, y = roc_points(curve.scores, curve.positive)
             kept = few(len(x))
-            label = f"{shortened(curve.name, 28)} (AUROC {number(curve.area)})"
-            axes.plot(x[kept], y[kept], color=curve.colour, linestyle=_STYLES[i % 4], label=in_legend(label))
+            axes.plot(x[kept], y[kept], color=curve.colour, linestyle=_STYLES[i % 4], label=in_legend(labels[i]))
         axes.set(xlim=(-0.02, 1.02), ylim=(-0.02, 1.02), title=title)
         axes.set_xlabel("1 − specificity")
         axes.set_ylabel("sensitivity")
         axes.set_box_aspect(1)
         axes.legend(loc="upper left", bbox_to_anchor=(-0.1, -0.17))
 
-    return plot(draw, alt, width=4.6, height=4.0 + 0.2 * len(drawn))
+    return plot(draw, alt, width=4.6, height=4.0 + 0.2 * sum(len(label.splitlines()) for label in labels))
 
 
 def plot_froc(
@@ -128,6 +132,9 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
     cells, unit = in_one_unit(counts)
     size = len(classes)
     named = size <= _NAMED_CELLS
+    names = [shortened(name, _LONGEST_NAME) for name in classes]
+    if named:  # the cells are high enough for several lines
+        names = [wrap(name, 1.6) for name in names]
 
     def draw(axes: Axes) -> None:
         from matplotlib.patches import Rectangle
@@ -141,9 +148,8 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
                     shown = "–" if math.isnan(shares[i, j]) else f"{share:.0%}"
                     axes.text(j, i, f"{cells[i][j]}\n{shown}", ha="center", va="center", fontsize=10.5)
             axes.add_patch(Rectangle((i - 0.5, i - 0.5), 1, 1, fill=False, edgecolor=INK, linewidth=1))
-        names = [shortened(name, 16) for name in classes]
         tilted = size > 3 or max(map(len, names)) > 10
-        axes.set_xticks(range(size), names, rotation=35 if tilted else 0, ha="right" if tilted else "center")
+        axes.set_xticks(range(size), names, rotation=45 if tilted else 0, ha="right" if tilted else "center")
         axes.set_yticks(range(size), names)
         axes.set(xlim=(-0.5, size - 0.5), ylim=(size - 0.5, -0.5), title=title, ylabel="true")
         axes.set_xlabel(f"predicted{unit if named else ''}")
@@ -153,7 +159,8 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
         axes.grid(visible=True, which="minor")
         axes.tick_params(which="both", length=0)
 
-    side = min(9.2, 1.9 + (0.72 if named else 0.28) * size)
+    longest = max(len(line) for name in names for line in name.splitlines() or [""])
+    side = min(9.2, 1.9 + (0.72 if named else 0.28) * size) + 0.08 * max(0, longest - 16)
     return plot(draw, alt, width=max(4.6, side + 0.6), height=max(3.0, side))
 
 

@@ -1,9 +1,13 @@
-"""Curves and distributions as inline SVG that takes its colours and fonts from the page."""
+"""Plots as inline SVG that takes its colours and fonts from the page, and figures as files for a paper."""
 
 import hashlib
 import io
 import re
-from collections.abc import Callable, Sequence
+import textwrap
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -11,15 +15,19 @@ import numpy as np
 from markupsafe import Markup, escape
 
 from medvid.formatting import printable
+from medvid_core.io.files import atomic_write
 
 Axes = Any
 
-# drawn in these colours, which are then replaced: one picture serves light and dark pages
-INK, FAINT, ACCENT = "#010203", "#040506", "#070809"
+# The colours on paper. Pages replace them, so that one picture serves light and dark pages.
+INK = "#1f2328"
+FAINT = "#d0d7de"
+ACCENT = "#3b5bdb"
 _THEMED = {INK: "currentColor", FAINT: "var(--line)", ACCENT: "var(--accent)"}
 _STYLE = {
     "svg.fonttype": "none",  # text stays text: small, searchable, in the page's font
     "svg.hashsalt": "medvid",  # reproducible ids
+    "pdf.fonttype": 42,  # embedded TrueType: publishers refuse Type 3
     "text.parse_math": False,  # names are untrusted: a "$" is just a dollar sign
     "text.color": INK,
     "axes.labelcolor": INK,
@@ -45,6 +53,26 @@ _STYLE = {
 _ELEMENT = re.compile(r"<[^>]*>")
 
 
+@dataclass(frozen=True)
+class Panel:
+    """A plot that is still to be drawn. The attributes are arguments of `plot`."""
+
+    draw: Callable[[Axes], None]
+    width: float
+    height: float
+
+
+_collected: ContextVar[list[Panel] | None] = ContextVar("collected", default=None)
+
+
+@contextmanager
+def collect_panels() -> Iterator[list[Panel]]:
+    """Yield a list to which `plot` adds its plots instead of drawing them, for a figure of several plots."""
+    panels: list[Panel] = []
+    with _collected.set(panels):
+        yield panels
+
+
 def plot(draw: Callable[[Axes], None], alt: str, width: float = 4.6, height: float = 2.9) -> Markup:
     """Return a figure with one axes, drawn by ``draw``, as inline SVG.
 
@@ -54,15 +82,52 @@ def plot(draw: Callable[[Axes], None], alt: str, width: float = 4.6, height: flo
         width: inches.
         height: inches.
     """
-    import matplotlib
-    from matplotlib.figure import Figure  # not pyplot: no global state, no display
-
-    with matplotlib.rc_context(_STYLE):
-        figure = Figure(figsize=(width, height), layout="constrained")
+    if (panels := _collected.get()) is not None:
+        panels.append(Panel(draw, width, height))
+        return Markup()
+    with _open_figure(width, height) as figure:
         draw(figure.add_subplot())
         buffer = io.StringIO()
         figure.savefig(buffer, format="svg", transparent=True)
     return inline_svg(buffer.getvalue(), alt)
+
+
+@contextmanager
+def _open_figure(width: float, height: float) -> Iterator[Any]:
+    import matplotlib
+    from matplotlib.figure import Figure  # not pyplot: no global state, no display
+
+    with matplotlib.rc_context(_STYLE):
+        yield Figure(figsize=(width, height), layout="constrained")
+
+
+@contextmanager
+def open_paper_figure(pdf: Path, title: str, note: str, width: float, height: float) -> Iterator[Any]:
+    """Yield an empty Matplotlib figure, and then write it as PDF and PNG.
+
+    Args:
+        pdf: the file. The PNG lies beside it.
+        title: stands above the figure.
+        note: stands below the figure.
+        width: inches.
+        height: inches, without title and note.
+    """
+    title = wrap(title, width, 13)
+    note = wrap(note, width, 9)
+    with _open_figure(width, height + 0.22 * len(f"{title}\n{note}".splitlines())) as figure:
+        figure.suptitle(title, x=0.005, ha="left", size=12, weight="bold")
+        figure.supxlabel(note, x=0.005, ha="left", size=10)
+        yield figure
+        with atomic_write(pdf) as file:
+            figure.savefig(file, format="pdf", dpi=300, bbox_inches="tight", metadata={"CreationDate": None})
+        figure.set_layout_engine("none")  # the layout is slow, and is done
+        with atomic_write(pdf.with_suffix(".png")) as file:
+            figure.savefig(file, format="png", dpi=200, bbox_inches="tight")
+
+
+def wrap(text: str, inches: float, points: float = 10.5) -> str:
+    """Break a text into lines of about this width, in a font of this size."""
+    return textwrap.fill(printable(text), int(inches * 110 / points))
 
 
 def write_figure(figure: Any, path: Path) -> None:
@@ -102,12 +167,9 @@ def _for_page(element: str, prefix: str) -> str:
     return element
 
 
-_PLAIN = {"currentColor": "#1f2328", "var(--line)": "#d0d7de", "var(--accent)": "#3b5bdb"}
-
-
 def as_file(svg: str) -> str:
     """Return an inline picture as a standalone SVG file, dark on white."""
-    for themed, colour in _PLAIN.items():
+    for colour, themed in _THEMED.items():
         svg = svg.replace(themed, colour)
     style = 'xmlns="http://www.w3.org/2000/svg" style="background: #fff; font-family: sans-serif"'
     return f'<?xml version="1.0" encoding="utf-8"?>\n<svg {style}{svg[len("<svg") :]}\n'

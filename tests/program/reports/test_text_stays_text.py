@@ -60,7 +60,7 @@ def test_latex():
 
 
 def test_a_legend_shows_every_name():
-    names = ["_other", "$a$", 'id="x"', "#010203"]
+    names = ["_other", "$a$", 'id="x"', "#1f2328"]
 
     def draw(axes):
         for name in names:
