@@ -185,7 +185,7 @@ def find_spec(kind: str, name: str) -> Spec | None:
     if kind not in _ADAPTERS or not (is_own(name) or is_derived):
         return None
     if key not in _specs:
-        _specs[key] = _make_spec(*key, get_object(*key) if kind == "model" else None)
+        _specs[key] = _make_spec(*key, get_object(kind, name) if kind == "model" else None)
     return _specs[key]
 
 

@@ -299,4 +299,4 @@ def test_each_system_trains_in_two_processes_resumes_and_loads(system, forked, t
     forked.run_two(*words, cwd=tmp_path)
     record = medvid.StoredRun(tmp_path / "run").record
     assert (record["status"], record["hardware"]["processes"]) == ("done", 2)
-    assert any("does not reach the new unused.bias" in str(note) for note in record["notes"].values())
+    assert any("does not reach the new unused.bias" in note for note in record["notes"])
