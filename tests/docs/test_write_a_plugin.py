@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import tomllib
@@ -162,9 +163,13 @@ def test_a_derived_plugin_trains_and_is_listed_without_torch(derived, forked, tm
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
+@pytest.mark.skipif(sys.platform != "linux", reason="PyTorch starts several processes this way only on Linux")
 def test_a_derived_plugin_conforms_and_runs_under_accelerate(derived, tmp_path):
     python(derived, "-m", "pytest", "-q", "--medvid-plugin", "medvid-a-unet", cwd=tmp_path)
-    launch = ("-m", "accelerate.commands.launch", "--multi_gpu", "--num_processes=2", "-m", "medvid")
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = f"--main_process_port={free.getsockname()[1]}"
+    launch = ("-m", "accelerate.commands.launch", port, "--multi_gpu", "--num_processes=2", "-m", "medvid")
     python(derived, *launch, "--model", "a-unet", "preset=tiny", *SHORT, "--out", "run", cwd=tmp_path)
     assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["hardware"]["processes"] == 2
 

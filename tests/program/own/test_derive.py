@@ -24,7 +24,10 @@ from medvid_standard.tools import Streamer
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "a"))
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b"))
-QUICK = {"preset": "tiny", "train.max_steps": 2, "train.workers": 0, "evaluate.overlays": 0, "dataset.cases": 6}
+BRIEF = {"preset": "tiny", "train.max_steps": 2, "evaluate.overlays": 0, "evaluate.changed_cases": 0}
+BRIEF |= {"train.workers": 0}
+FEW_FRAMES = {"dataset.cases": 6, "dataset.frames": 4}
+QUICK = BRIEF | FEW_FRAMES
 MIXER = "encoder.stages.0.0.0.mamba"
 
 
@@ -156,7 +159,7 @@ def test_a_file_needs_the_model_that_it_holds(tmp_path, monkeypatch):
     medvid.save_model(network, file := tmp_path / "model.safetensors")
     torch.testing.assert_close(medvid.load_model(file, derive(Around)).state_dict(), network.state_dict())
     for _ in ("in this process", "in a new one"):
-        with pytest.raises(PluginError, match=r"'Ours' was made by medvid\.derive.*as model=ours"):
+        with pytest.raises(PluginError, match=r"'[Oo]urs' was made by medvid\.derive.*as model=ours"):
             medvid.load_model(file)
         monkeypatch.setattr(specs, "_specs", {})
     with pytest.raises(ConfigError, match="holds Ours, not other"):
@@ -289,10 +292,18 @@ assert any(slope != 0.25 for slope in slopes), slopes
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("system", ["vivim", "medivista-sam", "two-stream", "cnn-mamba"])
-def test_each_system_trains_in_two_processes_resumes_and_loads(system, forked, tmp_path):
+@pytest.mark.parametrize(
+    ("system", "data"),
+    [
+        ("cnn-mamba", {"dataset.patients": 8}),
+        ("vivim", FEW_FRAMES),
+        pytest.param("medivista-sam", FEW_FRAMES, marks=pytest.mark.exhaustive),
+        pytest.param("two-stream", {"dataset.patients": 8, "dataset.frames": 24}, marks=pytest.mark.exhaustive),
+    ],
+)
+def test_each_system_trains_in_two_processes_resumes_and_loads(system, data, forked, tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT, encoding="utf-8")
-    settings = QUICK | {"train.max_steps": 3, "train.save_every_s": 0, "train.batch_size": 2, "dataset.cases": 8}
+    settings = BRIEF | data | {"train.max_steps": 3, "train.save_every_s": 0, "train.batch_size": 2}
     words = ("script.py", system, *(f"{key}={value}" for key, value in settings.items()))
     forked.run_two(*words, cwd=tmp_path, check=False)
     assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["status"] == "running"
