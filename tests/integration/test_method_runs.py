@@ -167,6 +167,7 @@ def test_folds_and_the_final_model_state_the_epochs_and_the_clips_that_they_had(
         "in fold 0, an epoch has 4 clips instead of 12; in fold 1, an epoch has 6 clips instead of 18"
         in found["method"]["differences"]
     )
+    assert sum("the schedule has" in each for each in found["method"]["differences"]) == 1
     assert found["final"]["epochs"] == 1
     assert api.StoredRun(tmp_path / "final").record["method"]["epochs"] == [0.6]
     (tmp_path / "card").mkdir()

@@ -80,7 +80,8 @@ def _join_differences(of_folds: Sequence[Sequence[str]]) -> list[str]:
     for fold, differences in enumerate(of_folds):
         for difference in differences:
             is_common = all(difference in others for others in of_folds)
-            alike.setdefault(difference if is_common else re.sub(r"[\d.]+", "", difference), {})[fold] = difference
+            pattern = difference if is_common else re.sub(r"[\d.]+|s\b", "", difference)  # without numbers and plurals
+            alike.setdefault(pattern, {})[fold] = difference
     return [
         pattern if pattern in texts.values() and len(texts) == len(of_folds) else _name_folds(texts)
         for pattern, texts in alike.items()
