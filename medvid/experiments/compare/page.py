@@ -33,7 +33,7 @@ def write_comparison(found: Comparison, out: Path, figures: Sequence[PaperFigure
         found=found,
         title=title,
         cases=describe_cases(found),
-        variants=dict.fromkeys(entry.trained.variant for entry in found.rows if entry.trained.variant),
+        variants=dict.fromkeys(run.variant for entry in found.rows for run in entry.runs if run.variant),
         notes=notes,
         tables=tables,
         figures=figures,

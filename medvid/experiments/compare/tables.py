@@ -212,7 +212,9 @@ def _tabulate_training(found: Comparison) -> Table:
     differences = {label: each["differences"] for label, each in trainings.items() if each["method"]}
     sentences = say_once(differences, "Every row that has one")
     after = " ".join(["Differences from the method.", *sentences]) if sentences else ""
-    return Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, after=after)
+    has_several = any(len(entry.runs) > 1 or entry.runs[0].trainings[1:] for entry in found.rows)
+    lead = "These are the first runs. Other folds and seeds may differ in length." if has_several else ""
+    return Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, lead, after)
 
 
 def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
