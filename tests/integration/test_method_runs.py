@@ -177,7 +177,7 @@ def test_folds_and_the_final_model_state_the_epochs_and_the_clips_that_they_had(
 
 @pytest.mark.slow
 def test_a_derived_model_that_stops_early_says_both(tmp_path):
-    ours = api.derive("vivim", name="vivim-same", change=change_nothing)
+    ours = api.derive("vivim", name="vivim-plain", change=renew_normalisation)
     stalled = ("optimizer.lr=1e-12", "train.epochs=100", "train.patience=1", "clip.per_case=1", "train.batch_size=4")
     words = ["train.method=paper", "train.short_run=true", *SMALL["vivim"], *stalled, *UNCHECKED, "evaluate.overlays=0"]
     run = api.train(ours, "echo-phantom", words, weights="random", out=tmp_path / "run")
@@ -185,10 +185,10 @@ def test_a_derived_model_that_stops_early_says_both(tmp_path):
     epochs = max(line["epoch"] for line in run.log if line["kind"] == "train") + 1
     assert method["epochs"] == [epochs]
     assert epochs < 100
-    assert method["differences"][0] == "the network is changed: vivim-same instead of vivim"
+    assert method["differences"][0] == "the network is changed: vivim-plain instead of vivim"
     summary = f"paper for {epochs} epochs, with {len(method['differences'])} differences"
     assert summary in (run.path / "report.html").read_text("utf-8")
 
 
-def change_nothing(network):
-    """Leave the network as it is."""
+def renew_normalisation(network):
+    network.decoder.batch_norm = torch.nn.BatchNorm2d(8, momentum=0.0)
