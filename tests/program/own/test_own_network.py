@@ -157,7 +157,7 @@ def test_cross_validation_and_comparison_take_it_and_notice_edited_code(vtus, tm
         medvid.cross_validate(edited, data, settings, folds=2, out=tmp_path / "cv")
     comparison = medvid.compare([build, "unet"], data, settings, out=tmp_path / "both")
     assert "| build |" in str(comparison)
-    assert comparison.rows
+    assert all(float(row[name]) > 0 for row in comparison.rows[:2] for name in ("GFLOP per frame", "frames/s"))
 
 
 def test_networks_and_losses_that_differ_have_different_names():
