@@ -219,7 +219,7 @@ def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_pat
     assert Predictor.load(first, model=ours)(np.zeros((4, 32, 32), np.uint8)).masks.shape == (4, 32, 32)
 
     edited = derive(lambda network: replace_mixers(network))
-    with pytest.raises(ConfigError, match="The change of Ours has been edited since"):
+    with pytest.raises(ConfigError, match="Ours has been edited since"), pytest.warns(UserWarning, match="edited"):
         medvid.train(edited, resume=first)
     with pytest.warns(UserWarning, match="The change of Ours has been edited since"):
         medvid.load_model(first, edited)
@@ -271,7 +271,7 @@ from medvid_core.training.trainer import Trainer
 
 def change(network):
     for name, layer in list(network.named_modules()):
-        if isinstance(layer, torch.nn.ReLU | torch.nn.GELU):
+        if isinstance(layer, torch.nn.ReLU | torch.nn.GELU | torch.nn.Dropout):
             network.set_submodule(name, torch.nn.PReLU())
     network.unused = torch.nn.Linear(1, 1)
 
@@ -295,8 +295,8 @@ assert any(slope != 0.25 for slope in slopes), slopes
 @pytest.mark.parametrize(
     ("system", "data"),
     [
-        ("cnn-mamba", {"dataset.patients": 8}),
         ("vivim", FEW_FRAMES),
+        ("cnn-mamba", {"dataset.patients": 8}),
         pytest.param("medivista-sam", FEW_FRAMES, marks=pytest.mark.exhaustive),
         pytest.param("two-stream", {"dataset.patients": 8, "dataset.frames": 24}, marks=pytest.mark.exhaustive),
     ],
@@ -310,4 +310,4 @@ def test_each_system_trains_in_two_processes_resumes_and_loads(system, data, for
     forked.run_two(*words, cwd=tmp_path)
     record = medvid.StoredRun(tmp_path / "run").record
     assert (record["status"], record["hardware"]["processes"]) == ("done", 2)
-    assert any("does not reach the new unused.bias" in note for note in record["notes"])
+    assert any("the loss does not reach the new" in note for note in record["notes"])

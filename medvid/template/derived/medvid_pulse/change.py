@@ -8,3 +8,5 @@ def change(network: nn.Module) -> None:
     for name, layer in list(network.named_modules(remove_duplicate=False)):
         if isinstance(layer, nn.ReLU | nn.GELU | nn.SiLU):
             network.set_submodule(name, nn.Mish())
+        elif isinstance(layer, nn.Dropout):
+            network.set_submodule(name, nn.Dropout(0.05))
