@@ -186,6 +186,11 @@ def test_a_cross_validation_continues_and_its_folds_predict_together(checks, med
     assert_same_answers("cv", "cv")
     assert Path("cv/fold0/run.json").read_bytes() == finished
     assert len(load(Path("cv")).model) == 3
+    medvid("compare", "cv", "--no-cost", "--resamples", "100", "--out", "compared")
+    compared = json.loads(Path("compared/comparison.json").read_text("utf-8"))
+    headline = compared["main"][0]
+    pooled = json.loads(Path("cv/cv.json").read_text("utf-8"))["pooled"]
+    assert compared["entries"][0]["values"][headline]["value"] == pytest.approx(pooled[headline]["value"])
 
 
 def test_a_pushed_model_is_pulled(checks, medvid):

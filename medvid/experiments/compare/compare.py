@@ -204,9 +204,10 @@ def _list_doubts(found: Comparison, entry: Entry, metrics: Metrics, part: str) -
         yield "may be no better than a trivial baseline, which lies within the interval"
     elif any(math.isclose(value.value, baseline) for baseline in trivial):
         yield "no better than a trivial baseline, which has the same result"
-    for run in (each for of_seed in entry.runs for each in of_seed.trainings):
-        if remark := own_alarms(metrics, run.info.outputs, run.record.get("alarm_thresholds") or {}, part):
-            yield remark
+    for run in entry.runs:
+        for fold in run.trainings:
+            if remark := own_alarms(metrics, run.info.outputs, fold.record.get("alarm_thresholds") or {}, part):
+                yield remark
         yield from withheld_warnings(run.rows.values())
 
 

@@ -23,7 +23,8 @@ def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict
     for settings, (name, full_name, code) in zip(rows.values(), models, strict=True):
         if len({model for model in models if model[0] == name}) > 1:
             settings["model"] = f"{name} (code {code})" if code else full_name
-    keys = dict.fromkeys(key for settings in rows.values() for key in settings)
+    listed = dict.fromkeys(key for settings in rows.values() for key in settings)
+    keys = sorted(listed, key=lambda key: key.startswith("evaluate."))  # these matter least
     differing = [key for key in keys if len({settings[key] for settings in rows.values() if key in settings}) > 1]
     return {key: {name: settings.get(key, UNDEFINED) for name, settings in rows.items()} for key in differing}
 

@@ -123,11 +123,10 @@ def plan_contenders(
             asked = replace(own, model=model, settings=[*words, *own.settings])
             plans[kind] = words, Planner(asked, begun[place], folds, relatives).settle(searches=True)
         words, settled = plans[kind]
-        settings = [*words, *rows[place].settings]
         if begun[place]:  # earlier releases have made a plan for each row
-            settled = Planner(replace(requests[place], settings=settings), begun[place], folds).settle(searches=True)
+            settled = Planner(replace(own, settings=[*words, *own.settings]), begun[place], folds).settle(searches=True)
         clips.setdefault(family, _spell_inherited(settled.plan))
-        rows[place] = replace(rows[place], settings=settings, settled=settled)
+        rows[place] = replace(rows[place], settings=[*words, *rows[place].settings], settled=settled)
     return rows
 
 

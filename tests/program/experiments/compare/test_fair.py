@@ -9,7 +9,7 @@ from scipy import stats
 from torch import nn
 
 import medvid as api
-from medvid.experiments.compare.rows import plan_contenders
+from medvid.experiments.compare.rows import list_contenders, plan_contenders
 from medvid.experiments.train_many import compose_first, compose_row
 from medvid.own.code import hash_code
 from medvid.own.models import bring_model
@@ -161,6 +161,13 @@ def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path
         write_json(begun / StoredRun.RECORD, {"format": 2, "plan": planned[0].settled.plan.to_dict()})
         monkeypatch.setattr("medvid.planning.planner.assess", pytest.fail)
         assert plan((Row("added", model="heavy"), rows[0]), tmp_path)[1]["added"] == together["base"]
+
+
+def test_a_method_and_settings_reach_derived_models_but_no_baseline():
+    with bring_model(api.derive("vivim", name="ours", change=leave)):
+        table = Table(summary="", rows=(Row("ours"), Row("base", model="vivim"), Row("other", model="unet")))
+        rows = list_contenders(table, ["ours"], ["train.method=ovarian", "model.state_size=4"])
+    assert [len(row.settings) for row in rows] == [2, 2, 0]
 
 
 @pytest.mark.parametrize(

@@ -306,6 +306,10 @@ def test_a_grid_is_chosen_by_validation_and_the_final_model_trained(medvid, caps
     text = (out / "cv.md").read_text("utf-8")
     assert "2 of 3 folds were trained" in text
     assert "The test cases of the folds had no part in the choice" in text
+    medvid("compare", out, "--no-cost", "--resamples", 100, "--out", tmp_path / "compared")
+    compared = record(tmp_path / "compared" / "comparison.json")
+    assert compared["entries"][0]["values"]["dice"]["value"] == pytest.approx(found["pooled"]["dice"]["value"])
+    assert "its settings are the best of 2" in compared["notes"][-1]
     final = record(out / "final" / "run.json")
     assert final["dataset"]["cases"] == {"train": 6, "val": 0, "test": 0}
     assert final["status"] == "done"
