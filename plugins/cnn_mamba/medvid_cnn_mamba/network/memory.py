@@ -1,9 +1,12 @@
 """CNN-Mamba for anomalies without labels of frames: its frame encoder, followed by a memory of looks and motion."""
 
+from typing import cast
+
 from torch import Tensor
 
 from medvid_cnn_mamba.config import VideoNetConfig
 from medvid_cnn_mamba.network.encoder import FrameEncoder
+from medvid_core import Batch
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import NormalMemory, Video, as_batch
 from medvid_standard.prepare import CachedFeatures, ClipPlan
@@ -17,7 +20,7 @@ class MemoryNet(NormalMemory):
 
     def features(self, video: Video) -> Tensor:
         """Return the cues [B,T,7] that are weighed into the score."""
-        return self.describe_frames(as_batch(self, video))
+        return self.describe_frames(cast(Batch, as_batch(self, video)))
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
         """Take the features from the cache. The frames are read too, since places need their geometry."""
