@@ -36,8 +36,8 @@ def create_model(
         preset: the model's named partial settings, which override its recipe; empty for its full size.
         weights: a name from the model's card, which is downloaded, a file, or a run. They bring their settings. If the
             model has a setting of this name, the value goes there instead.
-        source: the kind of that file, if its keys do not tell.
-        accept_terms: whether weights that are large or have restricted terms may be downloaded without asking.
+        source: as for `train`.
+        accept_terms: as for `train`.
         config: the model's own settings, which override the preset and those of the weights.
 
     Returns:
