@@ -49,7 +49,7 @@ def check_data(composed: ResolvedConfig) -> ModelInfo:
     data = open_data(composed)
     check_fans([case for cases in data.splits.values() for case in cases], composed.config.clip.fan_crop)
     info = model_info(composed, data.index.outputs, data.splits["train"])
-    build_model(info)  # what it needs may not be installed
+    refuse_idle_change(build_model(info), composed.model)  # also, what it needs may not be installed
     return info
 
 
