@@ -173,17 +173,19 @@ def _draw_predictions(found: Comparison, output: OutputSpec, pdf: Path) -> None:
     columns = 2 if len(by_row) == 4 else min(len(by_row), 3)
     scale = _NARROWED if columns == 3 else 1
     width = scale * max(panel.width for panel in kinds)
-    labels = [wrap(entry.label, width - 1, 13) for entry in found.rows]
+    labels = [wrap(entry.label, 0.65 * width, 13) for entry in found.rows]
     heights = [scale * panel.height for panel in kinds]
-    heights[0] += 0.2 * max(len(label.splitlines()) for label in labels)
+    label_lines = max(len(label.splitlines()) for label in labels)
+    labels = ["\n" * (label_lines - len(label.splitlines())) + label for label in labels]  # so the plots are level
+    heights[0] += 0.2 * label_lines
     heights *= math.ceil(len(by_row) / columns)
     title = f"Predictions of {output.name} on {found.first_run.data_name}, {describe_cases(found)}"
     note = "Each model is shown with its first seed." if any(len(entry.runs) > 1 for entry in found.rows) else ""
     with open_paper_figure(pdf, title, note, columns * width, sum(heights)) as figure:
-        grid = figure.add_gridspec(len(heights), columns)
+        cells = figure.subfigures(len(heights), columns, squeeze=False, height_ratios=heights)
         for place, panels in enumerate(by_row):
             for kind, panel in enumerate(panels):
-                axes = figure.add_subplot(grid[place // columns * len(kinds) + kind, place % columns])
+                axes = cells[place // columns * len(kinds) + kind, place % columns].add_subplot()
                 panel.draw(axes)
                 if kind == 0:
                     axes.set_title(f"{labels[place]}\n{axes.get_title('left')}")

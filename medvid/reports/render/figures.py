@@ -98,6 +98,8 @@ def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
     labels = [f"{wrap(shortened(curve.name, _LONGEST_NAME), 2.7)} (AUROC {number(curve.area)})" for curve in drawn]
 
     def draw(axes: Axes) -> None:
+        from matplotlib.transforms import ScaledTranslation
+
         axes.plot([0, 1], [0, 1], color=INK, linewidth=0.8, linestyle=(0, (1, 3)), label="chance")
         for i, curve in enumerate(drawn):
             x, y = roc_points(curve.scores, curve.positive)
@@ -107,7 +109,8 @@ def roc_plot(curves: Sequence[Curve], title: str, alt: str) -> str:
         axes.set_xlabel("1 − specificity")
         axes.set_ylabel("sensitivity")
         axes.set_box_aspect(1)
-        axes.legend(loc="upper left", bbox_to_anchor=(-0.1, -0.17))
+        below_label = axes.transAxes + ScaledTranslation(0, -0.45, axes.figure.dpi_scale_trans)  # inches
+        axes.legend(loc="upper left", bbox_to_anchor=(-0.1, 0), bbox_transform=below_label)
 
     return plot(draw, alt, width=4.6, height=4.0 + 0.2 * sum(len(label.splitlines()) for label in labels))
 
@@ -133,8 +136,6 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
     size = len(classes)
     named = size <= _NAMED_CELLS
     names = [shortened(name, _LONGEST_NAME) for name in classes]
-    if named:  # the cells are high enough for several lines
-        names = [wrap(name, 1.6) for name in names]
 
     def draw(axes: Axes) -> None:
         from matplotlib.patches import Rectangle
@@ -150,7 +151,7 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
             axes.add_patch(Rectangle((i - 0.5, i - 0.5), 1, 1, fill=False, edgecolor=INK, linewidth=1))
         tilted = size > 3 or max(map(len, names)) > 10
         axes.set_xticks(range(size), names, rotation=45 if tilted else 0, ha="right" if tilted else "center")
-        axes.set_yticks(range(size), names)
+        axes.set_yticks(range(size), [wrap(name, 1.8) for name in names] if named else names)
         axes.set(xlim=(-0.5, size - 0.5), ylim=(size - 0.5, -0.5), title=title, ylabel="true")
         axes.set_xlabel(f"predicted{unit if named else ''}")
         axes.set_xticks(np.arange(size + 1) - 0.5, minor=True)
@@ -159,8 +160,7 @@ def confusion_plot(counts: Integers, classes: Sequence[str], title: str, alt: st
         axes.grid(visible=True, which="minor")
         axes.tick_params(which="both", length=0)
 
-    longest = max(len(line) for name in names for line in name.splitlines() or [""])
-    side = min(9.2, 1.9 + (0.72 if named else 0.28) * size) + 0.08 * max(0, longest - 16)
+    side = min(9.2, 1.9 + (0.72 if named else 0.28) * size) + 0.06 * max(0, max(map(len, names)) - 16)
     return plot(draw, alt, width=max(4.6, side + 0.6), height=max(3.0, side))
 
 
