@@ -68,6 +68,7 @@ nav:
       - Evaluate a model: how-to/evaluate.md
       - Calibrate probabilities and choose thresholds: how-to/calibrate.md
       - Cross-validate and compare models: how-to/compare.md
+      - "Change one block, and compare": how-to/change-a-model.md
       - Explain a prediction: how-to/explain.md
   - Use:
       - Predict on new videos: how-to/predict.md
