@@ -14,15 +14,21 @@ from griffe import Docstring, DocstringSection
 Definition = ast.FunctionDef | ast.ClassDef
 
 
-def describe_object(path: str, left_out: Collection[str] = ()) -> str:
+def describe_object(path: str, left_out: Collection[str], only_named: Sequence[str], *, is_brief: bool) -> str:
     """Return a section about the object with this dotted path.
 
-    For a class, the section also describes the documented members, except those that `left_out` names.
+    For a class, the section also describes the documented members, except those in `left_out` and `only_named`.
+    If `is_brief`, only the first paragraph of the object's description is shown.
     """
     node = _find_definition(path)
-    parts = [f"## {path.rpartition('.')[2]}", _describe(node, path, left_out)]
     methods = _list_methods(node)
-    parts += [_describe(method, f"{node.name}.{name}") for name, method in methods.items() if name not in left_out]
+    if unknown := set(only_named) - {*methods, *_list_fields(node), *_split_docstring(node)[1]}:
+        raise ValueError(f"{path} has no member {', '.join(sorted(unknown))}. Remove it from NAMED_MEMBERS.")
+    unexplained = {*left_out, *only_named}
+    parts = [f"## {path.rpartition('.')[2]}", _describe(node, path, unexplained, is_brief=is_brief)]
+    parts += [_describe(method, f"{node.name}.{name}") for name, method in methods.items() if name not in unexplained]
+    if only_named:
+        parts.append(f"Also: {', '.join(f'`{name}`' for name in only_named)}.")
     return "\n\n".join(parts)
 
 
@@ -83,14 +89,15 @@ def _parse_file(file: str) -> dict[str, Definition]:
     return {node.name: node for node in ast.parse(Path(file).read_text("utf-8")).body if isinstance(node, Definition)}
 
 
-def _describe(node: Definition, name: str, left_out: Collection[str] = ()) -> str:
+def _describe(node: Definition, name: str, left_out: Collection[str] = (), *, is_brief: bool = False) -> str:
     """Return a signature and a docstring in Google's style. A field's type and default stand beside its meaning."""
     fields = {label: _format_field(field) for label, field in _list_fields(node).items() if label not in left_out}
     parts = []
     for section in _parse_docstring(node):
         kind = section.kind.value
         if kind not in ("parameters", "attributes", "raises", "returns", "yields"):
-            parts.append(str(getattr(section.value, "contents", section.value)).replace("::\n", ":\n"))
+            text = str(getattr(section.value, "contents", section.value)).replace("::\n", ":\n")
+            parts.append(text.partition("\n\n")[0] if is_brief else text)
             continue
         items = [
             (getattr(item, "name", "") or item.annotation, " ".join(item.description.split())) for item in section.value
@@ -103,7 +110,7 @@ def _describe(node: Definition, name: str, left_out: Collection[str] = ()) -> st
             parts.append(f"*{kind.capitalize()}* {said}")
     if fields:
         parts.append(f"It has {', '.join(f'`{field}`' for field in fields.values())}.")
-    return f"**`{_format_signature(node, name)}`**\n\n" + "\n\n".join(parts)
+    return f"**`{_format_signature(node, name)}`**\n\n" + "\n\n".join(filter(None, parts))
 
 
 def _list_fields(node: Definition) -> dict[str, ast.AnnAssign]:

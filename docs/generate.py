@@ -28,6 +28,14 @@ ROOT = Path(__file__).parents[1]
 PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 COMMON_OPTIONS = ("--help", "--verbose", "--strict-plugins", "--device", "--precision")
 """Options that the page of commands explains once, at its top."""
+_USUAL_ARGUMENT = re.compile(
+    r"`RUN\S*` a run directory(, (or )?a model file)?(, or the folder of a cross-validation \(cv\))?"
+    r"|`(--data )?NAME\|PATH` a data set by name, or a folder or file of your own"
+    r"|`--out DIR` (default: .*|(where to write|folder|run directory)( \(default: .*\))?)"
+    r"|`key=value` (settings that override all others|dataset=NAME, dataset.KEY=VALUE)"
+    r"|`--json` as JSON"
+)
+"""The name and help text of an argument that means no more than the page of commands says at its top."""
 OUR_LICENCE = "Apache-2.0"
 """The licence that the page of models names once, at its top."""
 _MAIN_COMMANDS = ("train", "predict")
@@ -129,6 +137,23 @@ INTERNAL_MEMBERS = {
 }
 """The members that hardly any code but medvid's own needs, by class. The manual leaves them to their docstrings."""
 
+NAMED_MEMBERS = {
+    "Clips": "info split cases",
+    "Lesion": "start_frame end_frame start_s end_s confidence peak best_frame box diameter diameter_across area shares "
+    "cut_off doubt",
+    "Prediction": "case outputs pixels values events remarks organ_areas doubt doubtful_frames curves plot_curves "
+    "withhold_answers",
+    "Predictor": "model accelerator progress BATCH_SIZE info device unchecked cautions list_remarks_on_model "
+    "answers masks step",
+    "Segment": "start_frame end_frame start_s end_s duration_s confidence doubtful unusual_order",
+    "StoredRun": "path kind finished model_file report runs table",
+    "Videos": "predictor found windows notes by_study read_prompts",
+}
+"""The members that the Python reference only names: few programs need them, or they are the columns of a table."""
+
+BRIEF = ("medvid.predict",)
+"""The functions of which only the first paragraph is shown, since a guide says the rest."""
+
 
 def renew(page: str) -> str:
     """Return a page with all its generated parts as they should be."""
@@ -159,16 +184,22 @@ def commands() -> dict[str, argparse.ArgumentParser]:
 
 
 def options(*command: str) -> str:
-    """Return the options of a sub-command. Several that it shares with `train` or `predict` are only named."""
-    name, parsers = " ".join(command), commands()
-    rows, references = _list_options(parsers[name]), []
+    """Return the options of a sub-command. The usual ones, and those of `train` or `predict`, are only named."""
+    name = " ".join(command)
+    parsers = commands()
+    rows = _list_options(parsers[name])
+    references = []
     for other in () if name in _MAIN_COMMANDS else _MAIN_COMMANDS:
         shared = [row for row in _list_options(parsers[other]) if row in rows]
         if len(shared) > 1:
             rows = [row for row in rows if row not in shared]
             references.append(f"As for [{other}](#{other}): {', '.join(option for option, _ in shared)}.")
-    own = [table(_OPTION_COLUMNS, rows)] if rows else []
-    return "\n\n".join(own + references)
+    usual = [row for row in rows if _USUAL_ARGUMENT.fullmatch(" ".join(row))]
+    own = [row for row in rows if row not in usual]
+    parts = [f"It takes {', '.join(option for option, _ in usual)}."] if usual else []
+    if own:
+        parts.append(table(_OPTION_COLUMNS, own))
+    return "\n\n".join(parts + references)
 
 
 def _list_options(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
@@ -314,7 +345,11 @@ def hooks(*names: str) -> str:
 
 def describe_objects(paths: Iterable[str]) -> str:
     """Return a section for each dotted path, without the internal members."""
-    return "\n\n".join(describe_object(path, _list_internal(path)) for path in paths)
+    sections = []
+    for path in paths:
+        only_named = NAMED_MEMBERS.get(path.rpartition(".")[2], "").split()
+        sections.append(describe_object(path, _list_internal(path), only_named, is_brief=path in BRIEF))
+    return "\n\n".join(sections)
 
 
 def _list_internal(path: str) -> list[str]:
