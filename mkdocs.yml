@@ -85,7 +85,6 @@ nav:
       - Configuration: reference/configuration.md
       - Models: reference/models.md
       - Settings and presets of the models: reference/model-settings.md
-      - Published weights: reference/weights.md
       - Settings of the data sets: reference/dataset-settings.md
       - Fitting after training: reference/fitting.md
       - Losses and metrics: reference/losses-and-metrics.md

@@ -22,7 +22,7 @@ from medvid.cli.plugins import TEMPLATE
 from medvid.settings.parsing import format_value
 from medvid.settings.run import SECTIONS
 from medvid_core import errors, hookspecs, plugins
-from medvid_core.specs import ModelSpec, Settings, Spec, resolve
+from medvid_core.specs import Card, ModelSpec, Settings, Spec, resolve
 
 ROOT = Path(__file__).parents[1]
 PART = re.compile(r"^(<!-- medvid: (\S+)([^\n]*?) -->)\n.*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
@@ -297,25 +297,6 @@ def model_settings() -> str:
     return "\n\n".join(filter(None, parts))
 
 
-def all_weights() -> str:
-    """Return the published weights, in one section for each group of models that accepts the same ones.
-
-    Weights with the same data and terms share a row.
-    """
-    models = defaultdict(list)
-    for entry in _list_ours("model"):
-        for each in entry.spec.card.weights:
-            models[f"`{each.name}`", each.trained_on, each.terms].append(entry.spec.name)
-    sections: dict[str, dict[tuple[str, ...], list[str]]] = defaultdict(dict)
-    for (name, *about), users in models.items():
-        sections[", ".join(users)].setdefault(tuple(about), []).append(name)
-    parts = []
-    for users, groups in sections.items():
-        rows = [(", ".join(names), *about) for about, names in groups.items()]
-        parts += [f"## For {users}", table(("name", "trained on", "terms"), rows)]
-    return "\n\n".join(parts)
-
-
 def python_api() -> str:
     """Return the documentation of the names in `medvid` that programs use, and of the errors."""
     of_plugins = [path.rpartition(".")[2] for section in PLUGIN_TYPES.values() for path in section]
@@ -366,12 +347,30 @@ def _list_ours(kind: str) -> list[plugins.Provided]:
 def card(kind: str, name: str) -> str:
     """Return what a component is, where it comes from, and on what terms."""
     about = find(kind, name).card
-    lines = [
-        f"- **{item.name.replace('_', ' ').capitalize()}:** {text}"
+    lines = [f"- **{label}:** {text}" for label, text in _list_facts(about)]
+    return _ADDRESS.sub(r"<\g<0>>", "\n".join([about.summary, "", *lines]))
+
+
+def cards(*models: str) -> str:
+    """Return an item for each of these models, and then what all their cards have in common."""
+    abouts = {name: find("model", name).card for name in models}
+    facts = [_list_facts(about) for about in abouts.values()]
+    shared = [fact for fact in facts[0] if all(fact in of_model for of_model in facts)]
+    items = []
+    for name, about in abouts.items():
+        own = [f"{label}: {text}." for label, text in _list_facts(about) if (label, text) not in shared]
+        items.append(" ".join([f"- `{name}`: {about.summary}", *own]))
+    common = [f"{label} for all of these: {text}." for label, text in shared]
+    return _ADDRESS.sub(r"<\g<0>>", "\n\n".join(["\n".join(items), " ".join(common)]))
+
+
+def _list_facts(about: Card) -> list[tuple[str, str]]:
+    """Return the label and the text of each entry of a card, apart from its summary, its weights and our licence."""
+    return [
+        (item.name.replace("_", " ").capitalize(), text)
         for item in dataclasses.fields(about)
         if item.name not in ("summary", "weights") and (text := getattr(about, item.name)) not in ("", OUR_LICENCE)
     ]
-    return _ADDRESS.sub(r"<\g<0>>", "\n".join([about.summary, "", *lines]))
 
 
 def methods(model: str, *names: str) -> str:
@@ -404,14 +403,6 @@ def presets(name: str) -> str:
     assert isinstance(spec, ModelSpec)
     own = [code(title) for title in spec.presets if title not in ("tiny", "small", "full")]
     return f"It also has the preset{'s' if own[1:] else ''} {', '.join(own)}." if own else ""
-
-
-def listing(kind: str) -> str:
-    """Return links to the sections about all components of a kind, by the package that offers them."""
-    links = defaultdict(list)
-    for entry in _list_ours(kind):
-        links[entry.distribution].append(f"[{entry.spec.name}](#{entry.spec.name})")
-    return "\n".join(f"- {package}: {', '.join(own)}" for package, own in links.items())
 
 
 def scan_backends() -> str:
@@ -456,11 +447,10 @@ RENDERERS: dict[str, Callable[..., str]] = {
     "types": plugin_types,
     "hooks": hooks,
     "card": card,
+    "cards": cards,
     "methods": methods,
     "python-api": python_api,
     "model-settings": model_settings,
-    "weights": all_weights,
-    "list": listing,
     "file": file,
     "scan-backends": scan_backends,
 }
