@@ -1,4 +1,7 @@
-"""What a model's plugin returns when it chooses settings from the data; see `Candidate.inspect`."""
+"""What a model's plugin returns when it chooses settings from the data; see `Candidate.inspect`.
+
+A choice with the topic ``validation`` replaces the plan's own, unless the run needs validation.
+"""
 
 from dataclasses import dataclass, field
 

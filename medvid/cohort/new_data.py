@@ -1,4 +1,10 @@
-"""What a data set may know when it is read for a model that was trained on other data."""
+"""What a data set may know when it is read for a model that was trained on other data.
+
+Classes come from the new data. The run's ``mask_values``, ``mask_nonzero`` and ``mask_ignore`` apply if they fit, and
+its ``label_column``, ``group_column`` and ``annotations`` if the data have that column or file. The model names the
+values of masks and the numbers to predict, unless another layout than the run's names them. Other settings are the
+run's if the layout is the same.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A plain hash hides nothing: hashing all ids of a hospital takes seconds. The key is made on first use and stays in the
 user's configuration folder. No run, model or log holds it.
+
+A study's pseudonym is made from its StudyInstanceUID. That of a file is made from its study and its relative path, or
+in a manifest from ``data collect`` from its study and its SOPInstanceUID.
 """
 
 import functools

@@ -1,4 +1,8 @@
-"""Choose on the validation patients what a lesion, and each of its pieces, needs to stay in the masks."""
+"""Choose on the validation patients what a lesion, and each of its pieces, needs to stay in the masks.
+
+With too few lesions, a fine-tuned model keeps its threshold if that loses none of them. The level is the one with the
+fewest false pieces that costs at most 0.01 of Dice. The folds of a cross-validation together use the means of both.
+"""
 
 import copy
 from collections.abc import Mapping, Sequence

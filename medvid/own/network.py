@@ -1,4 +1,9 @@
-"""Make a plain PyTorch network keep medvid's contract: it gets padded videos, and its outputs get their names."""
+"""Make a plain PyTorch network keep medvid's contract: it gets padded videos, and its outputs get their names.
+
+With one output, the network's result may also hold ``out`` or ``logits``, or be a list that begins with the answer.
+Logits of masks at an exact fraction of the frame's size are enlarged bilinearly. Two channels for a single structure
+are read as background and structure.
+"""
 
 import itertools
 from collections.abc import Callable, Iterator, Mapping

@@ -1,4 +1,9 @@
-"""How the measurements in a model's masks agree with those in drawn masks, on patients whom it has not learnt from."""
+"""How the measurements in a model's masks agree with those in drawn masks, on patients whom it has not learnt from.
+
+A test does not count as a check if it has phantoms, prompts, mapped classes, model-labelled masks, scribbles or
+patients who were seen without labels, or if the folder or the pseudonym key of an earlier run is missing. An area is
+checked as a mean over the drawn frames, which does not prove its change over time.
+"""
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -3,6 +3,8 @@
 Left alone, the others would wait for days. Each process keeps an idle TCP connection to the main one, which passes on
 the first failure that it learns of. The operating systems probe these connections (keepalive), so a process that is
 merely busy is never taken for dead.
+
+The processes wait 30 minutes for one to start, and a week for a slow one. Within a step, NCCL allows ten minutes.
 """
 
 import os

@@ -5,6 +5,8 @@ may already be exchanging gradients: the run ends, and all of them use the small
 
 A division changes what dropout and batch normalisation do. So the run stores the step at which each one began, and
 repeats it there if it resumes from an earlier checkpoint.
+
+The pass of a teacher is not divided.
 """
 
 import gc

@@ -3,6 +3,9 @@
 A stretch ends where the picture changes for good: where layout, depth or exposure are switched, where the brightness
 has drifted far, and where the picture freezes or is empty. A disturbance of a few frames, such as a shadow, ends none,
 because the neighbouring frames can mend its masks.
+
+A stretch whose first frames look familiar is not examined further. Its masks are not cut to the sector, since some data
+sets outline a wall beyond it.
 """
 
 import itertools

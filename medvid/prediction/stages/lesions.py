@@ -1,4 +1,9 @@
-"""Follow lesions: erase those that stay faint, and list those of a stream."""
+"""Follow lesions: erase those that stay faint, and list those of a stream.
+
+For the peak of a lesion, a single frame counts half, except in a still or below 4 frames a second. The pixels of a
+removed lesion go to the next likeliest class. A lesion that is kept also stays for up to 50 frames before it became
+clear. A stream cannot go back, so it marks a lesion from its second clear frame.
+"""
 
 from collections import deque
 from collections.abc import Iterator, Mapping

@@ -3,6 +3,9 @@
 Black-and-white masks have greys at their edges if they were smoothed, resized or stored in a lossy format. They are
 read as black and white, with each object thresholded at half of its own brightest value: other masks have no influence.
 Greys that cover areas are classes, except the nearly black border of a picture.
+
+Transparent pixels are black. The nearly black border of an endoscope is background, even if every value above 0 is the
+object.
 """
 
 import functools

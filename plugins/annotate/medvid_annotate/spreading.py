@@ -1,4 +1,9 @@
-"""Spread all videos of a project, and tell the user how it goes."""
+"""Spread all videos of a project, and tell the user how it goes.
+
+The objects of each drawn frame are tracked forwards and backwards, and the nearer drawn frame counts more. Each track,
+each box and up to eight connected regions of a mask are separate objects. An object that is absent from a drawn frame
+is not tracked beyond it. If a frame has outlines but no boxes or clicks, all else on it is background.
+"""
 
 import time
 from collections.abc import Callable

@@ -1,4 +1,8 @@
-"""CardioBench's data sets and tasks, and how it names their rows."""
+"""CardioBench's data sets and tasks, and how it names their rows.
+
+In a manifest, keep the published names as ``case_id``, and add the view where rows have one, as in ``ES00015_A4C``.
+CardioBench's confidence intervals differ from medvid's, because it resamples rows and not patients.
+"""
 
 import re
 from dataclasses import dataclass

@@ -1,4 +1,8 @@
-"""The user's table of labels. Errors name rows and columns, never an id."""
+"""The user's table of labels. Errors name rows and columns, never an id.
+
+An id may have lost its leading zeros, if it fits only one patient and no other id has kept them. If the table has the
+column ``split``, cines without a value in it are left out.
+"""
 
 import contextlib
 import re

@@ -1,4 +1,8 @@
-"""Measurements in the structured reports of ultrasound machines and workstations (PS3.16, TID 5200 and 5300)."""
+"""Measurements in the structured reports of ultrasound machines and workstations (PS3.16, TID 5200 and 5300).
+
+Biplane values are preferred, then those from 3D. Values that were measured under stress or by an algorithm are left
+out, and estimates from one diameter get their own columns.
+"""
 
 from __future__ import annotations
 

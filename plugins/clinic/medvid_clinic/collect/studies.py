@@ -1,4 +1,10 @@
-"""What only all files together can tell: copies, studies and patients."""
+"""What only all files together can tell: copies, studies and patients.
+
+Two ids count as one patient if they share a study or a recording, or the PatientID and the birth date. If a
+StudyInstanceUID is missing, or more than three patients share it, the cines of one patient on one day form a study.
+Each step of a stress protocol is a study, with the labels of the original one. Its measurements come only from a table
+that names its files.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence

@@ -2,6 +2,9 @@
 
 ``MeasurementsList.csv`` has a row per line: HashedFileName, Calc, CalcValue in cm, Frame, the ends X1, Y1, X2, Y2 in
 pixels of Width × Height, FPS and split. The videos are in ``Batch1/`` to ``Batch4/``. One video is one patient.
+
+Each line runs from the upper point ``…_start`` to ``…_end``. The first of repeated measurements is used, and frames are
+assumed to count from 0.
 """
 
 import math

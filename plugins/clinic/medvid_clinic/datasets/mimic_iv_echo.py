@@ -2,6 +2,9 @@
 
 Reports are joined by ``measurement_id`` alone: the report nearest in date may be of another examination. Cases keep the
 data set's own ids, so that results can be joined with the rest of MIMIC-IV.
+
+The ejection fraction is the biplane value at rest, or else the next usable field in ``mimic_tables.FIELDS``.
+Implausible numbers are left out, and a wall thickness above 3 is taken to be in mm.
 """
 
 import hashlib

@@ -1,6 +1,9 @@
 """The findings of a study as one Enhanced SR after TID 1500 (PS3.16), with a measurement group (TID 1501) per answer.
 
 A standard code is used only if all that it states is known. Anything else gets a private code that means its name.
+
+Biplane values take each view's cine with the longest ventricle, both at rest or under the same stress. Predictions for
+single frames, and points, become a comment. A later report names the earlier one as its predecessor.
 """
 
 import functools

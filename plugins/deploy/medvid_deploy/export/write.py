@@ -1,4 +1,8 @@
-"""Write a model's folder: graph, script and golden video. All of it is checked first, or nothing is left."""
+"""Write a model's folder: graph, script and golden video. All of it is checked first, or nothing is left.
+
+The answers must agree with those of ``predict`` within the tolerance, and masks in 99 % of their pixels. If they do
+not, a fixed clip length and batch size are tried, unless the model has a temporal stage or a decoder.
+"""
 
 import json
 import shutil

@@ -1,4 +1,9 @@
-"""Make landmarks of the points that were placed in an annotation tool."""
+"""Make landmarks of the points that were placed in an annotation tool.
+
+The pictures of a folder must have one size. A label with several points in one shape is left out. If two kinds of
+skeleton share the name of a point, all points are named after their skeleton, as in ``left-thumb``. Landmarks count
+from the centre of the first pixel, so 0.5 is subtracted from x and y, unless all keypoints of a COCO file are integers.
+"""
 
 import math
 from collections.abc import Mapping, Sequence

@@ -6,6 +6,10 @@ times or names, with the whole column as evidence. What is ambiguous is refused;
     table = open_table(path, {"frame": ("frame number",), "x": ()}, optional=("label",))
     x = table.column("x").numbers()  # row number → value, without the unknown ones
     index = replace(index, notes=(*index.notes, *table.notes))
+
+Headers may have any case and spacing. Titles and totals are skipped, and decimal commas are read. ``null`` and
+``#DIV/0!`` are unknown, like ``NA``, unless they name a class. Ranges such as ``55-60``, codes such as ``999``, and
+rows that are struck out or marked in a column ``exclude`` are refused.
 """
 
 from medvid.measuring.names import id_key

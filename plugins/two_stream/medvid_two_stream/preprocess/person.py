@@ -1,4 +1,8 @@
-"""Find and track the walking person, and cut a smoothly moving square out of every n-th frame."""
+"""Find and track the walking person, and cut a smoothly moving square out of every n-th frame.
+
+A pause in the recording divides the video, and only the longest part is kept. Without MediaPipe, so does a gap of half
+a second in the track. The selected frames may be at most a quarter of a second apart.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace

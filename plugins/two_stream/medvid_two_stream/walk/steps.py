@@ -4,6 +4,10 @@ Pose networks often exchange the legs. So a step is found where the ankles are f
 Seen from the side or obliquely, the heel strikes when it is farthest ahead of the hips (Zeni et al., Gait & Posture
 27:710, 2008; Stenum et al., PLoS Comput Biol 17:e1008935, 2021). Seen from the front or from behind, the vertical
 distance of the ankles marks the step (Stenum et al., PLOS Digit Health 3:e0000467, 2024).
+
+A bout ends only at a stop, at a turn, or where the patient is hidden for more than 0.3 s. The method cannot see a step
+of less than 0.25 s, or one in which the ankles part by less than 6 % of the height. A pause at the very moment of a
+heel strike may be given to either step.
 """
 
 import itertools

@@ -1,6 +1,10 @@
 """The data set ``deeplabcut``: the labelled pictures of a DeepLabCut or Lightning Pose project.
 
 Its videos are not read: they often lie elsewhere, and the pictures may have been cropped from them.
+
+The labels are the tables ``CollectedData*.csv`` at the top of the project or, without any, in ``labeled-data/*/``. A
+point is unknown if its cell is empty, or if its ``visible`` is 0 or 1. Tables ending in ``_new`` or ``_test`` are the
+test. Lightning Pose's views of one session count as one patient.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,8 @@
-"""Read the clips of a folder ``healthy``, in any layout with masks of lesions, as clips that show none."""
+"""Read the clips of a folder ``healthy``, in any layout with masks of lesions, as clips that show none.
+
+Except in the layout ``paired``, the folder must lie at the top of the data. ``normal`` counts too, if a class is named
+as a lesion.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,4 +1,7 @@
-"""The evidence for a prediction, drawn over the video: a video and a sheet of stills."""
+"""The evidence for a prediction, drawn over the video: a video and a sheet of stills.
+
+If a model reads several inputs, such as images and optical flow, each gets its own video and sheet.
+"""
 
 import functools
 import math
