@@ -269,10 +269,18 @@ import torch
 import medvid
 from medvid_core.training.trainer import Trainer
 
+class Gain(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.gain = torch.nn.Parameter(torch.ones(()))
+
+    def forward(self, values):
+        return self.gain * values.relu()
+
 def change(network):
     for name, layer in list(network.named_modules()):
         if isinstance(layer, torch.nn.ReLU | torch.nn.GELU | torch.nn.Dropout):
-            network.set_submodule(name, torch.nn.PReLU())
+            network.set_submodule(name, Gain())
     network.unused = torch.nn.Linear(1, 1)
 
 def save(trainer, write=Trainer.save):
@@ -286,8 +294,8 @@ if not os.path.exists("run"):
     Trainer.save = save
     medvid.train(ours, None, sys.argv[2:], out="run")
 run = medvid.train(ours, resume="run")
-slopes = [each.weight.item() for each in medvid.load_model(run, ours).modules() if isinstance(each, torch.nn.PReLU)]
-assert any(slope != 0.25 for slope in slopes), slopes
+gains = [each.gain.item() for each in medvid.load_model(run, ours).modules() if isinstance(each, Gain)]
+assert any(gain != 1 for gain in gains), gains
 """
 
 
