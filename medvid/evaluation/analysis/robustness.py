@@ -1,6 +1,9 @@
 """Where a model breaks: its score on some test cases under changes that imitate other scanners.
 
 The main process does this alone, while it writes the report. So no failure here can leave the others waiting.
+
+The result is ``changed_cases`` in ``run.json``. For each of the ``changes``, it holds the number of ``unanswered``
+cases, and the first metric of the others, ``changed`` and ``unchanged``.
 """
 
 import math

@@ -1,4 +1,7 @@
-"""The network of the temporal stage."""
+"""The network of the temporal stage.
+
+Where neighbouring masks have a Dice below 0.88, it corrects only disturbed frames, and below 0.8 none.
+"""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace

@@ -1,4 +1,8 @@
-"""Turn a network into an ONNX graph, and compare the two."""
+"""Turn a network into an ONNX graph, and compare the two.
+
+If each fold of a cross-validation has its own calibration, the graph applies these before it averages the folds, so
+both ``NAME`` and ``NAME/raw`` are calibrated.
+"""
 
 import contextlib
 import io

@@ -2,6 +2,9 @@
 
 The encoder is a network's module ``frames``, as CNN-Mamba has it: it maps a batch to tensors [B,T,D], and remembers
 only the previous frame.
+
+The metadata then say ``split``. ``encoder.onnx`` turns ``video`` into ``encoded``. Give it each chunk with the frame
+before it, and drop that frame's result. ``model.onnx`` then takes ``encoded`` for the whole recording.
 """
 
 import copy
