@@ -41,6 +41,7 @@ OUR_LICENCE = "Apache-2.0"
 _MAIN_COMMANDS = ("train", "predict")
 _OPTION_COLUMNS = ("argument", "meaning")
 _SETTING_COLUMNS = ("key", "default", "meaning")
+_SENTENCE_END = re.compile(r"(?<=\.) (?=[A-Z`])")
 _ADDRESS = re.compile(r"https://\S*[\w/]")
 
 Explained = dict[tuple[str, str, str], tuple[str, str]]
@@ -49,20 +50,20 @@ Explained = dict[tuple[str, str, str], tuple[str, str]]
 PLUGIN_TYPES = {
     "datasets": {
         "medvid_core.DatasetSpec": "index config can_read",
-        "medvid_core.Index": "cases outputs skipped synthetic",
+        "medvid_core.Index": "cases outputs skipped",
         "medvid_core.Case": "case_id group_id frames streams labelled split fps spacing targets frame_targets points",
         "medvid_core.Source": "reader paths values options",
         "medvid_core.OutputSpec": "name task classes center scale",
     },
     "models": {
-        "medvid_core.ModelSpec": "build config recipe presets candidates clip importers unused_parameters",
-        "medvid_core.ClipSpec": "frames size multiple fixed_frames fixed_size channels mean std streams",
+        "medvid_core.ModelSpec": "build config recipe presets candidates clip unused_parameters",
+        "medvid_core.ClipSpec": "frames size multiple channels mean std streams",
         "medvid_core.Batch": "video frame_real mask mask_labelled targets targets_present frame_targets "
         "frame_targets_present fps spacing",
     },
     "losses": {
         "medvid_core.LossSpec": "build",
-        "medvid_core.Loss": "counts __call__",
+        "medvid_core.Loss": "",
     },
     "metrics": {
         "medvid_core.MetricSpec": "build higher_is_better",
@@ -73,14 +74,14 @@ PLUGIN_TYPES = {
     },
     "training": {
         "medvid_core.Card": "",
-        "medvid_core.Weights": "name source file url",
+        "medvid_core.Weights": "",
         "medvid_core.weights.load_strictly": "",
-        "medvid_core.specs.Candidate": "settings weights frames cost",
+        "medvid_core.specs.Candidate": "settings cost",
         "medvid_core.plan.Choice": "",
-        "medvid_core.specs.PublishedMethod": "settings network short departures",
+        "medvid_core.specs.PublishedMethod": "",
         "medvid_core.specs.Table": "",
         "medvid_core.specs.Row": "",
-        "medvid_core.training.TrainingMethod": "choose_clips change_batch",
+        "medvid_core.training.TrainingMethod": "",
         "medvid_core.data.ChosenClip": "",
         "medvid_core.send": "",
         "medvid_core.on_host": "",
@@ -88,13 +89,13 @@ PLUGIN_TYPES = {
     "measurements": {
         "medvid_core.PredictedMasks": "read doubt",
         "medvid_core.Measurements": "",
-        "medvid_core.Value": "unit title withheld",
+        "medvid_core.Value": "",
         "medvid_core.Event": "",
     },
     "others": {
         "medvid_core.PreprocessorSpec": "run prepare",
         "medvid_standard.prepare.Stage": "run settings version",
-        "medvid_standard.prepare.Work": "read",
+        "medvid_standard.prepare.Work": "",
         "medvid_standard.prepare.Made": "",
         "medvid_core.TaskSpec": "",
         "medvid_core.Task": "",
@@ -142,16 +143,29 @@ NAMED_MEMBERS = {
     "Lesion": "start_frame end_frame start_s end_s confidence peak best_frame box diameter diameter_across area shares "
     "cut_off doubt",
     "Prediction": "case outputs pixels values events remarks organ_areas doubt doubtful_frames curves plot_curves "
-    "withhold_answers",
+    "withhold_answers row",
     "Predictor": "model accelerator progress BATCH_SIZE info device unchecked cautions list_remarks_on_model "
     "answers masks step",
+    "Remark": "of_model withholds cases needs_action",
     "Segment": "start_frame end_frame start_s end_s duration_s confidence doubtful unusual_order",
-    "StoredRun": "path kind finished model_file report runs table",
+    "StoredRun": "path printed kind finished splits log model_file report runs table",
     "Videos": "predictor found windows notes by_study read_prompts",
 }
 """The members that the Python reference only names: few programs need them, or they are the columns of a table."""
 
-BRIEF = ("medvid.predict",)
+BRIEF_SETTINGS = {
+    "cnn-mamba": "history frozen_norm linear_probe motion_size probe_stride decoder",
+    "probe": "linear_probe",
+    "medivista-sam": "cross_branch prompt_rate checkpointing start",
+    "unet": "channels full_resolution local_contrast",
+    "vivim": "encoder_drop_path map_dropout decoder_dropout channel_dropout frames clip_maximum shuffle_frames "
+    "clip_statistics temporal_stage start mixer",
+    "echo-phantom": "fps",
+    "gait-phantom": "setting",
+}
+"""The settings of which only the first sentence is shown, by component. The rest tells how they work, or why."""
+
+BRIEF_FUNCTIONS = ("medvid.predict",)
 """The functions of which only the first paragraph is shown, since a guide says the rest."""
 
 
@@ -271,7 +285,8 @@ def settings(kind: str, name: str, explained: Explained | None = None) -> str:
     for key, type_name, default, meaning in key_rows(section, resolve(find(kind, name).config)):
         first, first_default = explained.setdefault((key, type_name, meaning), (name, default))
         if first == name:
-            own.append((key, default, meaning))
+            is_brief = key.strip("`").partition(".")[2] in BRIEF_SETTINGS.get(name, "").split()
+            own.append((key, default, _SENTENCE_END.split(meaning)[0] if is_brief else meaning))
         else:
             shared[first].append(key if default == first_default else f"{key} (default {default})")
     parts = [table(_SETTING_COLUMNS, own)] if own else []
@@ -329,7 +344,7 @@ def describe_objects(paths: Iterable[str]) -> str:
     sections = []
     for path in paths:
         only_named = NAMED_MEMBERS.get(path.rpartition(".")[2], "").split()
-        sections.append(describe_object(path, _list_internal(path), only_named, is_brief=path in BRIEF))
+        sections.append(describe_object(path, _list_internal(path), only_named, is_brief=path in BRIEF_FUNCTIONS))
     return "\n\n".join(sections)
 
 
