@@ -70,7 +70,7 @@ PLUGIN_TYPES = {
         "medvid_core.Metric": "per_frame per_case summarise",
         "medvid_core.ScoredFrames": "probabilities predicted mask valid spacing",
         "medvid_core.CaseMetric": "outputs column per_case summarise",
-        "medvid_core.ScoredCase": "predicted true true_frames get_weighted",
+        "medvid_core.ScoredCase": "predicted true true_frames",
     },
     "training": {
         "medvid_core.Card": "",
@@ -145,7 +145,7 @@ NAMED_MEMBERS = {
     "Prediction": "case outputs pixels values events remarks organ_areas doubt doubtful_frames curves plot_curves "
     "withhold_answers row",
     "Predictor": "model accelerator progress BATCH_SIZE info device unchecked cautions list_remarks_on_model "
-    "answers masks step",
+    "answers masks step predict",
     "Remark": "of_model withholds cases needs_action",
     "Segment": "start_frame end_frame start_s end_s duration_s confidence doubtful unusual_order",
     "StoredRun": "path printed kind finished splits log model_file report runs table",
@@ -162,8 +162,14 @@ BRIEF_SETTINGS = {
     "clip_statistics temporal_stage start mixer",
     "echo-phantom": "fps",
     "gait-phantom": "setting",
+    "augment": "sharpness sector skip_encoder",
+    "optimizer": "decay",
+    "split": "keep_shared",
 }
-"""The settings of which only the first sentence is shown, by component. The rest tells how they work, or why."""
+"""The settings of which only the first sentence is shown, by component or section.
+
+The rest tells how they work, or why.
+"""
 
 BRIEF_FUNCTIONS = ("medvid.predict",)
 """The functions of which only the first paragraph is shown, since a guide says the rest."""
@@ -216,6 +222,13 @@ def options(*command: str) -> str:
     return "\n\n".join(parts + references)
 
 
+def option_names(*command: str) -> str:
+    """Return only the names of a sub-command's arguments, for commands that `--help` and a guide explain."""
+    name = " ".join(command)
+    arguments = ", ".join(option for option, _ in _list_options(commands()[name]))
+    return f"Its `--help` explains {arguments}."
+
+
 def _list_options(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
     """Return the name and the meaning of each argument, without the common options."""
     rows = []
@@ -265,7 +278,15 @@ def key_rows(prefix: str, config_class: type) -> list[tuple[str, str, str, str]]
 
 def keys(section: str) -> str:
     """Return every key of one of core's sections."""
-    return table(_SETTING_COLUMNS, [(key, *about) for key, _, *about in key_rows(section, SECTIONS[section])])
+    rows = key_rows(section, SECTIONS[section])
+    shown = [(key, default, _shorten_meaning(section, key, meaning)) for key, _, default, meaning in rows]
+    return table(_SETTING_COLUMNS, shown)
+
+
+def _shorten_meaning(owner: str, key: str, meaning: str) -> str:
+    """Return the first sentence of a setting's meaning if `BRIEF_SETTINGS` lists it, and otherwise all of it."""
+    is_brief = key.strip("`").partition(".")[2] in BRIEF_SETTINGS.get(owner, "").split()
+    return _SENTENCE_END.split(meaning)[0] if is_brief else meaning
 
 
 def find(kind: str, name: str) -> Spec:
@@ -285,8 +306,7 @@ def settings(kind: str, name: str, explained: Explained | None = None) -> str:
     for key, type_name, default, meaning in key_rows(section, resolve(find(kind, name).config)):
         first, first_default = explained.setdefault((key, type_name, meaning), (name, default))
         if first == name:
-            is_brief = key.strip("`").partition(".")[2] in BRIEF_SETTINGS.get(name, "").split()
-            own.append((key, default, _SENTENCE_END.split(meaning)[0] if is_brief else meaning))
+            own.append((key, default, _shorten_meaning(name, key, meaning)))
         else:
             shared[first].append(key if default == first_default else f"{key} (default {default})")
     parts = [table(_SETTING_COLUMNS, own)] if own else []
@@ -455,6 +475,7 @@ def file(name: str, function: str = "") -> str:
 
 RENDERERS: dict[str, Callable[..., str]] = {
     "options": options,
+    "option-names": option_names,
     "common-options": common_options,
     "keys": keys,
     "settings": settings,

@@ -1,4 +1,9 @@
-"""Fit the decoders after training. Each part is judged on patients who are new to the parts before it."""
+"""Fit the decoders after training. Each part is judged on patients who are new to the parts before it.
+
+If a recording seems to begin as the training videos do, the probe discounts what all frames so far have in common, such
+as the patient's anatomy. For brief actions, a network for motion adds its score. With only a few recordings, Mamba is
+usually dropped. Without validation patients, a trained network gets a fixed weight, and Mamba is left out.
+"""
 
 import copy
 import statistics

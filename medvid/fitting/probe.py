@@ -1,4 +1,7 @@
-"""Fit a `LinearProbe` on the training patients, and let validation patients weigh it against the network."""
+"""Fit a `LinearProbe` on the training patients, and let validation patients weigh it against the network.
+
+The probe is a ridge regression, because a head that is trained by gradient descent overfits a few dozen patients.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace

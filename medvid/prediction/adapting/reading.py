@@ -1,6 +1,17 @@
 """How a model reads files, so that a recording gives the same pictures in any format, orientation and number type.
 
 Unlike the rest of a model's form, this is settled before training, and the training videos are read in this way too.
+
+Deep values are those of NIfTI, NRRD and MR DICOM that are not bytes. Bytes that were saved as another type (from 0 to
+1, 255 or 65,535) still count as bytes. Scaling clips values that lie beyond the central 99 % by more than a quarter of
+its range.
+
+- If most training videos hold bytes, a video of bytes is used as it is. Deep values are scaled from 0 to their maximum,
+  or from their minimum if that is negative or 0 is far away.
+- If most hold deep values, every video is scaled from its minimum to its maximum, whatever window its DICOM header
+  names. This includes other grey DICOM, except ultrasound.
+
+Fine-tuning keeps the orientation of its initial weights. A video whose sector contradicts its header is not turned.
 """
 
 from collections.abc import Sequence
