@@ -144,6 +144,7 @@ NAMED_MEMBERS = {
     "cut_off doubt",
     "Prediction": "case outputs pixels values events remarks organ_areas doubt doubtful_frames curves plot_curves "
     "withhold_answers row",
+    "predict": "video single_file format overlap prompts cache precision",
     "Predictor": "model accelerator progress BATCH_SIZE info device unchecked cautions list_remarks_on_model "
     "answers masks step predict",
     "Remark": "of_model withholds cases needs_action",
@@ -151,7 +152,10 @@ NAMED_MEMBERS = {
     "StoredRun": "path printed kind finished splits log model_file report runs table",
     "Videos": "predictor found windows notes by_study read_prompts",
 }
-"""The members that the Python reference only names: few programs need them, or they are the columns of a table."""
+"""The members and arguments that the Python reference only names.
+
+Few programs need them, or the manual explains them as the columns of a table or the options of a command.
+"""
 
 BRIEF_SETTINGS = {
     "cnn-mamba": "history frozen_norm linear_probe motion_size probe_stride decoder",
