@@ -135,7 +135,7 @@ def compare(
             data=as_text("data", data), settings=given, weights=as_path("weights", weights), yes=accept_terms
         )
         options = CompareOptions(
-            runs=runs if isinstance(models, Mapping) else runs.get("", []),
+            runs=runs,
             models=rows,
             folds=None if folds is None else _as_integer("folds", folds),
             seeds=_as_integer("seeds", seeds),
@@ -169,19 +169,15 @@ def _sort_rows(models: object, has_data: bool, stack: ExitStack) -> tuple[dict[s
     runs: dict[str, list[Path]] = {}
     rows = []
     for name, given in models.items() if isinstance(models, Mapping) else (("", model) for model in models):
-        parts = given if isinstance(given, list | tuple) else [given]
-        if parts and all(map(is_run, parts)):
-            runs.setdefault(name, []).extend(Path(run).expanduser() for run in parts)
-        elif (
-            not parts
-            or parts[0] is None
-            or is_run(parts[0])
-            or [isinstance(each, Mapping) for each in parts[1:]] not in ([], [True])
-        ):
-            raise ConfigError(f"{given!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
-        else:
-            own = parse_overrides(to_words(parts[1] if len(parts) > 1 else None))
-            rows.append(Row(name, own, str(stack.enter_context(bring_model(parts[0])))))
+        match given if isinstance(given, list | tuple) else [given]:
+            case [*parts] if parts and all(map(is_run, parts)):
+                runs.setdefault(name, []).extend(Path(run).expanduser() for run in parts)
+            case [model] if model is not None:
+                rows.append(Row(name, {}, str(stack.enter_context(bring_model(model)))))
+            case [model, Mapping() as own] if model is not None and not is_run(model):
+                rows.append(Row(name, parse_overrides(to_words(own)), str(stack.enter_context(bring_model(model)))))
+            case _:
+                raise ConfigError(f"{given!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
     return runs, rows
 
 

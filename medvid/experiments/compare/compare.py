@@ -189,6 +189,8 @@ def _list_cautions(found: Comparison, metrics: Metrics) -> Iterator[str]:
     part = str(runs[0].record.get("split"))
     if part != "test":
         yield f"There were no test cases: these are the {part} cases, and the results are too optimistic."
+    if any(len({run.rows[case_id].get("scored_frames") for run in runs}) > 1 for case_id in runs[0].rows):
+        yield "The rows were not scored on the same frames. A frame that gives a model its prompt is not scored."
     yield from describe_flaws(runs, (Flaw.STRADDLING, Flaw.LEARNT_BEFORE, Flaw.MODEL_LABELLED, Flaw.SCRIBBLES))
     yield from describe_flaws(runs[:1], (Flaw.UNTESTED_CLASSES,))
     yield from say_once({entry.name: _list_doubts(found, entry, metrics, part) for entry in found.rows}, "All rows")

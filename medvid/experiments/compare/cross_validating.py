@@ -1,6 +1,5 @@
 """Cross-validate the rows of a comparison: every row and seed is an ordinary cross-validation on the same folds."""
 
-import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -13,7 +12,6 @@ from medvid.experiments.cv.grid import Point
 from medvid.experiments.cv.options import CvOptions, Search
 from medvid.experiments.train_many import Contender, check_rows, compose_first, compose_row, list_seeds, runs_of
 from medvid.settings.parsing import as_word
-from medvid.system.devices import create_accelerator
 from medvid.system.progress import Progress
 from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
@@ -38,7 +36,7 @@ def cross_validate_rows(
     check_model: Callable[[ModelInfo], object],
 ) -> dict[str, list[Path]]:
     """Do what `train_rows` does, with a cross-validation on ``out/folds.json`` in place of each run."""
-    folders = {row.name: {runs_of(out, row.name) / f"seed{n}": n for n in list_seeds(rows, seeds)} for row in rows}
+    numbers = list_seeds(rows, seeds)
     first = compose_first(rows, data)
     check_split(first)
     weights = next((row.settled.weights for row in rows if row.settled.weights), None)
@@ -48,18 +46,15 @@ def cross_validate_rows(
     def prepare(row: Contender, seed: int) -> Search:
         return Search(partial(compose_row, row, first, on_folds, f"seed={seed}"), [Point("", ())], row.settled)
 
-    searches = [{folder: prepare(row, seed) for folder, seed in folders[row.name].items()} for row in rows]
+    searches = [{runs_of(out, row.name) / f"seed{n}": prepare(row, n) for n in numbers} for row in rows]
     first_folds = [
         {folder / "fold0": search.compose_with("split.fold=0") for folder, search in of_row.items()}
         for of_row in searches
     ]
     check_rows(rows, [restore_original_defaults(asked, lambda line: None) for asked in first_folds], check_model)
     check_same_files(out, divided.cases)
-    numbers = itertools.count(1)
-    for row, of_row in zip(rows, searches, strict=True):
-        for folder, search in of_row.items():
-            seed = folders[row.name][folder]
-            progress.say(f"row      {next(numbers)} of {len(rows) * seeds}, {row.name} with seed {seed}")
-            train_and_pool(search, options, folder, progress)
-    create_accelerator().wait_for_everyone()  # the main process writes the results
-    return {name: list(of_row) for name, of_row in folders.items()}
+    jobs = [(row, *job) for row, of_row in zip(rows, searches, strict=True) for job in of_row.items()]
+    for number, (row, folder, search) in enumerate(jobs, 1):
+        progress.say(f"row      {number} of {len(jobs)}, {row.name} with seed {search.compose_with().config.seed}")
+        train_and_pool(search, options, folder, progress)
+    return {row.name: list(of_row) for row, of_row in zip(rows, searches, strict=True)}

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping, Sequence
 
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.experiments.compare.grouping import NOT_OF_THE_RECIPE
+from medvid.experiments.compare.grouping import NOT_OF_THE_RECIPE, hide_folders
 from medvid.formatting import UNDEFINED, joined
 from medvid.reports.render.tables import Table
 from medvid.settings.parsing import format_value
@@ -32,7 +32,7 @@ def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict
 def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:
     """Return a line for each of the settings from `find_differing_settings`, and a column for each row."""
     names = list(next(iter(differing.values())))
-    lines = [[key, *values.values()] for key, values in differing.items()]
+    lines = [[key, *map(hide_folders, values.values())] for key, values in differing.items()]
     lead = "All other settings are equal, or belong to a model or a loss that only some rows have."
     return Table("Settings that differ", ["setting", *names], lines, lead, label_columns=1 + len(names))
 

@@ -24,16 +24,12 @@ from medvid.reports.render.plots import in_legend, open_paper_figure, wrap
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import image_size
-from medvid_core.errors import DataError, MedvidError
+from medvid_core.errors import DataError
 from medvid_core.metrics import Metric
 
 # What the two extreme cases are called, by the sign of their gain.
 _BEST = {1: "Largest gain", 0: "A tie (no case gains)", -1: "Smallest loss (no case gains)"}
 _WORST = {-1: "Largest loss", 0: "A tie (no case loses)", 1: "Smallest gain (no case loses)"}
-
-
-class NoFigureError(MedvidError):
-    """A figure cannot be drawn, for the reason that the text gives."""
 
 
 def choose_examples(gains: Mapping[str, float]) -> dict[str, str]:
@@ -57,9 +53,9 @@ def draw_examples(found: Comparison, device: torch.device, other: OtherData | No
     from matplotlib.patches import Patch
 
     if not all(run.settings["evaluate.overlays"] for entry in found.rows for run in entry.runs):
-        raise NoFigureError("evaluate.overlays=0 allows no pictures of patients.")
+        raise DataError("evaluate.overlays=0 allows no pictures of patients.")
     if len(found.rows) < 2:
-        raise NoFigureError("There is only one row.")
+        raise DataError("There is only one row.")
     rival = found.rows[1]
     name, differences = _subtract_cases(found, rival)
     sign = 1 if found.is_higher_better(name) else -1
@@ -109,7 +105,7 @@ def _subtract_cases(found: Comparison, rival: Entry) -> tuple[str, dict[str, flo
         differences = {case_id: ours.number(case_id, name) - theirs.number(case_id, name) for case_id in ours.rows}
         if known := {case_id: value for case_id, value in differences.items() if math.isfinite(value)}:
             return name, known
-    raise NoFigureError("No metric of masks has a value for single cases. Add dice to the metrics.")
+    raise DataError("No metric of masks has a value for single cases. Add dice to the metrics.")
 
 
 class _Painter:
@@ -136,8 +132,8 @@ class _Painter:
         part = str(entry.runs[0].record.get("split"))
         try:
             return {name: picture for run, own in by_run.items() for name, picture in self._paint_run(run, part, own)}
-        except Exception as error:  # it may come from the user's network, and must not cost the tables
-            raise NoFigureError(f"The cases cannot be predicted again by {entry.name}: {error}") from error
+        except Exception as error:  # it may come from the user's network
+            raise DataError(f"The cases cannot be predicted again by {entry.name}: {error}") from error
 
     def _paint_run(self, run: Path, part: str, case_ids: Sequence[str]) -> Iterator[tuple[str, Bytes]]:
         predictor = Predictor.load(run, device=self.device)

@@ -13,7 +13,7 @@ from medvid.experiments.compare.elsewhere import FOLDER, OtherData, read_evaluat
 from medvid.experiments.compare.figures import write_figures
 from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import say_result, write_comparison
-from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders
+from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders, tabulate_models
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.cv.tracking import track_result
@@ -35,13 +35,13 @@ class CompareOptions:
     """What is compared, and how. The fields are the options of ``medvid-run compare``.
 
     Attributes:
-        runs: finished runs or cross-validations; those of each row, if the rows are named.
+        runs: finished runs or cross-validations, by the name of their row; see `read_groups`.
         models: the rows to train.
         cost_settings: how long the cost is measured.
         load_average: the load of the machine before our first process started; None if unknown.
     """
 
-    runs: Sequence[Path] | Mapping[str, Sequence[Path]] = ()
+    runs: Mapping[str, Sequence[Path]] = field(default_factory=dict)
     models: Sequence[Row] = ()
     table: str | None = None
     rows: Sequence[str] = ()
@@ -59,7 +59,7 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
     """Compare finished runs, or first train models as ``request`` says; write the tables, and return their folder."""
     _check(request, options)
     models = [row.model for row in options.models]
-    table = find_table(options.models, options.table)
+    table = tabulate_models(options.models, out) if options.table is None else find_table(options.models, options.table)
     table = replace(table, rows=(*table.rows, *map(parse_row, options.rows)))
     other = OtherData(options.test_data, options.test_settings) if options.test_data else None
     accelerator = create_accelerator()
@@ -76,9 +76,11 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
             compare_untrained(rows, request.data, table.summary, folder, progress)
             return folder
         runs = options.runs
+        trackers: Sequence[str] = ()
         if options.models:
             check_same_design(folder, options.folds)
             rows = plan_contenders(table, models, request, folder, options.folds or 0)
+            trackers = compose_first(rows, request.data).config.train.trackers
             check_model = other.check if other else lambda info: None
             if options.folds:
                 of_cv = CvOptions(folds=options.folds, resamples=options.resamples)
@@ -90,21 +92,24 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
         finished = [run for group in groups.values() for run in group]
         evaluations = {run.directory: other.score(run, folder) for run in finished} if other else {}
         if accelerator.is_main_process:
-            if evaluations:
-                elsewhere = compare(read_evaluations(groups, evaluations), options.resamples, progress.say, groups)
-                figures = write_figures(elsewhere, folder / FOLDER, accelerator.device, progress.say, other)
-                write_comparison(elsewhere, folder / FOLDER, figures)
             found = compare(groups, options.resamples, progress.say)
             if options.measures_cost:
                 found = _add_costs(found, accelerator.device, options, progress)
-            write_comparison(found, folder, write_figures(found, folder, accelerator.device, progress.say))
-            say_result(progress, found, folder)
-            if evaluations:
-                say_result(progress, elsewhere, folder / FOLDER)
-            trackers = compose_first(rows, request.data).config.train.trackers if options.models else ()
+            _report(found, folder, accelerator.device, progress)
+            if other:
+                elsewhere = compare(read_evaluations(groups, evaluations), options.resamples, progress.say, groups)
+                _report(elsewhere, folder / FOLDER, accelerator.device, progress, other)
             for entry in found.rows:
                 track_result(trackers, runs_of(folder, entry.name), entry, entry.runs)
     return folder
+
+
+def _report(
+    found: Comparison, out: Path, device: torch.device, progress: Progress, other: OtherData | None = None
+) -> None:
+    """Write the figures and the tables of a comparison, and show its result."""
+    write_comparison(found, out, write_figures(found, out, device, progress.say, other))
+    say_result(progress, found, out)
 
 
 def _add_costs(found: Comparison, device: torch.device, options: CompareOptions, progress: Progress) -> Comparison:

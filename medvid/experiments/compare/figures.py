@@ -13,14 +13,15 @@ from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import Difference
 from medvid.experiments.compare.compare import Comparison, Entry
 from medvid.experiments.compare.elsewhere import OtherData
-from medvid.experiments.compare.examples import NoFigureError, draw_examples
+from medvid.experiments.compare.examples import draw_examples
 from medvid.formatting import in_brackets, metric_name
 from medvid.reports.render.draw import data_uri
-from medvid.reports.render.plots import ACCENT, INK, Axes, collect_panels, open_paper_figure, wrap
+from medvid.reports.render.plots import ACCENT, INK, Axes, collect_plots, open_paper_figure, wrap
 from medvid.reports.result_tables import describe_cases
 from medvid.statistics.intervals import defined_values
 from medvid.system.file_names import safe_names
 from medvid_core.arrays import Floats
+from medvid_core.errors import DataError
 from medvid_core.metrics import mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
@@ -60,7 +61,7 @@ def write_figures(
             older.unlink(missing_ok=True)
         try:
             draw(pdf)
-        except NoFigureError as error:
+        except Exception as error:  # a plugin's task may draw it, and no figure may cost the tables
             say(f"note     {pdf.name} is left out. {error}")
             return PaperFigure(heading, pdf, str(error))
         return PaperFigure(heading, pdf)
@@ -76,24 +77,32 @@ def write_figures(
     return figures
 
 
+def _find_fitted_output(found: Comparison) -> OutputSpec | None:
+    """Return the first output that is no mask, if its `Task.fit` can be compared between models.
+
+    Scores that raise alarms cannot: each model has its own scale for them.
+    """
+    return next((output for output in without_masks(found.outputs)[:1] if not task_of(output).alarms), None)
+
+
 def _choose_dots(found: Comparison) -> str:
     """Return the value that is drawn for each patient: the headline, if single cases have it.
 
-    Otherwise it is `Task.fit`, whose name is empty. Masks have no fit, and take the first value that single cases have.
+    Otherwise it is `Task.fit`, whose name is empty. Without a fit, it is the first value that single cases have.
     """
     run = found.first_run
-    candidates = [found.headline] if without_masks(found.outputs) else found.main
+    candidates = [found.headline] if _find_fitted_output(found) else found.main
     return next((name for name in candidates if any(math.isfinite(run.number(case, name)) for case in run.rows)), "")
 
 
 def subtract_by_patient(found: Comparison, entry: Entry, name: str) -> list[float]:
     """Return each patient's mean difference from the reference, over cases and seeds, in a value of `_choose_dots`."""
-    outputs = without_masks(found.outputs)
+    output = _find_fitted_output(found)
 
     def score(run: FinishedRun, case_id: str) -> float:
-        if name or not outputs:
+        if name or output is None:
             return run.number(case_id, name)
-        return task_of(outputs[0]).fit(outputs[0], run.scored[case_id])
+        return task_of(output).fit(output, run.scored[case_id])
 
     by_patient: dict[str, list[float]] = {}
     for case_id, cells in found.first_run.rows.items():
@@ -107,7 +116,7 @@ def _draw_differences(found: Comparison, pdf: Path) -> None:
     """Draw a dot for each patient, and the table's difference. A headline that no patient has gets its own axes."""
     rows = found.rows[1:]
     if not rows:
-        raise NoFigureError("There is only one row.")
+        raise DataError("There is only one row.")
     name = _choose_dots(found)
     differences = [subtract_by_patient(found, entry, name) for entry in rows]
     names = list(dict.fromkeys([name, found.headline] if any(differences) else [found.headline]))
@@ -164,17 +173,17 @@ def _draw_predictions(found: Comparison, output: OutputSpec, pdf: Path) -> None:
     """Draw a column for each row, with the plots of a run's report, such as the confusion matrix and the ROC curves."""
     by_row = []
     for entry in found.rows:
-        with collect_panels() as panels:
+        with collect_plots() as plots:
             task_of(output).pictures(output, list(entry.runs[0].scored.values()))
-        by_row.append(panels)
+        by_row.append(plots)
     kinds = max(by_row, key=len)
     if not kinds:
-        raise NoFigureError("This task has no plots for these cases. See the report of each run.")
+        raise DataError("This task has no plots for these cases. See the report of each run.")
     columns = 2 if len(by_row) == 4 else min(len(by_row), 3)
     scale = _NARROWED if columns == 3 else 1
-    width = scale * max(panel.width for panel in kinds)
+    width = scale * max(plot.width for plot in kinds)
     labels = [wrap(entry.label, 0.65 * width, 13) for entry in found.rows]
-    heights = [scale * panel.height for panel in kinds]
+    heights = [scale * plot.height for plot in kinds]
     label_lines = max(len(label.splitlines()) for label in labels)
     labels = ["\n" * (label_lines - len(label.splitlines())) + label for label in labels]  # so the plots are level
     heights[0] += 0.2 * label_lines
@@ -183,9 +192,9 @@ def _draw_predictions(found: Comparison, output: OutputSpec, pdf: Path) -> None:
     note = "Each model is shown with its first seed." if any(len(entry.runs) > 1 for entry in found.rows) else ""
     with open_paper_figure(pdf, title, note, columns * width, sum(heights)) as figure:
         cells = figure.subfigures(len(heights), columns, squeeze=False, height_ratios=heights)
-        for place, panels in enumerate(by_row):
-            for kind, panel in enumerate(panels):
+        for place, plots in enumerate(by_row):
+            for kind, plot in enumerate(plots):
                 axes = cells[place // columns * len(kinds) + kind, place % columns].add_subplot()
-                panel.draw(axes)
+                plot.draw(axes)
                 if kind == 0:
                     axes.set_title(f"{labels[place]}\n{axes.get_title('left')}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 
 import numpy as np
 
@@ -25,7 +25,9 @@ NOT_OF_THE_RECIPE = ("seed", "dataset.root", "cache", "train.cache_gb", "split.k
 
 
 def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str, list[FinishedRun]]:
-    """Read the runs or cross-validations of each row. Those of a plain list are grouped and named by their settings.
+    """Read the runs or cross-validations of each row.
+
+    Those of a plain list, or under the empty name, are grouped and named by their settings.
 
     Raises:
         DataError: a run has not finished, or the runs cannot be compared; the text says how they differ.
@@ -35,12 +37,16 @@ def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str
     named = runs if isinstance(runs, Mapping) else {"": runs}
     groups = {name: list(map(read_run_or_folds, paths)) for name, paths in named.items()}
     check_comparable([run for group in groups.values() for run in group])
-    if not isinstance(runs, Mapping):
-        return group_seeds(groups[""])
+    rows: dict[str, list[FinishedRun]] = {}
     for name, group in groups.items():
-        if len(kinds := group_seeds(group)) > 1:
+        kinds = group_seeds(group)
+        if name and len(kinds) > 1:
             raise DataError(f"The runs of {name} differ in more than their seed: {few(list(kinds))}. Give each a row.")
-    return groups
+        for label, repetitions in kinds.items():
+            if (name or label) in rows:
+                raise ConfigError(f"Two rows would be called {name or label}. Name each, as in NAME=RUN.")
+            rows[name or label] = repetitions
+    return rows
 
 
 def check_comparable(runs: Sequence[FinishedRun]) -> None:
@@ -177,10 +183,15 @@ def _name_models(runs: Sequence[FinishedRun]) -> list[str]:
         details = _tell_apart(namesakes)
         is_useful = 0 < max(map(len, details.values())) <= _LONGEST_LABEL
         labels.append(f"{run.model_name} ({details[run.directory]})" if is_useful else run.model_name)
-    for folders in ([run.directory.name for run in runs], [str(run.directory) for run in runs]):
+    folders = [run.directory.resolve().parts for run in runs]
+    for depth in range(1, max(map(len, folders)) + 1):  # as few as will do, since the names go into a paper
         pairs = zip(labels, folders, strict=True)
-        labels = [f"{label} ({folder})" if labels.count(label) > 1 else label for label, folder in pairs]
-    return labels
+        names = [
+            f"{label} ({'/'.join(parts[-depth:])})" if labels.count(label) > 1 else label for label, parts in pairs
+        ]
+        if len(set(names)) == len(names):
+            break
+    return names
 
 
 def _tell_apart(runs: Sequence[FinishedRun]) -> dict[Path, str]:
@@ -190,4 +201,12 @@ def _tell_apart(runs: Sequence[FinishedRun]) -> dict[Path, str]:
     has_other_data = len({run.data.get("fingerprint") for run in runs}) > 1
     if has_other_data and (not keys or len(set(cases.values())) > 1):
         return {directory: counted(count, "training case") for directory, count in cases.items()}
-    return {run.directory: ", ".join(f"{key}={run.settings.get(key)}" for key in keys) for run in runs}
+    return {
+        run.directory: ", ".join(f"{key}={hide_folders(str(run.settings.get(key)))}" for key in keys) for run in runs
+    }
+
+
+def hide_folders(value: str) -> str:
+    """Return the value of a setting as a paper may show it: an absolute path keeps only its last part."""
+    path = PureWindowsPath(value)  # it splits at the separators of all systems
+    return f"…/{path.name}" if path.root else value

@@ -36,10 +36,13 @@ _ON_TOP_OF_A_PLAN = ("optimizer.", "schedule.name", "loss.", "augment.", "train.
 """A row's own settings that leave it the plan of the others. Any other may change what a step costs, or the network."""
 
 
-def find_table(models: Sequence[Row], name: str | None) -> Table:
-    """Return the first model's table of this name; without a name, the table whose rows are just the models."""
-    if name is None:
-        return Table(summary="", rows=tuple(replace(row, name=row.name or _name_row(row, models)) for row in models))
+def tabulate_models(models: Sequence[Row], out: Path) -> Table:
+    """Return the table whose rows are just the models."""
+    return Table(summary="", rows=tuple(replace(row, name=row.name or _name_row(row, models, out)) for row in models))
+
+
+def find_table(models: Sequence[Row], name: str) -> Table:
+    """Return the table of this name, which belongs to the only model."""
     if len(models) != 1 or models[0].name:
         raise ConfigError(f"A table belongs to one model. Name it: --models MODEL --table {quoted(name)}.")
     model = models[0].model
@@ -51,11 +54,14 @@ def find_table(models: Sequence[Row], name: str | None) -> Table:
     return tables[name]
 
 
-def _name_row(row: Row, rows: Sequence[Row]) -> str:
+def _name_row(row: Row, rows: Sequence[Row], out: Path) -> str:
     """Name a row after its model. Different networks of one name, such as two lambdas, are numbered."""
-    name = shorten_name(_name_model(row.model))
+    model = _name_model(row.model)
+    if not is_own(model) or runs_of(out, model).is_dir():  # up to 0.8.0, the name of a row held the checksum
+        return model
+    name = shorten_name(model)
     namesakes = list(dict.fromkeys(each.model for each in rows if shorten_name(each.model) == name))
-    return f"{name} {namesakes.index(row.model) + 1}" if is_own(row.model) and len(namesakes) > 1 else name
+    return f"{name} {namesakes.index(row.model) + 1}" if len(namesakes) > 1 else name
 
 
 def parse_row(text: str) -> Row:
@@ -107,27 +113,39 @@ def plan_contenders(
             raise ConfigError("train.batch_size=auto would give a derived model another batch. Give a number.")
         fetched = (Planner(each).settle_without_planning() for each in requests)
         return [replace(row, settled=settled) for row, settled in zip(rows, fetched, strict=True)]
-
     shaping = [_drop_settings_on_top(each, row) for each, row in zip(requests, table.rows, strict=True)]
-    kinds = [(_find_base(row.model), *sorted(each.settings)) for row, each in zip(rows, shaping, strict=True)]
+    return _share_plans(rows, shaping, begun, folds)
+
+
+def _share_plans(
+    rows: Sequence[Contender], requests: Sequence[TrainingRequest], begun: Sequence[Path | None], folds: int
+) -> list[Contender]:
+    """Give one plan to the rows of a kind: those with the same base model and the same settings in their request.
+
+    All kinds of one base model and method get the same clips. A row that has begun keeps its plan, and so leads.
+    """
+    kinds = [(_find_base(row.model), *sorted(each.settings)) for row, each in zip(rows, requests, strict=True)]
+    stored_clips = [_spell_inherited(read_plan(run)) if run else [] for run in begun]
     clips: dict[tuple[str, object], list[str]] = {}
     plans: dict[tuple[str, ...], tuple[list[str], PlanAndWeights]] = {}
-    has_chosen_clips = [bool(run and _spell_inherited(read_plan(run))) for run in begun]
-    for place in sorted(range(len(rows)), key=lambda place: (not has_chosen_clips[place], not begun[place])):
+    planned = list(rows)
+    for place in sorted(range(len(rows)), key=lambda place: (not stored_clips[place], not begun[place])):
+        row = rows[place]
         kind = kinds[place]
-        own = shaping[place]
-        family = (kind[0], own.given.get("train.method") or "")
-        if kind not in plans:
-            words = [*(["preset=auto"] if own.weights or not own.wants_plan() else []), *clips.get(family, ())]
-            model, *relatives = sorted({row.model for row, other in zip(rows, kinds, strict=True) if other == kind})
-            asked = replace(own, model=model, settings=[*words, *own.settings])
-            plans[kind] = words, Planner(asked, begun[place], folds, relatives).settle(searches=True)
-        words, settled = plans[kind]
-        if begun[place]:  # earlier releases have made a plan for each row
-            settled = Planner(replace(own, settings=[*words, *own.settings]), begun[place], folds).settle(searches=True)
-        clips.setdefault(family, _spell_inherited(settled.plan))
-        rows[place] = replace(rows[place], settings=[*words, *rows[place].settings], settled=settled)
-    return rows
+        request = requests[place]
+        family = (_find_base(row.model), request.given.get("train.method") or "")
+        if begun[place] or kind not in plans:
+            words = ["preset=auto"] if request.weights or not request.wants_plan() else []
+            words += [word for word in clips.get(family, ()) if word not in stored_clips[place]]
+            model, *relatives = sorted({each.model for each, other in zip(rows, kinds, strict=True) if other == kind})
+            asked = replace(request, model=model, settings=[*words, *request.settings])
+            settled = Planner(asked, begun[place], folds, relatives).settle(searches=True)
+            plans.setdefault(kind, (words, settled))
+            clips.setdefault(family, _spell_inherited(settled.plan))
+        else:
+            words, settled = plans[kind]
+        planned[place] = replace(row, settings=[*words, *row.settings], settled=settled)
+    return planned
 
 
 def _spell_inherited(plan: Plan | None) -> list[str]:
@@ -137,9 +155,13 @@ def _spell_inherited(plan: Plan | None) -> list[str]:
 
 def _drop_settings_on_top(request: TrainingRequest, row: Row) -> TrainingRequest:
     """Return what a row's plan is made for: the settings of all rows, and those of its own that shape a plan."""
-    shared = request.settings[: len(request.settings) - len(row.settings)]
     own = {key: value for key, value in row.settings.items() if not key.startswith(_ON_TOP_OF_A_PLAN)}
-    return replace(request, settings=[*shared, *_spell(own)])
+    return replace(request, settings=[*_list_shared_settings(request, row), *_spell(own)])
+
+
+def _list_shared_settings(request: TrainingRequest, row: Row) -> Sequence[str]:
+    """Return the settings of a row's request without the row's own, which come last."""
+    return request.settings[: len(request.settings) - len(row.settings)]
 
 
 def _is_planned(table: Table, requests: Sequence[TrainingRequest], begun: Sequence[Path | None]) -> bool:
@@ -150,7 +172,7 @@ def _is_planned(table: Table, requests: Sequence[TrainingRequest], begun: Sequen
     if any(each.given.get("train.method") and each.wants_plan() for each in requests):
         return True
     return all(
-        replace(each, settings=each.settings[: len(each.settings) - len(row.settings)]).wants_plan()
+        replace(each, settings=_list_shared_settings(each, row)).wants_plan()
         for row, each in zip(table.rows, requests, strict=True)
     )
 

@@ -104,16 +104,17 @@ def read_run_or_folds(directory: Path) -> FinishedRun:
     if stored.is_run or not stored.runs:
         return read_finished(directory)
     folds = [read_finished(run.path) for run in stored.runs]
+    joined = join_folds(folds, directory)
     baselines = [read_baselines(run.record) for run in folds]
     common = [name for name in baselines[0] if all(name in each for each in baselines)]
     record: dict[str, Any] = {
-        **_join_records(folds),
+        **joined.record,
         "results": {row["metric"]: row["value"] for row in stored.summary},
         "baselines": {name: average_rows(name, [each[name] for each in baselines]).numbers for name in common},
         "flaws": {flaw: notes for run in folds for flaw, notes in read_flaws(run.record).items()},
     }
     record["flaws"].pop(Flaw.UNTESTED_CLASSES, None)  # what one fold lacks, another tests
-    return replace(join_folds(folds, directory), record=record)
+    return replace(joined, record=record)
 
 
 def _average_output(outputs: Sequence[OutputSpec]) -> OutputSpec:

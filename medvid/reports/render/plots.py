@@ -54,7 +54,7 @@ _ELEMENT = re.compile(r"<[^>]*>")
 
 
 @dataclass(frozen=True)
-class Panel:
+class Plot:
     """A plot that is still to be drawn. The attributes are arguments of `plot`."""
 
     draw: Callable[[Axes], None]
@@ -62,15 +62,15 @@ class Panel:
     height: float
 
 
-_collected: ContextVar[list[Panel] | None] = ContextVar("collected", default=None)
+_collected: ContextVar[list[Plot] | None] = ContextVar("collected", default=None)
 
 
 @contextmanager
-def collect_panels() -> Iterator[list[Panel]]:
+def collect_plots() -> Iterator[list[Plot]]:
     """Yield a list to which `plot` adds its plots instead of drawing them, for a figure of several plots."""
-    panels: list[Panel] = []
-    with _collected.set(panels):
-        yield panels
+    plots: list[Plot] = []
+    with _collected.set(plots):
+        yield plots
 
 
 def plot(draw: Callable[[Axes], None], alt: str, width: float = 4.6, height: float = 2.9) -> Markup:
@@ -82,8 +82,8 @@ def plot(draw: Callable[[Axes], None], alt: str, width: float = 4.6, height: flo
         width: inches.
         height: inches.
     """
-    if (panels := _collected.get()) is not None:
-        panels.append(Panel(draw, width, height))
+    if (plots := _collected.get()) is not None:
+        plots.append(Plot(draw, width, height))
         return Markup()
     with _open_figure(width, height) as figure:
         draw(figure.add_subplot())

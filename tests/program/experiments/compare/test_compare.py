@@ -853,3 +853,29 @@ def test_what_cannot_be_trained_is_refused_before_anything_is(trained, tmp_path)
 def test_arguments_that_do_not_go_together_are_refused(tmp_path, words, message):
     with pytest.raises(ConfigError, match=message):
         command(*words, "--out", tmp_path / "out")
+
+
+def test_no_private_folder_reaches_the_names_of_rows_or_the_latex(tmp_path):
+    def start(folder, labels):
+        return finish(tmp_path / folder, cases(0.9), settings={"dataset": {"labels": str(tmp_path / labels)}})
+
+    found = compare([start("a/run", "x/labels.csv"), start("b/run", "y/labels.csv")], tmp_path / "out")
+    assert [entry.name.rpartition(" ")[2] for entry in found.rows] == ["(a/run)", "(b/run)"]
+    details = (tmp_path / "out/comparison-details.tex").read_text("utf-8")
+    assert "/labels.csv" in details
+    assert escape_tex(tmp_path.name) not in details + read(tmp_path / "out", "tex")
+
+
+def test_runs_without_a_name_are_called_after_their_model_beside_named_ones(pair, refused, tmp_path):
+    words = ("--no-cost", "--resamples", 100, "--out", tmp_path / "out")
+    runs, _ = cli._sort_words([str(pair[0]), f"Ours={pair[1]}"], takes_settings=False)
+    assert list(read_groups(runs)) == ["cnn", "Ours"]
+    assert "Two rows would be called cnn" in refused("compare", pair[0], f"cnn={pair[1]}", *words)
+
+
+def test_rows_that_were_scored_on_other_frames_get_a_caution(pair, tmp_path):
+    assert "same frames" not in str(compare(pair, tmp_path / "out").notes)
+    table = pair[1] / "cases.csv"
+    table.write_text(table.read_text("utf-8").replace(",4,4,", ",4,3,"), "utf-8")
+    compare(pair, tmp_path / "out")
+    assert "The rows were not scored on the same frames." in read(tmp_path / "out", "tex")

@@ -1,6 +1,7 @@
 """Rows share their folds and their plan, what differs is named, and differences are paired over folds and seeds."""
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -9,7 +10,7 @@ from scipy import stats
 from torch import nn
 
 import medvid as api
-from medvid.experiments.compare.rows import list_contenders, plan_contenders
+from medvid.experiments.compare.rows import list_contenders, plan_contenders, tabulate_models
 from medvid.experiments.train_many import compose_first, compose_row
 from medvid.own.code import hash_code
 from medvid.own.models import bring_model
@@ -128,9 +129,9 @@ def test_two_processes_compare_on_folds_and_elsewhere_and_a_row_is_added(forked,
     assert "ensemble of the models of its folds" in (tmp_path / "test-data/comparison.md").read_text("utf-8")
 
 
-def plan(rows, out):
+def plan(rows, out, *further):
     """Return the settings of each row other than its model."""
-    settings = [*PHANTOM, "train.minutes=2", f"cache={out / 'cache'}"]
+    settings = [*PHANTOM, "train.minutes=2", f"cache={out / 'cache'}", *further]
     request = TrainingRequest(data="echo-phantom", settings=settings, weights=Path("random"))
     planned = plan_contenders(Table(summary="", rows=rows), [row.model for row in rows], request, out)
     first = compose_first(planned, request.data)
@@ -161,6 +162,29 @@ def test_relatives_get_one_plan_that_suits_the_most_costly(monkeypatch, tmp_path
         write_json(begun / StoredRun.RECORD, {"format": 2, "plan": planned[0].settled.plan.to_dict()})
         monkeypatch.setattr("medvid.planning.planner.assess", pytest.fail)
         assert plan((Row("added", model="heavy"), rows[0]), tmp_path)[1]["added"] == together["base"]
+
+
+@pytest.mark.slow
+def test_rows_that_0_8_0_has_begun_keep_their_plans_and_the_clips_of_the_first(tmp_path):
+    rows = (Row("base", model="unet"), Row("ours", {"optimizer.lr": 0.0321}, "unet"))
+    planned, before = plan(rows, tmp_path, "train.measure=false")
+    first = planned[0].settled.plan
+    without_clips = [  # the later rows were given these as settings
+        replace(choice, settings={key: value for key, value in choice.settings.items() if key != "clip.frames"})
+        for choice in first.choices
+    ]
+    assert tuple(without_clips) != first.choices
+    for name, own in (("base", first), ("ours", replace(first, choices=tuple(without_clips)))):
+        (tmp_path / name / "seed0").mkdir(parents=True)
+        write_json(tmp_path / name / "seed0" / StoredRun.RECORD, {"format": 2, "plan": own.to_dict()})
+    assert plan(rows, tmp_path, "train.measure=false")[1] == before
+
+
+def test_an_own_network_keeps_the_folder_that_0_8_0_has_given_it(tmp_path):
+    with bring_model(widen) as model:
+        assert tabulate_models([Row("", model=model)], tmp_path).rows[0].name == "widen"
+        (tmp_path / model).mkdir()
+        assert tabulate_models([Row("", model=model)], tmp_path).rows[0].name == model
 
 
 def test_a_method_and_settings_reach_derived_models_but_no_baseline():

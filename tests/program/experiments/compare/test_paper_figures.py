@@ -15,6 +15,8 @@ from medvid.experiments.compare.grouping import read_groups
 from medvid.experiments.compare.page import write_comparison
 from medvid.formatting import number
 from medvid.prediction.predictor import Predictor
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks.scored_case import ScoredCase
 
 from .test_compare import cases, finish
 
@@ -60,6 +62,35 @@ def test_patients_average_to_the_difference_of_the_table(tmp_path):
     dots = subtract_by_patient(found, found.rows[1], "accuracy")
     assert len(dots) == 25
     assert np.mean(dots) == pytest.approx(found.rows[1].differences["accuracy"].difference)
+
+
+def test_no_patient_gains_by_the_scale_of_anomaly_scores(tmp_path):
+    def score(name, scale):
+        scored = [
+            ScoredCase(
+                case_id=f"p{n}",
+                group_id=f"p{n}",
+                predicted={"stall": np.full(4, scale * (1.0 + n))},
+                true={"stall": np.array(float(n % 2))},
+            )
+            for n in range(6)
+        ]
+        stall = OutputSpec(name="stall", task="anomaly", classes=("stall",))
+        return [finish(tmp_path / name, scored, outputs=(stall,), metrics=("video-auroc",))]
+
+    found = compare(read_groups({"Base": score("base", 1), "Ours": score("ours", 10)}), 50)
+    assert found.rows[1].differences["video-auroc"].difference == 0
+    assert subtract_by_patient(found, found.rows[1], "") == []
+
+
+def test_a_figure_that_fails_is_left_out_with_the_reason(tmp_path, monkeypatch):
+    def fail(*arguments, **options):
+        raise ValueError("Axis limits cannot be NaN")
+
+    found = compare_classifiers(tmp_path, ("accuracy",))
+    monkeypatch.setattr(Figure, "suptitle", fail)
+    figures = write_figures(found, tmp_path, CPU, lambda line: None)
+    assert [each.problem for each in figures] == ["Axis limits cannot be NaN"] * 2
 
 
 @pytest.mark.slow

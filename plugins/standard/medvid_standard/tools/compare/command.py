@@ -75,21 +75,19 @@ def run(arguments: argparse.Namespace) -> None:
     train_and_compare(replace(TrainingRequest.of(arguments), settings=settings, out=None), options, arguments.out)
 
 
-def _sort_words(words: list[str], takes_settings: bool) -> tuple[list[Path] | dict[str, list[Path]], list[str]]:
-    """Return the runs, by row if any row is named, and the settings. Where none are taken, ``NAME=FOLDER`` is a row."""
-    rows: dict[str, list[Path]] = {}
-    runs = []
+def _sort_words(words: list[str], takes_settings: bool) -> tuple[dict[str, list[Path]], list[str]]:
+    """Return the runs by the name of their row, and the settings. Where none are taken, ``NAME=FOLDER`` is a row."""
+    runs: dict[str, list[Path]] = {}
     settings = []
     for word in words:
         name, _, place = word.partition("=")
         if "=" not in word or Path(word).is_dir():
-            runs += _expand(word)
-            rows.setdefault(word, []).extend(_expand(word))
+            runs.setdefault("", []).extend(_expand(word))
         elif name and place and not takes_settings and (_expand(place)[0].is_dir() or "." not in name):
-            rows.setdefault(name, []).extend(_expand(place))
+            runs.setdefault(name, []).extend(_expand(place))
         else:
             settings.append(word)
-    return rows if sum(map(len, rows.values())) > len(runs) else runs, settings
+    return runs, settings
 
 
 def _expand(word: str) -> list[Path]:
