@@ -6,12 +6,15 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from torch import nn
+from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
+from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import InstanceNorm, over_time
 from medvid_vivim.network.segformer import DropPath, SegformerLayer, drop_path_rate
 from medvid_vivim.plugin import medvid_models
@@ -297,3 +300,26 @@ def test_instance_norm_keeps_the_channels_last(learning):
     y = InstanceNorm(3)(x)
     assert y.is_contiguous(memory_format=torch.channels_last)
     torch.testing.assert_close(y, torch.nn.functional.instance_norm(x))
+
+
+@pytest.mark.parametrize("is_training", [False, True])
+@pytest.mark.parametrize(
+    ("name", "layer"),
+    [
+        ("batch_norm", nn.Identity()),
+        ("batch_norm", nn.GroupNorm(2, 4)),
+        ("batch_norm", nn.BatchNorm2d(4, affine=False)),
+        ("linear_fuse", nn.Conv2d(8, 4, 1)),
+        ("linear_fuse", nn.Conv2d(8, 4, 3, padding=1, bias=False)),
+        ("linear_c.1.proj", nn.Sequential(nn.Linear(5, 4), nn.GELU())),
+    ],
+)
+def test_the_decoder_calls_layers_that_were_replaced(name, layer, is_training):
+    decoder = Decoder((3, 5), 4, dropout=0.0)
+    decoder.set_submodule(name, layer)
+    decoder.train(is_training)
+    stages = [torch.randn(2, 3, 4, 4), torch.randn(2, 5, 2, 2)]
+    maps = [each.proj(x.movedim(1, -1)).movedim(-1, 1) for each, x in zip(decoder.linear_c, stages, strict=True)]
+    resized = [F.interpolate(each, size=(4, 4), mode="bilinear") for each in reversed(maps)]
+    wanted = decoder.batch_norm(decoder.linear_fuse(torch.cat(resized, 1))).relu()
+    torch.testing.assert_close(decoder(stages), wanted, atol=1e-4, rtol=1e-4)

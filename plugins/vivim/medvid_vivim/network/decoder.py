@@ -11,11 +11,21 @@ from medvid_vivim.network.segformer import init_segformer
 
 
 class Projection(nn.Module):
-    """A stage's linear map to the decoder's width; holds parameters, `Decoder` applies them."""
+    """A stage's linear map to the decoder's width."""
 
     def __init__(self, channels: int, width: int) -> None:
         super().__init__()
         self.proj = nn.Linear(channels, width)
+
+    def forward(self, maps: Tensor) -> Tensor:
+        """[M,C,h,w] -> [M,E,h,w]."""
+        if _is_plain_projection(self):
+            return F.conv2d(maps, self.proj.weight[:, :, None, None], self.proj.bias)
+        return cast(Tensor, self.proj(maps.movedim(1, -1)).movedim(-1, 1))
+
+
+def _is_plain_projection(layer: nn.Module) -> bool:
+    return type(layer) is Projection and type(layer.proj) is nn.Linear and layer.proj.bias is not None
 
 
 class Decoder(nn.Module):
@@ -55,22 +65,36 @@ class Decoder(nn.Module):
 
     def forward(self, stages: Sequence[Tensor]) -> Tensor:
         """Features [M,C_i,h_i,w_i] of all stages -> [M,E,h_0,w_0]."""
-        fused = self._with_dropped_maps(stages) if self.training and self.map_dropout else self._fused_first(stages)
-        dropped = self.dropout(self.relu(self.batch_norm(fused) if self.batch_norm.training else fused))
-        return cast(Tensor, self.channel_dropout(dropped))
+        if (self.training and self.map_dropout) or not self._can_fuse_first():
+            normalised = self.batch_norm(self._in_published_order(stages))
+        elif self._can_fold_norm():
+            normalised = self._fused_first(stages)
+        else:
+            normalised = self.batch_norm(self._fused_first(stages))
+        return cast(Tensor, self.channel_dropout(self.dropout(self.relu(normalised))))
 
-    def _with_dropped_maps(self, stages: Sequence[Tensor]) -> Tensor:
-        """In the published order: projected, resized, perhaps dropped, fused."""
+    def _can_fuse_first(self) -> bool:
+        """Whether the layers are the published linear maps. A derived model may have replaced them."""
+        fuse = self.linear_fuse
+        is_pointwise = type(fuse) is nn.Conv2d and fuse.kernel_size == (1, 1) and fuse.groups == 1 and fuse.bias is None
+        return is_pointwise and all(map(_is_plain_projection, self.linear_c))
+
+    def _can_fold_norm(self) -> bool:
+        """Whether the normalisation is a batch norm that applies its stored statistics."""
+        norm = self.batch_norm
+        return type(norm) is nn.BatchNorm2d and norm.affine and norm.track_running_stats and not norm.training
+
+    def _in_published_order(self, stages: Sequence[Tensor]) -> Tensor:
+        """Projected, resized, perhaps dropped, fused."""
         maps = []
         for x, layer in zip(stages, self.linear_c, strict=True):
-            projection = cast(Projection, layer).proj
-            y = F.conv2d(x, projection.weight[:, :, None, None], projection.bias)
-            y = F.interpolate(y, size=stages[0].shape[2:], mode="bilinear", align_corners=False)
-            maps.append(F.dropout(y, self.map_dropout) if torch.rand(()) < 0.5 else y)
+            y = F.interpolate(layer(x), size=stages[0].shape[2:], mode="bilinear", align_corners=False)
+            is_dropped = self.training and self.map_dropout and torch.rand(()) < 0.5
+            maps.append(F.dropout(y, self.map_dropout) if is_dropped else y)
         return cast(Tensor, self.linear_fuse(torch.cat(maps[::-1], 1)))
 
     def _fused_first(self, stages: Sequence[Tensor]) -> Tensor:
-        """Fused before resizing; in evaluation including the batch norm."""
+        """Fused before resizing; including the batch norm if that can be folded."""
         grid = stages[0].shape[2:]
         weights, bias = self._fused()
         fused = None
@@ -84,14 +108,14 @@ class Decoder(nn.Module):
         return fused
 
     def _fused(self) -> tuple[list[Tensor], Tensor]:
-        """One matrix [E,C_i] for each stage, and one bias [E]; in evaluation the batch norm is part of them."""
+        """One matrix [E,C_i] for each stage, and one bias [E]; a batch norm that can be folded is part of them."""
         # the convolution sees the last stage first
         fuse = self.linear_fuse.weight.flatten(1).chunk(len(self.linear_c), dim=1)[::-1]
         projections = [cast(Projection, layer).proj for layer in self.linear_c]
         weights = [w @ p.weight for w, p in zip(fuse, projections, strict=True)]
         bias = torch.stack([w @ p.bias for w, p in zip(fuse, projections, strict=True)]).sum(0)
-        norm = self.batch_norm
-        if norm.training:
+        if not self._can_fold_norm():
             return weights, bias
+        norm = self.batch_norm
         scale = norm.weight * torch.rsqrt(cast(Tensor, norm.running_var) + norm.eps)
         return [scale[:, None] * w for w in weights], scale * (bias - cast(Tensor, norm.running_mean)) + norm.bias
