@@ -4,6 +4,7 @@ The stored runs are joined with new ones, so they must have the same settings, w
 changed in between: where the files are, and the defaults of medvid.
 """
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -118,7 +119,11 @@ def _describe_change(directory: Path, key: str, stored: object, current: object)
 
 
 def _describe_edit(directory: Path, model: str) -> str:
-    return f"{directory} was trained with other code for {shorten_name(model)}, which you have edited. {_START_AGAIN}"
+    fault = f"{directory} was trained with other code for {shorten_name(model)}, which you have edited."
+    seed = next((each for each in (directory, directory.parent) if re.fullmatch(r"seed\d+", each.name)), None)
+    if seed is None:
+        return f"{fault} {_START_AGAIN}"
+    return f"{fault} Give its row a new name, or remove {seed.parent}. The runs of the other rows are kept."
 
 
 def check_same_settings(directory: Path, composed: ResolvedConfig, weights: Mapping[str, Any] | None) -> None:

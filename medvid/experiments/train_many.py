@@ -26,7 +26,7 @@ from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import OutputSpec
+from medvid_core.specs import ModelSpec, OutputSpec
 
 Say = Callable[[str], None]
 
@@ -39,6 +39,11 @@ class Contender:
     model: str
     settings: Sequence[str]
     settled: PlanAndWeights = field(default_factory=PlanAndWeights)
+
+    @property
+    def is_derived(self) -> bool:
+        """Whether its model is derived. Such rows are trained first, so that a fault in a change shows at once."""
+        return bool(registry().get(ModelSpec, self.model).base)
 
 
 def train_or_resume(directory: Path, composed: ResolvedConfig, settled: PlanAndWeights, name: str, say: Say) -> None:
@@ -95,6 +100,7 @@ def train_rows(
     for _, directory, composed in runs:
         _check_moved_data(directory, composed)
     check_same_files(out, index_data(runs[0][2]).cases)
+    runs.sort(key=lambda run: not run[0].is_derived)
     for number, (row, directory, composed) in enumerate(runs, 1):
         name = f"{number} of {len(runs)}, {row.name} with seed {composed.config.seed}"
         train_or_resume(directory, composed, row.settled, name, say)

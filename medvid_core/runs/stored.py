@@ -330,7 +330,7 @@ def for_run(path: Path | str) -> str:
     """Return what to give in place of a path that is no run directory."""
     if StoredRun(Path(path).parent).is_run:
         return f"Give the run directory, {quoted(Path(path).parent)}."
-    runs = StoredRun.find(Path(path), "*") or StoredRun.find(Path("runs"), "*")
+    runs = StoredRun.find(Path(path), "*") or StoredRun.find(Path(path), "seed*/*") or StoredRun.find(Path("runs"), "*")
     latest = max(runs, key=lambda run: os.path.getmtime(run / run.RECORD), default=None)
     usual = f"Give a run directory, such as {quoted(latest.path)}." if latest else ""
     usual = usual or "Give a run directory, which training writes."

@@ -54,6 +54,7 @@ def cross_validate_rows(
     check_rows(rows, [restore_original_defaults(asked, lambda line: None) for asked in first_folds], check_model)
     check_same_files(out, divided.cases)
     jobs = [(row, *job) for row, of_row in zip(rows, searches, strict=True) for job in of_row.items()]
+    jobs.sort(key=lambda job: not job[0].is_derived)
     for number, (row, folder, search) in enumerate(jobs, 1):
         progress.say(f"row      {number} of {len(jobs)}, {row.name} with seed {search.compose_with().config.seed}")
         train_and_pool(search, options, folder, progress)

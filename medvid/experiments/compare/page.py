@@ -8,7 +8,7 @@ from medvid.experiments.compare.compare import Comparison
 from medvid.experiments.compare.differing import summarise_settings
 from medvid.experiments.compare.figures import PaperFigure
 from medvid.experiments.compare.tables import as_data, list_csv_lines, list_tables, tabulate_headline
-from medvid.experiments.showing import plot_intervals, say_cautions, say_table
+from medvid.experiments.showing import plot_intervals, say_cautions, say_once, say_table
 from medvid.formatting import counted, metric_name
 from medvid.prediction.colours import palette, to_hex
 from medvid.reports.render.latex import as_latex
@@ -33,7 +33,7 @@ def write_comparison(found: Comparison, out: Path, figures: Sequence[PaperFigure
         found=found,
         title=title,
         cases=describe_cases(found),
-        variants=dict.fromkeys(run.variant for entry in found.rows for run in entry.runs if run.variant),
+        variants=say_once({entry.name: filter(None, [entry.trained.variant]) for entry in found.rows}, "All rows"),
         notes=notes,
         tables=tables,
         figures=figures,

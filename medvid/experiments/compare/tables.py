@@ -30,6 +30,7 @@ from medvid.reports.result_tables import (
     tabulate_differences,
     tabulate_rows,
 )
+from medvid_core.tasks import task_of
 
 CostColumns = Mapping[str, Callable[[Cost], float | None]]
 
@@ -145,8 +146,10 @@ def _tabulate_summary(found: Comparison) -> Table:
     columns = _list_headline_columns(found)
     of_outputs = [name for name in found.main[1:] if metric_of(name) == metric_of(found.headline)]
     of_classes = next(filter(None, map(found.list_class_parts, (found.headline, *OF_CLASSES))), {})
-    for name in (*of_classes.values(), *of_outputs):
-        columns[name_with_arrow(found, name)] = [number(row[name].value) for row in found.rows_and_baselines]
+    titles = {name: _name_class_column(found, name, label) for label, name in of_classes.items()}
+    for name in (*titles, *of_outputs):
+        heading = name_with_arrow(found, name, titles.get(name, ""))
+        columns[heading] = [number(row[name].value) for row in found.rows_and_baselines]
     costs = [_summarise_cost(entry) for entry in found.rows]
     for heading in dict.fromkeys(heading for cost in costs for heading in cost):
         columns[heading] = [format_quantity(cost.get(heading)) for cost in costs] + [""] * len(found.baselines)
@@ -158,6 +161,12 @@ def _tabulate_summary(found: Comparison) -> Table:
         " ".join(_write_caption(found)),
         describe_doubts(shown, [found.headline]),
     )
+
+
+def _name_class_column(found: Comparison, name: str, label: str) -> str:
+    """Return the title of a class's value. Among exclusive classes, a part of balanced accuracy is a sensitivity."""
+    is_exclusive = any(task_of(output).exclusive for output in found.first_run.info.outputs if label in output.classes)
+    return f"Sensitivity, {label}" if is_exclusive and metric_of(name) == "balanced-accuracy" else metric_name(name)
 
 
 def _summarise_cost(entry: Entry) -> dict[str, float | None]:

@@ -614,6 +614,11 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     [
         ((VIEW,), ("f1", "accuracy"), ["F1 ↑", "F1, a2c ↑", "F1, a4c ↑", "F1, plax ↑"]),
         ((VIEW,), ("accuracy", "recall"), ["Accuracy ↑", "Recall, a2c ↑", "Recall, a4c ↑", "Recall, plax ↑"]),
+        (
+            (VIEW,),
+            ("balanced-accuracy",),
+            ["Balanced accuracy ↑", "Sensitivity, a2c ↑", "Sensitivity, a4c ↑", "Sensitivity, plax ↑"],
+        ),
         ((OUTPUTS[2],), ("r2", "mae"), ["R² ↑"]),
         ((OUTPUTS[2], OUTPUTS[3]), ("r2", "mae"), ["R², ef ↑", "R², volumes ↑"]),
     ],

@@ -71,13 +71,37 @@ def test_the_settings_that_differ_are_named(compared):
 
 
 @pytest.mark.slow
+def test_the_page_says_which_row_is_a_changed_network(compared):
+    assert "<br>Ours: a changed unet" in (compared.path / "comparison.html").read_text("utf-8")
+
+
+@pytest.mark.slow
+def test_the_folder_of_a_row_points_to_one_of_its_runs(compared):
+    with pytest.raises(MedvidError, match=r"such as \S*U-Net.seed\d.fold\d"):
+        api.load_model(compared.path / "U-Net")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("folds", [None, 2])
+def test_a_change_with_a_wrong_shape_fails_before_the_original_is_trained(folds, tmp_path):
+    def misfit(network):
+        name = [name for name, each in network.named_modules() if isinstance(each, nn.Conv2d)][-1]
+        network.set_submodule(name, nn.Conv2d(999, 2, 1))
+
+    with pytest.raises(ConfigError, match="as the change of wide has left it, fails"):
+        compare(tmp_path, misfit, folds=folds)
+    assert not StoredRun.find(tmp_path)
+
+
+@pytest.mark.slow
 def test_a_stopped_comparison_goes_on_but_never_with_other_code(compared):
     out = compared.path
     kept = out / "Ours/seed0/fold1/model.safetensors"
     before = kept.stat().st_mtime_ns, compared.rows[1]["dice:difference"]
     shutil.rmtree(out / "Ours/seed1/fold1")
-    with pytest.raises(ConfigError, match="was trained with other code for wide"):
+    with pytest.raises(ConfigError, match="was trained with other code for wide") as refusal:
         compare(out, leave)
+    assert f"Give its row a new name, or remove {out / 'Ours'}. " in str(refusal.value)
     with pytest.raises(ConfigError, match="holds 2 folds, not 3"):
         compare(out, folds=3)
     with pytest.raises(ConfigError, match="holds cross-validations"):
