@@ -178,7 +178,7 @@ def test_maps_are_dropped_by_a_coin_each():
     assert 40 < sum(whole) < 88  # half of 128
     assert any(len(set(whole[4 * n : 4 * n + 4])) == 2 for n in range(32))
     decoder.map_dropout = 0.0
-    torch.testing.assert_close(decoder._with_dropped_maps(stages), decoder._fused_first(stages))
+    torch.testing.assert_close(decoder._in_published_order(stages), decoder._fused_first(stages))
     dropped = [maps for x in seen for maps in x.chunk(4, 1) if (maps == 0).any()]
     assert sum(float((maps == 0).float().mean()) for maps in dropped) / len(dropped) == pytest.approx(0.5, abs=0.05)
 
