@@ -44,7 +44,7 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     steps = min(_USUAL_STEPS, session.state.step) if steps is None else steps
     if not steps and not stage.strength:
         session.note("the temporal stage has had no steps and changes nothing: set train.temporal_steps to train it")
-    if not steps or not stage.strength.requires_grad:
+    if not steps or not any(weight.requires_grad for weight in stage.parameters()):
         return
     fitted = copy.deepcopy(stage).cpu().float()  # it is too small to keep a GPU busy
     if session.run.main:

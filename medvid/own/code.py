@@ -6,6 +6,7 @@ import re
 import sys
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from types import CodeType
 
 _PLAIN = int | float | str | bytes | None
@@ -45,8 +46,10 @@ def _list_parts(thing: object, package: str) -> list[object]:
         used = [thing.__globals__[name] for name in names if name in thing.__globals__]
         modules = [each for each in used if inspect.ismodule(each) and _is_users(each, package)]
         used += [vars(module).get(name) for module in modules for name in names]
-        enclosed = inspect.getclosurevars(thing).nonlocals
-        return [thing.__code__, thing.__defaults__, thing.__kwdefaults__, dict(enclosed), *used]
+        for cell in thing.__closure__ or ():
+            with suppress(ValueError):  # the enclosing function has not set the variable yet
+                used.append(cell.cell_contents)
+        return [thing.__code__, thing.__defaults__, thing.__kwdefaults__, *used]
     if inspect.ismodule(thing):  # the function that uses it has listed what it takes from there
         return []
     attributes = getattr(thing, "__dict__", {}).items()

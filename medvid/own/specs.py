@@ -15,17 +15,7 @@ from medvid.own.conventions import unwrap_partial
 from medvid.own.derivation import Change, get_change
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.plugins import normalise, registry
-from medvid_core.specs import (
-    Candidate,
-    Card,
-    ClipSpec,
-    LossSpec,
-    MetricSpec,
-    ModelSpec,
-    Spec,
-    TaskSpec,
-    resolve,
-)
+from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
 
 PREFIX = "own-"
 
@@ -129,7 +119,7 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     key = _make_key(kind, name)
     short = name.rpartition("/")[2]
     if not is_own(name) and (key[1] in registry().names(kind) or _objects.get(key, thing) != thing):
-        raise ConfigError(f"Another {kind} is called {short!r}. Give derive a name of its own.")
+        raise ConfigError(f"Another {kind} is called {short!r}. Use that one by name, or give derive another name.")
     outer = dict(_objects)
     spec = _make_spec(kind, short, thing)
     _objects[key] = thing
@@ -160,8 +150,9 @@ def get_object(kind: str, name: str) -> Any:
         if not is_own(name):
             raise PluginError(
                 f"The model {name.rpartition('/')[2]!r} was made by medvid.derive, and medvid's files hold no code. "
-                "Pass what derive returns again in Python, as model=ours. The commands can use only what a plugin "
-                f"offers: medvid-run plugins new {key[1]} --from MODEL writes one."
+                "Pass what derive returns again in Python, as model=ours; for other weights, use create_model(ours, "
+                "weights=FILE). The commands need a plugin with the same name and change: medvid-run plugins new "
+                f"{key[1]} --from MODEL writes one."
             )
         instead = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
         raise PluginError(
@@ -184,9 +175,18 @@ def find_spec(kind: str, name: str) -> Spec | None:
     is_derived = kind == "model" and (key in _objects or name.startswith(DISTRIBUTION))
     if kind not in _ADAPTERS or not (is_own(name) or is_derived):
         return None
+    if is_derived and (successor := find_successor(name)):
+        return successor
     if key not in _specs:
         _specs[key] = _make_spec(*key, get_object(kind, name) if kind == "model" else None)
     return _specs[key]
+
+
+def find_successor(name: str) -> ModelSpec | None:
+    """Return the derived model that a plugin offers under the name that a program has given to its own, if any."""
+    short = _make_key("model", name)[1]
+    spec = registry().get(ModelSpec, short) if short in registry().names("model") else None
+    return spec if spec and spec.base else None
 
 
 def _make_spec(kind: str, name: str, thing: Any) -> Spec:

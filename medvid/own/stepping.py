@@ -28,7 +28,9 @@ def _try_steps(network: Any) -> bool:
         network.initial_state(1)
         with leave_no_trace(), torch.inference_mode(False), torch.no_grad(), torch.autocast("cpu", enabled=False):
             torch.default_generator.manual_seed(0)
-            return _compare_steps(_copy_with_noise(network))
+            copy = _copy_with_noise(network)
+            stages = (layer for layer in copy.modules() if hasattr(layer, "mixes_causally") and is_changed(layer))
+            return all(stage.mixes_causally() for stage in stages) and _compare_steps(copy)
     except Exception as error:  # a new layer may lack `step`, or refuse a single frame with any kind of error
         if is_out_of_memory(error):
             raise

@@ -78,13 +78,18 @@ def describe_method(composed: ResolvedConfig, length: Length | None = None) -> d
         if all(own.get(key) == value for key, value in premises.items()):
             origins[departure] = ""
     differences = [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
-    return {"name": method.name, "source": method.source, "differences": differences, "without_origins": list(origins)}
+    record = {"name": method.name, "source": method.source, "differences": differences}
+    if base := composed.model.base:
+        record["changed_network"] = base.rpartition("/")[2]
+    return record | {"without_origins": list(origins)}
 
 
 def summarise_method(method: Mapping[str, Any]) -> str:
     """Say in one line what `describe_method` has found. After training, ``epochs`` has a number for each run."""
     length = f" for {_format_epochs(*method['epochs'])}" if "epochs" in method else ""
-    return f"the method of {method['source']}{length}, with {counted(len(method['differences']), 'difference')}"
+    network = f" on a changed {method['changed_network']}" if "changed_network" in method else ""
+    differences = counted(len(method["differences"]), "difference")
+    return f"the method of {method['source']}{network}{length}, with {differences}"
 
 
 def build_published_clips(composed: ResolvedConfig, method: PublishedMethod) -> ClipConfig:

@@ -81,9 +81,7 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     shared = run.record.get("dataset", {}).get("shared", list(data.shared))
     method = describe_followed_method(session)
     code = run.record.get("model", {}).get("code") or identify_code(session.composed.model)
-    variant = session.info.variant
-    if method:
-        variant = "; ".join(filter(None, (session.info.derivation, summarise_method(method))))
+    variant = summarise_method(method) if method else session.info.variant
     # A resumed run has shown its notes before, so only its log repeats them.
     notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else on_data(session)
     run.update(

@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
-from medvid.own.specs import DISTRIBUTION, get_object
+from medvid.own.specs import DISTRIBUTION, find_successor, get_object
 from medvid.planning.authors import SpecialCandidate
 from medvid.settings.composition import can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
@@ -173,7 +173,8 @@ class TrainingRequest:
             )
         if not (config_file := run / StoredRun.CONFIG).is_file():
             raise ConfigError(f"There is no {config_file}. {for_run(run)}")
-        if (name := StoredRun(run).training_record.get("model", {}).get("name", "")).startswith(DISTRIBUTION):
+        name = StoredRun(run).training_record.get("model", {}).get("name", "")
+        if name.startswith(DISTRIBUTION) and not find_successor(name):
             get_object("model", name)  # only the full name tells that its code must be brought
         # data that have moved are the same data set, whatever else might read the folder
         moved = [as_word("dataset.root", self.data)] if self.data else []

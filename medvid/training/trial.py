@@ -5,16 +5,20 @@ import itertools
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from typing import Any
 
 import torch
 from accelerate.utils import convert_to_fp32
 from torch import Tensor, nn
 
+from medvid.fitting.layers.temporal_stage.stage import MARGIN
 from medvid.fitting.session import Session
-from medvid.own.changes import get_changes
+from medvid.own.changes import get_changes, is_changed
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
 from medvid.own.probing import copy_module, describe_probabilities, find_leaves, leave_no_trace, quote_error
 from medvid.own.specs import is_own
+from medvid.own.stepping import has_exact_steps
+from medvid.prediction.abilities import find_abilities
 from medvid.training.loss_module import UNTRAINED_PARAMETERS
 from medvid_core.cases import Batch
 from medvid_core.data.batches import collate, to_device
@@ -34,10 +38,29 @@ def try_own_code(session: Session) -> list[str]:
     """
     with leave_no_trace():
         notes = _try_metrics(session)
+        _try_temporal_stage(session)
         has_own_step = is_own(session.info.name) or session.info.spec.base or isinstance(session.loss, FunctionLoss)
         if has_own_step and not session.config.train.shard:  # a sharded network may not fit on one device
             notes += _try_step_within_memory(session)
     return notes
+
+
+def _try_temporal_stage(session: Session) -> None:
+    """Try a changed stage, which would otherwise first run when the rest of the network has been trained."""
+    stage = find_abilities(session.network).temporal_stage
+    if stage is None or not is_changed(stage):
+        return
+    name = session.info.spec.name
+    frames = torch.zeros(1, 4, 1, 32, 32)
+    trial: Any = copy_module(stage).cpu().eval()
+    trial.is_lesion = None  # it would ask for the classes of the data
+    with _explain_failure(f"The temporal stage, as the change of {name} has left it, fails"):
+        trial(frames, frames)
+    if stage.causal and not has_exact_steps(session.network):
+        raise ConfigError(
+            f"The change of {name} lets a causal temporal stage look ahead, or more than {MARGIN} frames back. Let its "
+            "mixer see only these earlier frames, or set model.causal=false."
+        )
 
 
 def _try_step_within_memory(session: Session) -> list[str]:
@@ -68,7 +91,8 @@ def _try_step(session: Session, most_clips: int) -> list[str]:
     with _explain_failure("The loss fails on a training batch"):
         notes = _try_loss(session, network, outputs, batch)
     idle = [name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None]
-    if unreached := sorted(get_changes(network).new.intersection(idle)):
+    late = tuple(f"{name}." for name in find_abilities(network).late_layers)
+    if unreached := [name for name in idle if name in get_changes(network).new and not name.startswith(late)]:
         notes.append(f"the loss does not reach the new {few(unreached)} on a trial batch. Does the network call them?")
     return [*notes, *_describe_layers(network, idle)] if is_own(session.info.name) else notes
 

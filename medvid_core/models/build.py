@@ -1,7 +1,9 @@
 """Make, load, save and import models by name: the library's main interface, also used by the commands."""
 
+import copy
 import dataclasses
 import os
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -91,10 +93,17 @@ def _attach(module: nn.Module, info: ModelInfo) -> nn.Module:
 
 
 def _describe_layers(network: nn.Module) -> dict[str, object]:
-    """Return the class of each layer and the shape of each parameter, by name, whether compiled or not."""
-    layers = {f"{name}.": type(layer).__name__ for name, layer in network.named_modules()}
-    shapes = {name: tuple(weight.shape) for name, weight in network.named_parameters()}
-    return {name.replace("_orig_mod.", "").rstrip("."): each for name, each in {**layers, **shapes}.items()}
+    """Describe each layer, by name. A layer takes the place of PyTorch's wrappers around it, which files ignore."""
+    wrappers = re.compile(r"(^|\.)(_orig_mod|_checkpoint_wrapped_module)\b")
+    return {wrappers.sub("", name): _describe_layer(layer) for name, layer in network.named_modules()}
+
+
+def _describe_layer(layer: nn.Module) -> object:
+    """Return what a layer must keep for its weights to load. Fitting may give buffers other shapes."""
+    if "BatchNorm" in type(layer).__name__:  # it may have been frozen or synchronised
+        return tuple(getattr(getattr(layer, name, None), "shape", None) for name in ("weight", "running_mean"))
+    shapes = frozenset((name, weight.shape) for name, weight in layer.named_parameters(recurse=False))
+    return type(layer).__name__, shapes, frozenset(layer._buffers.keys() - layer._non_persistent_buffers_set)
 
 
 def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "full", **config: Any) -> nn.Module:
@@ -222,7 +231,8 @@ def save_model(
     model = getattr(model, "_orig_mod", model)  # as torch.compile has wrapped it
     model = model.module if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel) else model
     layers = _describe_layers(model).items()
-    if edited := sorted({name for name, _ in layers ^ vars(model).get("medvid_layers", dict(layers)).items()}):
+    as_built = vars(model).get("medvid_layers", dict(layers)).items()
+    if edited := sorted({name or "its top level" for name, _ in layers ^ as_built}):
         raise CheckpointError(
             f"This network was edited after it was built, at {few(edited)}, so its file could not be loaded. Make the "
             "edit in a function, and give create_model the result of medvid.derive(MODEL, name=NAME, change=FUNCTION)."
@@ -379,7 +389,8 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
 def precedes_change(header: Mapping[str, Any], info: ModelInfo) -> bool:
     """Whether the model is derived, and the file with this header holds weights for its unchanged network."""
     stored = header["model"].get("name", "") if isinstance(header.get("model"), dict) else ""
-    return bool(info.spec.base) and stored != info.name
+    is_namesake = plugins.normalise(str(stored).rpartition("/")[2]) == plugins.normalise(info.spec.name)
+    return bool(info.spec.base) and (stored == info.spec.base or not is_namesake)  # it may have become a plugin since
 
 
 def _import_before_change(model: nn.Module, path: Path | str, source: str) -> ImportReport:
@@ -387,9 +398,11 @@ def _import_before_change(model: nn.Module, path: Path | str, source: str) -> Im
     info = describe(model)
     with torch.random.fork_rng(devices=()):
         unchanged = build_model(info.of_base)
-    state = model.state_dict()
-    alike = [name for name, each in unchanged.state_dict().items() if name in state and state[name].shape == each.shape]
-    unchanged.load_state_dict({name: state[name] for name in alike}, strict=False)  # for all that the file lacks
+    before = unchanged.state_dict()
+    after = derive_model(copy.deepcopy(unchanged), info).state_dict()
+    untouched = {name for name in before.keys() & after.keys() if before[name].equal(after[name])}
+    kept = {name: tensor for name, tensor in model.state_dict().items() if name in untouched}
+    unchanged.load_state_dict(kept, strict=False)  # for all that the file lacks; the rest would be changed twice
     report = import_weights(unchanged, path, source)
     changed = derive_model(unchanged, info)
     model.load_state_dict(changed.state_dict())

@@ -183,12 +183,10 @@ class ModelInfo:
     def variant(self) -> str:
         """How it differs from the published network of its name, in one line; empty if it does not."""
         line = str(resolve(self.spec.variant)(self.config)) if self.spec.variant else ""
-        return f"{self.derivation}; before the change, {line}" if self.spec.base and line else line or self.derivation
-
-    @property
-    def derivation(self) -> str:
-        """The words that say that it is a derived model; empty for any other."""
-        return self.spec.base and f"a changed {self.spec.base.rpartition('/')[2]}, not the published network"
+        if not self.spec.base:
+            return line
+        derived = f"a changed {self.spec.base.rpartition('/')[2]}, not the published network"
+        return f"{derived}; before the change, {line}" if line else derived
 
     @property
     def of_base(self) -> ModelInfo:

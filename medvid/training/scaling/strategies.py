@@ -28,7 +28,7 @@ class DataParallel(Strategy):
 
     Attributes:
         unused: the names of the parameters that the model declares to receive no gradient.
-        always_trained: the parameters that the change of a derived model has added, which no stage may freeze.
+        always_trained: the names of the parameters that a derived model has added, which no stage may freeze.
         first_stage: whether each parameter learns at the start.
         late_parameters: those that begin frozen, if the network may let them learn in a later stage.
         recomputed: the blocks whose activations are not kept.
@@ -45,8 +45,7 @@ class DataParallel(Strategy):
         names = dict(session.network.named_parameters())
         patterns = session.composed.model.unused_parameters
         self.unused = [name for pattern in patterns for name in fnmatch.filter(names, pattern)]
-        learning = get_changes(session.network).learning
-        self.always_trained = [weight for name, weight in names.items() if learning.get(name)]
+        self.always_trained = [name for name, learns in get_changes(session.network).learning.items() if learns]
         self.first_stage = self._read_stage()
         self.late_parameters: list[nn.Parameter] = []
         self.notes: list[Note] = []
@@ -95,8 +94,8 @@ class DataParallel(Strategy):
 
     def before_step(self, step: int, steps: int) -> None:
         """Keep new layers learning, and refuse a new stage under the settings that count on frozen parameters."""
-        for weight in self.always_trained:
-            weight.requires_grad_(True)
+        for name in self.always_trained:  # by name, since sharding replaces the parameters
+            self.session.network.get_parameter(name).requires_grad_(True)
         must_stay_frozen = self.train.shard or self.session.base is not None
         if must_stay_frozen and any(weight.requires_grad for weight in self.late_parameters):
             setting = "train.shard" if self.train.shard else "train.save=trained"

@@ -8,14 +8,18 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import save_file
+from timm.utils import freeze as freeze_in_timm
 from torch import nn
+from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
 import medvid
 from medvid import CheckpointError, ConfigError, OutputSpec, PluginError, Predictor
 from medvid.own import specs
+from medvid.own.code import hash_code
 from medvid.prediction.abilities import find_abilities
 from medvid.settings.training import OptimizerConfig
 from medvid.training.optimizer import build_optimizer, freeze
+from medvid_core import plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.loader import ClipPlan
 from medvid_core.io.files import sha256
@@ -146,7 +150,80 @@ def test_a_stream_is_refused_with_the_reason():
         Streamer(create(derive(look_ahead, "cnn-mamba"), PHASE), torch.device("cpu"))
 
 
-@pytest.mark.parametrize("edit", [replace_mixers, lambda network: setattr(network.decoder, "more", nn.Tanh())])
+class Convolution(nn.Conv1d):
+    def __init__(self, width, back, ahead):
+        super().__init__(width, width, back + 1 + ahead)
+        self.reach = (back, ahead)
+
+    def forward(self, tokens, frames):
+        return super().forward(nn.functional.pad(tokens.mT, self.reach)).mT
+
+
+STAGE = {"encoder": "resnet18", "mamba_depths": [0, 0, 0, 0], "temporal_stage": True}
+WITH_STAGE = QUICK | {f"model.{key}": value for key, value in STAGE.items()}
+
+
+def convolve_in_stage(back, ahead, width=None):
+    def change(network):
+        stage = network.temporal_stage
+        stage.mamba = Convolution(width or stage.width, back, ahead)
+
+    return derive(change)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("back", "ahead", "streams"), [(18, 0, True), (2, 2, False), (19, 0, False)])
+def test_a_causal_stage_streams_only_if_its_mixer_keeps_to_the_latest_frames(back, ahead, streams):
+    assert find_abilities(create(convolve_in_stage(back, ahead), causal=True, **STAGE)).is_causal == streams
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("width", "error"), [(None, "lets a causal temporal stage look ahead"), (5, "The temporal stage, as the .* fails")]
+)
+def test_a_faulty_stage_is_refused_before_training(width, error, tmp_path):
+    with pytest.raises(ConfigError, match=error):
+        medvid.train(convolve_in_stage(2, 2, width), None, WITH_STAGE | {"model.causal": True}, out=tmp_path / "run")
+
+
+@pytest.mark.slow
+def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, monkeypatch):
+    def change(network):
+        stage = network.temporal_stage.requires_grad_(False)
+        stage.mamba = Convolution(stage.width, 2, 2)
+        nn.init.zeros_(stage.mamba.bias)
+
+    monkeypatch.setattr("medvid.fitting.stage.measure_overlap", lambda clips: 1.0)
+    ours = derive(change)
+    run = medvid.train(ours, None, WITH_STAGE | {"dataset.frames": 16}, out=tmp_path / "run")
+    assert medvid.load_model(run, ours).temporal_stage.mamba.bias.any()
+    assert not any("does not reach" in note for note in run.record["notes"])
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        nn.SyncBatchNorm.convert_sync_batchnorm,
+        lambda network: freeze_in_timm(network.encoder),
+        lambda network: setattr(network, "encoder", checkpoint_wrapper(network.encoder)),
+    ],
+)
+def test_synchronised_frozen_and_recomputed_layers_are_still_saved(edit, tmp_path):
+    network = create("unet", encoder="resnet18")
+    state = copy.deepcopy(network.state_dict())
+    edit(network)
+    medvid.save_model(network, file := tmp_path / "model.safetensors")
+    torch.testing.assert_close(medvid.load_model(file).state_dict(), state)
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        replace_mixers,
+        lambda network: setattr(network.decoder, "more", nn.Tanh()),
+        lambda network: network.register_buffer("more", torch.ones(1)),
+    ],
+)
 def test_a_network_that_was_edited_by_hand_is_not_saved(edit, tmp_path):
     edit(network := create("vivim"))
     with pytest.raises(CheckpointError, match=r"edited after it was built.*medvid\.derive"):
@@ -164,6 +241,47 @@ def test_a_file_needs_the_model_that_it_holds(tmp_path, monkeypatch):
         monkeypatch.setattr(specs, "_specs", {})
     with pytest.raises(ConfigError, match="holds Ours, not other"):
         medvid.load_model(file, medvid.derive("vivim", name="other", change=Around))
+
+
+def test_a_file_from_a_program_opens_once_its_model_has_become_a_plugin(tmp_path, monkeypatch):
+    def change(network):
+        network.out.bias.data += 1
+
+    network = create(derive(change))
+    medvid.save_model(network, file := tmp_path / "model.safetensors")
+    provided = plugins.registry().provided
+    offered = plugins.Provided("medvid-ours", "1", medvid.derive("vivim", name="ours", change=change))
+    monkeypatch.setitem(provided, "model", [*provided["model"], offered])
+    for loaded in (medvid.load_model(file), create("ours", weights=file)):
+        torch.testing.assert_close(loaded.state_dict(), network.state_dict())
+
+
+def test_an_import_does_not_change_twice_what_its_file_lacks(tmp_path):
+    def change(network):
+        network.out.bias.data += 10
+
+    medvid.save_model(create("vivim"), file := tmp_path / "model.safetensors")
+    with specs.bring("model", "Ours", ours := derive(change)):
+        medvid.import_weights(network := create(ours), file, "encoder")
+    assert network.out.bias.round().tolist() == [10, 10]
+
+
+def test_code_is_hashed_before_all_its_variables_are_set():
+    def build():
+        return later
+
+    before = hash_code(build)
+    later = 1
+    assert hash_code(build) != before
+
+
+@pytest.mark.slow
+def test_a_finished_run_of_a_method_says_that_its_network_is_changed(tmp_path):
+    tiny = {key: value for key, value in model_spec("vivim").presets["tiny"].items() if key.startswith("model.")}
+    settings = QUICK | tiny | {"train.method": "ovarian", "clip.size": [32, 32]}
+    del settings["preset"]
+    run = medvid.train(derive(), None, settings, weights="random", out=tmp_path / "run")
+    assert "ovarian extension on a changed vivim for " in run.record["model"]["variant"]
 
 
 def test_a_file_may_leave_the_frozen_weights_to_a_published_one(tmp_path):

@@ -249,6 +249,15 @@ class TemporalStage(FittedLayer):
         return cast(Tensor, self.mixer(tokens, real))
 
     @torch.no_grad()
+    def mixes_causally(self) -> bool:
+        """Whether the mixer answers frame by frame as it does for a whole clip. Masks hide this if they jump."""
+        features = torch.randn(2 * MARGIN, self.width, cues.GRID_SIDE, cues.GRID_SIDE).to(self.times)
+        real = features.new_ones(1, len(features), dtype=torch.bool)
+        past: StageState = {}
+        stepped = torch.cat([self._mix_along_time(frame[None], real[:, :1], past) for frame in features])
+        return torch.allclose(stepped, self._mix_along_time(features, real, {}), atol=1e-3)
+
+    @torch.no_grad()
     def follow_video(self, frames: Iterable[_Frames], segment: _Segment, output: str) -> Iterator[WindowBatch]:
         """Yield all frames of a video with corrected logits.
 
