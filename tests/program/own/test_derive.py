@@ -32,6 +32,7 @@ BRIEF = {"preset": "tiny", "train.max_steps": 2, "evaluate.overlays": 0, "evalua
 BRIEF |= {"train.workers": 0}
 FEW_FRAMES = {"dataset.cases": 6, "dataset.frames": 4}
 QUICK = BRIEF | FEW_FRAMES
+SAVING_MEMORY = {"train.shard": True, "train.checkpointing": True}
 MIXER = "encoder.stages.0.0.0.mamba"
 
 
@@ -187,6 +188,7 @@ def test_a_faulty_stage_is_refused_before_training(width, error, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, monkeypatch):
     def change(network):
         stage = network.temporal_stage.requires_grad_(False)
@@ -200,6 +202,7 @@ def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, m
     assert not any("does not reach" in note for note in run.record["notes"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "edit",
     [
@@ -258,12 +261,14 @@ def test_a_file_from_a_program_opens_once_its_model_has_become_a_plugin(tmp_path
 
 def test_an_import_does_not_change_twice_what_its_file_lacks(tmp_path):
     def change(network):
-        network.out.bias.data += 10
+        for weight in network.heads.parameters():
+            weight.data += 10
 
-    medvid.save_model(create("vivim"), file := tmp_path / "model.safetensors")
-    with specs.bring("model", "Ours", ours := derive(change)):
-        medvid.import_weights(network := create(ours), file, "encoder")
-    assert network.out.bias.round().tolist() == [10, 10]
+    published = create("cnn-mamba", PHASE).frames.encoder.net.state_dict()
+    save_file({name: each.contiguous() for name, each in published.items()}, file := tmp_path / "w.safetensors")
+    with specs.bring("model", "Ours", ours := derive(change, "cnn-mamba")):
+        medvid.import_weights(network := create(ours, PHASE), file, "timm")
+    assert nn.utils.parameters_to_vector(network.heads.parameters()).median().item() == pytest.approx(10, abs=1)
 
 
 def test_code_is_hashed_before_all_its_variables_are_set():
@@ -390,7 +395,7 @@ from medvid_core.training.trainer import Trainer
 class Gain(torch.nn.Module):
     def __init__(self):
         super().__init__()
-        self.gain = torch.nn.Parameter(torch.ones(()))
+        self.gain = torch.nn.Parameter(torch.ones(1))
 
     def forward(self, values):
         return self.gain * values.relu()
@@ -423,6 +428,7 @@ assert any(gain != 1 for gain in gains), gains
     [
         ("vivim", FEW_FRAMES),
         ("cnn-mamba", {"dataset.patients": 8}),
+        pytest.param("vivim", FEW_FRAMES | SAVING_MEMORY, marks=pytest.mark.exhaustive),
         pytest.param("medivista-sam", FEW_FRAMES, marks=pytest.mark.exhaustive),
         pytest.param("two-stream", {"dataset.patients": 8, "dataset.frames": 24}, marks=pytest.mark.exhaustive),
     ],
@@ -436,4 +442,5 @@ def test_each_system_trains_in_two_processes_resumes_and_loads(system, data, for
     forked.run_two(*words, cwd=tmp_path)
     record = medvid.StoredRun(tmp_path / "run").record
     assert (record["status"], record["hardware"]["processes"]) == ("done", 2)
-    assert any("the loss does not reach the new" in note for note in record["notes"])
+    is_tried = "train.shard" not in data  # a sharded network may not fit on one device
+    assert any("the loss does not reach the new" in note for note in record["notes"]) == is_tried
