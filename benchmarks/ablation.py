@@ -40,6 +40,7 @@ def main() -> None:
     ours = medvid.derive("vivim", name="vivim-conv", change=use_convolutions)
     rows = {"Mamba": "vivim", "Convolutions": ours}
     settings = {"dataset.classes": ["background", "lv", "myo"], "train.minutes": arguments.minutes}
+    settings["train.measure"] = False  # so that every machine trains the same steps
     print(medvid.compare(rows, arguments.data, settings, folds=3, out=arguments.out, verbose=True))
 
 
