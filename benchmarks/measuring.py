@@ -1,4 +1,9 @@
-"""Tools shared by the benchmarks: timing, memory in a separate process, tables."""
+"""Tools shared by the benchmarks: timing, memory in a separate process, tables.
+
+Only the functions that need PyTorch import it, because a child's peak of memory starts from that of its parent.
+"""
+
+from __future__ import annotations
 
 import json
 import os
@@ -7,15 +12,19 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-import torch
+if TYPE_CHECKING:
+    import torch
 
 RIVALS = Path(__file__).with_name("rivals")
+ONE_THREAD = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
 
 
 def seconds(run: Callable[[], Any], device: torch.device) -> float:
     """Time one call. On one thread of a CPU, this is CPU time, which other programs disturb least."""
+    import torch
+
     if device.type == "cuda":
         start, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
         start.record()
@@ -42,9 +51,8 @@ def measured(*words: object) -> dict[str, float]:
 
 def measure_in_child(script: str, *words: str) -> Any:
     """Run a script on one thread, and return the JSON of its last line. If it fails, end the program."""
-    one_thread = dict.fromkeys(("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS"), "1")
     done = subprocess.run(
-        [sys.executable, script, *words], stdout=subprocess.PIPE, text=True, check=False, env=os.environ | one_thread
+        [sys.executable, script, *words], stdout=subprocess.PIPE, text=True, check=False, env=os.environ | ONE_THREAD
     )
     if done.returncode != 0:
         sys.exit(f"{Path(script).name} {' '.join(words)}: exit status {done.returncode}")
@@ -64,7 +72,9 @@ def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def machine(device: torch.device) -> str:
     """Versions, hardware and load, in one line, without host names."""
-    from medvid.experiments.compare.cost import device_name  # not at the top: it would add to measured memory
+    import torch
+
+    from medvid.experiments.compare.cost import device_name
 
     load = f"load average at the start {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else "load unknown"
     return f"torch {torch.__version__}, {device_name(device)}, threads: {torch.get_num_threads()}, {load},"
