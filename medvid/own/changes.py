@@ -63,6 +63,9 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
             for weight in layer.parameters(recurse=False):
                 weight.requires_grad_(weight.requires_grad or weight not in names)
         setattr(layer, _MARK, before.get(layer) != _take_snapshot(layer))
+    stage = getattr(network, "temporal_stage", None)
+    if any(layer is stage for layer in changed.modules()) and not hasattr(changed, "temporal_stage"):
+        vars(changed)["temporal_stage"] = stage  # prediction looks for it here, and not inside a wrapper
     weights = dict(changed.named_parameters())
     changed.medvid_changes = Changes(  # type: ignore[assignment]  # plain data on a module
         new=frozenset(name for name, weight in weights.items() if weight not in names),

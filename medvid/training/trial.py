@@ -17,7 +17,6 @@ from medvid.own.changes import get_changes, is_changed
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
 from medvid.own.probing import copy_module, describe_probabilities, find_leaves, leave_no_trace, quote_error
 from medvid.own.specs import is_own
-from medvid.own.stepping import has_exact_steps
 from medvid.prediction.abilities import find_abilities
 from medvid.training.loss_module import UNTRAINED_PARAMETERS
 from medvid_core.cases import Batch
@@ -56,7 +55,7 @@ def _try_temporal_stage(session: Session) -> None:
     trial.is_lesion = None  # it would ask for the classes of the data
     with _explain_failure(f"The temporal stage, as the change of {name} has left it, fails"):
         trial(frames, frames)
-    if stage.causal and not has_exact_steps(session.network):
+    if stage.causal and not trial.mixes_causally():
         raise ConfigError(
             f"The change of {name} lets a causal temporal stage look ahead, or more than {MARGIN} frames back. Let its "
             "mixer see only these earlier frames, or set model.causal=false."

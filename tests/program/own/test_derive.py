@@ -187,6 +187,12 @@ def test_a_faulty_stage_is_refused_before_training(width, error, tmp_path):
         medvid.train(convolve_in_stage(2, 2, width), None, WITH_STAGE | {"model.causal": True}, out=tmp_path / "run")
 
 
+def test_a_wrapped_network_keeps_its_temporal_stage():
+    network = copy.deepcopy(create(derive(Around), **STAGE))
+    assert find_abilities(network).temporal_stage is network.inner.temporal_stage
+    assert not any(name.startswith("temporal_stage") for name in network.state_dict())
+
+
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_new_mixer_is_fitted_in_a_frozen_stage_and_not_called_idle(tmp_path, monkeypatch):
