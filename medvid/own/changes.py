@@ -9,11 +9,16 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own.conventions import unwrap_partial
-from medvid_core.errors import ConfigError, few
+from medvid_core.errors import ConfigError, did_you_mean, few
 from medvid_core.specs import ModelSpec
 
 _MARK = "medvid_is_changed"
 """The attribute by which a layer of a derived model says whether the change has added or altered it."""
+
+_CONTAINERS = (nn.Sequential, nn.ModuleList, nn.ModuleDict)
+
+type Snapshot = list[tuple[object, ...]]
+"""The name of each attribute of a layer, followed by what describes its value."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +63,8 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
     changed = _call_change(network, change, whose)
     if lazy := [name for name, weight in changed.named_parameters() if nn.parameter.is_lazy(weight)]:
         raise ConfigError(f"{whose} adds the lazy {few(lazy)}. State their sizes, as in nn.Linear(64, 2).")
+    if changed is network:
+        _refuse_misspelt_layer(before, whose)
     for layer in changed.modules():
         if layer not in before and hasattr(layer, _MARK):  # the copy of a frozen layer is a new layer, and learns
             for weight in layer.parameters(recurse=False):
@@ -85,6 +92,24 @@ def refuse_idle_change(network: nn.Module, spec: ModelSpec) -> None:
         )
 
 
+def _refuse_misspelt_layer(before: Mapping[nn.Module, Snapshot], whose: str) -> None:
+    """Raise a `ConfigError` if a change has only added layers under new names, which no ``forward`` can know."""
+    strays = []
+    for layer, earlier in before.items():
+        known = {key for key, *_ in earlier} | {"temporal_stage"}
+        added = [] if isinstance(layer, _CONTAINERS) else [name for name in layer._modules if name not in known]
+        if [entry for entry in _take_snapshot(layer) if entry[0] not in added] != earlier:
+            return
+        strays += [(layer, name) for name in added]
+    if strays:
+        layer, name = strays[0]
+        meant = did_you_mean(name, [child for child in layer._modules if child != name])
+        raise ConfigError(
+            f"{whose} gives a {type(layer).__name__} the new layer {name!r}, which nothing calls.{meant} Replace a "
+            "block that the system's page names, or wrap one."
+        )
+
+
 def _call_change(network: nn.Module, change: Callable[[nn.Module], object], whose: str) -> nn.Module:
     try:
         with torch.random.fork_rng(devices=()):
@@ -101,9 +126,9 @@ def _call_change(network: nn.Module, change: Callable[[nn.Module], object], whos
     return network if returned is None else returned
 
 
-def _take_snapshot(layer: nn.Module) -> list[object]:
+def _take_snapshot(layer: nn.Module) -> Snapshot:
     """Describe the class, attributes, hooks, children and weights of a layer, so that any edit of them shows."""
-    snapshot: list[object] = [type(layer)]
+    snapshot: Snapshot = [("__class__", type(layer))]
     for name, attribute in vars(layer).items():
         for key, value in attribute.items() if isinstance(attribute, dict) else [(name, attribute)]:
             if isinstance(value, Tensor):

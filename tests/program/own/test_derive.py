@@ -109,6 +109,7 @@ def test_the_copy_of_a_frozen_layer_learns_and_a_layer_frozen_on_purpose_does_no
         convolution = next(each for each in network.frames.encoder.modules() if isinstance(each, nn.Conv2d))
         network.again = copy.deepcopy(convolution)
         network.fixed = nn.Linear(1, 1).requires_grad_(False)
+        add_activation(network)  # layers that nothing calls are refused as the only change
 
     network = create(derive(change, "cnn-mamba"), PHASE, frozen=True)
     assert (network.again.weight.requires_grad, network.fixed.weight.requires_grad) == (True, False)
@@ -315,6 +316,10 @@ def test_a_file_may_leave_the_frozen_weights_to_a_published_one(tmp_path):
         (lambda network: [network], "returned a list"),
         (lambda network: setattr(network, "more", nn.LazyLinear(2)), "adds the lazy more.weight"),
         (lambda network: None, "change of Ours changes nothing in this Vivim"),
+        (
+            lambda network: setattr(network, "decodr", nn.Identity()),
+            "'decodr', which nothing calls. Did you mean 'decoder'",
+        ),
         (nn.Tanh(), "change has the type Tanh"),
     ],
 )
