@@ -85,10 +85,12 @@ def build_command(row: Row, run: Path, source: Path, out: Path) -> list[object]:
 
 
 def time_plain_job(row: Row, run: Path, source: Path, out: Path) -> float:
-    if row.feature == "help":
-        return measured(sys.executable, "-c", "import argparse")["cpu_s"]
-    words = map(str, (FEATURES[row.feature].plain_job, run, source, out))
-    times = measure_in_child(str(SCRIPTS / "plain_jobs.py"), *words)
+    feature = FEATURES[row.feature]
+    times = {"work_s": 0.0}
+    if feature.plain_job:
+        times = measure_in_child(str(SCRIPTS / "plain_jobs.py"), feature.plain_job, str(run), str(source), str(out))
+    if feature.imports:
+        times["start_s"] = measured(sys.executable, "-c", f"import {feature.imports}")["cpu_s"]
     return times["work_s"] + (times["start_s"] if row.way == "command" else 0)
 
 

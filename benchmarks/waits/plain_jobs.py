@@ -55,6 +55,13 @@ def decode(path: Path, rate: float = 0) -> Iterator[np.ndarray]:
                 yield frame.to_ndarray(format="rgb24")
 
 
+def compute_flow(clip: np.ndarray) -> np.ndarray:
+    """Return the optical flow [T,H,W,2] from each frame to the next."""
+    method = cv2.DISOpticalFlow.create(cv2.DISOPTICAL_FLOW_PRESET_MEDIUM)
+    grey = [cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY) for frame in clip]
+    return np.stack([method.calc(*pair, None) for pair in itertools.pairwise([*grey, grey[-1]])])
+
+
 class Network:
     """The network of a run, with no more around it than resizing and normalising."""
 
@@ -64,6 +71,7 @@ class Network:
         self.model = load_model(run)
         self.info = self.model.medvid
         self.output = self.info.outputs[0].name
+        self.rate = self.info.rate or self.info.preprocess.get("rate", 0)
         self.finds_masks = self.output == "mask"
 
     def make_batch(self, clips: np.ndarray) -> dict[str, torch.Tensor]:
@@ -71,7 +79,10 @@ class Network:
         video = torch.from_numpy(clips).permute(0, 1, 4, 2, 3) / 255
         mean, std = (torch.tensor(values).view(-1, 1, 1) for values in (self.info.clip.mean, self.info.clip.std))
         real = torch.ones(clips.shape[:2], dtype=torch.bool)
-        return {"video": (video[:, :, : len(mean)] - mean) / std, "frame_real": real}
+        batch = {"video": (video[:, :, : len(mean)] - mean) / std, "frame_real": real}
+        if "flow" in self.info.config.get("inputs", ()):
+            batch["flow"] = torch.from_numpy(np.stack([compute_flow(clip) for clip in clips])).permute(0, 1, 4, 2, 3)
+        return batch
 
     def make_blank_batch(self, clips: int = 1) -> dict[str, torch.Tensor]:
         return self.make_batch(np.zeros((clips, self.info.frames, *self.info.size, 3), np.uint8))
@@ -100,7 +111,7 @@ class Network:
                 yield enlarged.argmax(axis=2).astype(np.uint8)
 
     def predict_file(self, path: Path, at_once: int = FRAMES_AT_ONCE) -> Iterator[np.ndarray]:
-        return self.predict(decode(path, self.info.rate), at_once)
+        return self.predict(decode(path, self.rate), at_once)
 
     def time_step(self, batch_size: int) -> float:
         """Return the seconds of a step of training."""

@@ -27,27 +27,37 @@ class Feature:
     """Something that users wait for."""
 
     plain_job: str
-    """Its name in ``plain_jobs.py``."""
+    """Its name in ``plain_jobs.py``; empty if it does nothing but start."""
     description: str
     """What the plain job does."""
     sizes: tuple[str, ...] = TEN_FOLD
     systems: tuple[str, ...] = tuple(SYSTEMS)
     has_function: bool = True
     reads_labels: bool = False
+    imports: str = ""
+    """All that the plain job imports at its start, if it needs no network."""
 
 
 FEATURES = {
-    "help": Feature("", "starts Python, and imports argparse", ("usual",), ("vivim",), has_function=False),
+    "help": Feature(
+        "", "starts Python, and imports argparse", ("usual",), ("vivim",), has_function=False, imports="argparse"
+    ),
     "load": Feature("load", "builds the network, and reads its weights", ("usual",), has_function=False),
-    "check": Feature("check", "decodes every frame and mask", has_function=False, reads_labels=True),
+    "check": Feature("check", "decodes every frame and mask", has_function=False, reads_labels=True, imports="av, cv2"),
     "train": Feature(
         "train",
-        "decodes the data, takes as many steps with AdamW on a batch in memory, and scores as many test cases",
+        "decodes the data, takes as many steps with AdamW on a batch in memory, and scores as many test cases; "
+        "with a frozen encoder, it runs the network once over the data",
         reads_labels=True,
     ),
     "evaluate": Feature("evaluate", "decodes all cases, runs the network, and counts right pixels", reads_labels=True),
-    "predict": Feature("predict", "decodes, runs the network, enlarges its scores, and writes a PNG for each frame"),
-    "report": Feature("report", "reads the run's tables, and plots its loss", ("usual",), has_function=False),
+    "predict": Feature(
+        "predict",
+        "decodes, computes any optical flow, runs the network, and writes its scores, or a PNG for each frame",
+    ),
+    "report": Feature(
+        "report", "reads the run's tables, and plots its loss", ("usual",), has_function=False, imports="csv, json"
+    ),
     "cv": Feature("train", "is that of `train`, for each of two folds", reads_labels=True),
     "compare": Feature(
         "compare", "is that of `report` for two runs, with a clip through each network, and a bootstrap", ("usual",)
