@@ -23,7 +23,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 
 from measuring import ONE_THREAD, measure_in_child, measured, say, table
-from waits.rows import FEATURES, SYSTEMS, Row, list_rows
+from waits.rows import FEATURES, GROWTHS, SYSTEMS, Row, list_rows
 
 SCRIPTS = Path(__file__).resolve().with_name("waits")
 MEDVID = (sys.executable, "-m", "medvid")
@@ -156,10 +156,11 @@ def format_results(folders: list[Path]) -> str:
     ]
     parts = [table(["row", *head], lines), ""]
     for folder, found in results.items():
-        short, long = (found.get(f"predict.cnn-mamba.{frames}-frames.command") for frames in (10_000, 100_000))
-        if short and long:
-            growth_kb = (long["peak_gib"] - short["peak_gib"]) * 2**30 / 1000 / 90_000
-            parts += [f"{folder.name}: in long videos of phases, memory grows by {growth_kb:.1f} kB a frame.", ""]
+        for condition, (*sizes, frames) in GROWTHS.items():
+            short, long = (found.get(Row("predict", "cnn-mamba", size, "command").name) for size in sizes)
+            if short and long:
+                growth_kb = (long["peak_gib"] - short["peak_gib"]) * 2**30 / 1000 / frames
+                parts.append(f"- {folder.name}: memory for phases grows by {growth_kb:.1f} kB a frame {condition}.")
     for feature in dict.fromkeys(row.feature for row in rows):
         parts.append(f"- The plain job of `{feature}` {FEATURES[feature].description}.")
     return "\n".join(parts)

@@ -50,6 +50,7 @@ SCALES = {
     "cases": Scale(cases=10),
     "frames": Scale(frames=10),
     "pixels": Scale(pixels=10),
+    "long": Scale(frames=50),
     "short": Scale(frames=0.12),
     "large": Scale(size=(1408, 1080)),
 }

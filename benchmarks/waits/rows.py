@@ -83,10 +83,16 @@ FURTHER_PREDICTIONS = {
     ("vivim", "12-frames"): ("echo", "short"),
     ("vivim", "1408x1080"): ("echo", "large"),
     ("vivim", "50-stills"): ("stills", "usual"),
+    ("cnn-mamba", "5000-frames"): ("operation", "long"),
     ("cnn-mamba", "10000-frames"): ("recording", "usual"),
     ("cnn-mamba", "100000-frames"): ("recording", "frames"),
 }
 """The kind and the size of the input, by the system and the name of the row's size."""
+GROWTHS = {
+    "if one frame in 100 is analysed": ("10000-frames", "100000-frames", 90_000),
+    "if every frame is analysed": ("frames", "5000-frames", 4_000),
+}
+"""The sizes of a shorter and a longer video of phases, and the number of frames by which they differ."""
 
 
 @dataclass(frozen=True)
