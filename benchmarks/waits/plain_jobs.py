@@ -204,9 +204,9 @@ def export(run: Path, data: Path, out: Path) -> None:
 
     network = Network(run)
     scans = find_abilities(network.model).collect_onnx_translations()
-    inputs = {"batch": network.make_blank_batch()}
+    inputs = (network.make_blank_batch(), {})  # a last dict is taken for keywords
     with torch.no_grad():
-        torch.onnx.export(network.model, f=out / "model.onnx", kwargs=inputs, custom_translation_table=scans)
+        torch.onnx.export(network.model, inputs, out / "model.onnx", custom_translation_table=scans)
 
 
 def time_training(run: Path, data: Path) -> float:
