@@ -51,6 +51,7 @@ def test_the_short_name_offers_all_public_names():
     added = {"AsVolume", "FrameByFrame", "Lesion", "Remark", "Segment", "compare", "cross_validate", "export"}
     added |= {"Clips", "PlainLoss", "Prediction", "Predictor", "Videos", "add_device", "clips", "evaluate", "predict"}
     added |= {"create_loss", "create_metric", "list_datasets", "list_losses", "list_metrics", "open_dataset", "train"}
+    added |= {"derive"}
     assert dir(medvid) == sorted({*medvid_core.__all__, *added})
     assert (medvid.OutputSpec, medvid.__version__) == (medvid_core.OutputSpec, medvid_core.__version__)
     with pytest.raises(AttributeError, match="trian"):
