@@ -10,8 +10,9 @@ import nibabel
 import numpy as np
 from scipy import ndimage
 
+from medvid.measuring.shapes import largest_piece
 from medvid.measuring.surroundings import Sector, survey_frame
-from medvid.measuring.ventricle import find_landmarks, largest_piece
+from medvid.measuring.ventricle import find_landmarks
 from medvid_core import OutputSpec
 from medvid_core.arrays import Array
 

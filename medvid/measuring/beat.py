@@ -10,6 +10,7 @@ import numpy as np
 from scipy import ndimage
 
 from medvid.measuring.reasons import Reason
+from medvid.measuring.shapes import fill_holes, find_box, largest_piece, list_rim
 from medvid.measuring.ventricle import (
     UNKNOWN,
     Surroundings,
@@ -17,7 +18,6 @@ from medvid.measuring.ventricle import (
     discs,
     ejected,
     is_contradicted,
-    largest_piece,
     summed_discs,
 )
 from medvid_core.arrays import Bools, Floats
@@ -91,12 +91,11 @@ class Beat:
 def outline(mask: Bools, pixel: tuple[float, float], around: Surroundings = UNKNOWN) -> tuple[Floats, str]:
     """Return the discs of a cavity [H,W], and why they are not those of a whole ventricle, or nothing."""
     piece = largest_piece(mask)
-    area = int(piece.sum())
+    area = np.count_nonzero(piece)
     if not area:
         return discs(piece, pixel), Reason.MISSING
-    (box,) = ndimage.find_objects(piece.astype(np.uint8))
-    found = discs(ndimage.binary_fill_holes(piece[box]), pixel, around)  # papillary muscles count as cavity
-    if area < _IN_ONE_PIECE * mask.sum():
+    found = discs(fill_holes(find_box(piece).cut(piece)), pixel, around)  # papillary muscles count as cavity
+    if area < _IN_ONE_PIECE * np.count_nonzero(mask):
         return found, Reason.PIECES
     return found, Reason.CUT if is_cut_off(piece, around) else ""
 
@@ -104,9 +103,10 @@ def outline(mask: Bools, pixel: tuple[float, float], around: Surroundings = UNKN
 def is_cut_off(piece: Bools, around: Surroundings) -> bool:
     """Whether the outline of a chamber [H,W] runs along the border of the picture or of the sector."""
     along = [side.sum() for side in (piece[0], piece[-1], piece[:, 0], piece[:, -1])]
-    if around.sector_edge is not None and (piece & around.sector_edge).any():
-        along.append(np.count_nonzero(piece & ~ndimage.binary_erosion(piece) & around.sector_edge))
-    return bool(max(along) > _CUT * piece.sum() ** 0.5)
+    if around.sector_edge is not None:
+        rows, columns = list_rim(piece).T
+        along.append(around.sector_edge[rows, columns].sum())
+    return bool(max(along) > _CUT * np.count_nonzero(piece) ** 0.5)
 
 
 def find_beat(

@@ -4,12 +4,12 @@ import math
 
 import cv2
 import numpy as np
-from scipy import ndimage
 
 from medvid.measuring.beat import is_cut_off
 from medvid.measuring.reasons import Reason
+from medvid.measuring.shapes import fill_holes, largest_piece, list_pixels
 from medvid.measuring.surroundings import find_class
-from medvid.measuring.ventricle import Surroundings, cut_into_discs, find_landmarks, largest_piece, summed_discs
+from medvid.measuring.ventricle import Surroundings, cut_into_discs, find_landmarks, summed_discs
 from medvid_core.arrays import Array, Bools
 from medvid_core.specs import OutputSpec
 
@@ -20,7 +20,7 @@ _SEGMENTS = 16
 def measure_wall(cavity: Bools, pixel: tuple[float, float], around: Surroundings) -> float:
     """Return the length of a cavity's outline from one end of the mitral plane over the apex to the other."""
     piece = largest_piece(cavity)
-    if piece.sum() < _SEGMENTS:
+    if np.count_nonzero(piece) < _SEGMENTS:
         return math.nan
     corners, apex = find_landmarks(piece, pixel, around)
     (contour,), _ = cv2.findContours(piece.astype(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)
@@ -40,13 +40,13 @@ def measure_atrium(
 
     Its axis runs from the middle of the mitral plane through its centre, since an atrium may be round.
     """
-    atrium = ndimage.binary_fill_holes(largest_piece(classes == find_class(output, "la")))
+    atrium = fill_holes(largest_piece(classes == find_class(output, "la")))
     cavity = largest_piece(classes == find_class(output, "lv"))
     if not (atrium.any() and cavity.any()):
         return math.nan, Reason.NO_ATRIUM
-    points = np.argwhere(atrium) * np.array(pixel)
+    points = list_pixels(atrium) * np.array(pixel)
     base = find_landmarks(cavity, pixel, around)[0].mean(0)
     axis = points.mean(0) - base
     depths = (points - base) @ axis / max(axis @ axis, 1e-9)
-    discs = cut_into_discs(points, base + depths.min() * axis, base + depths.max() * axis, pixel)
+    discs = cut_into_discs(atrium, base + depths.min() * axis, base + depths.max() * axis, pixel)
     return summed_discs(discs, discs), Reason.ATRIUM_CUT if is_cut_off(atrium, around) else ""

@@ -30,8 +30,9 @@ from medvid.measuring.beat import (
 from medvid.measuring.mask_quality import Estimate, Quality
 from medvid.measuring.quantities import QUANTITIES, quantity, split_unit
 from medvid.measuring.reasons import Reason
+from medvid.measuring.shapes import largest_piece
 from medvid.measuring.surroundings import find_sector, survey_cine
-from medvid.measuring.ventricle import UNKNOWN, Surroundings, ejected, elongation, largest_piece, summed_discs
+from medvid.measuring.ventricle import UNKNOWN, Surroundings, ejected, elongation, summed_discs
 from medvid.measuring.vocabulary import term
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case

@@ -7,14 +7,14 @@ from dataclasses import dataclass
 
 import cv2
 import numpy as np
-from scipy import ndimage
 
 from medvid.measuring.sector import find_picture
-from medvid.measuring.ventricle import MOST_ASKEW, UNKNOWN, Surroundings, largest_piece
+from medvid.measuring.shapes import fill_holes, find_box, grow, largest_piece, list_rim, measure_spread
+from medvid.measuring.ventricle import MOST_ASKEW, UNKNOWN, Surroundings
 from medvid.measuring.vocabulary import term
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import read_images
+from medvid_core.data.readers import each_image
 from medvid_core.specs import OutputSpec
 
 _SIDE = 192
@@ -77,12 +77,12 @@ def find_sector(case: Case, shape: tuple[int, ...]) -> Sector | None:
     zoom = min(1.0, _SIDE / max(shape))
     size = max(1, round(shape[1] * zoom)), max(1, round(shape[0] * zoom))
     numbers = np.unique(np.linspace(0, case.frames - 1, 8).round().astype(int)).tolist()
-    images = (read_images(case.streams["video"], [number])[0].max(2) for number in numbers)
-    picture = find_picture(np.stack([cv2.resize(image, size, interpolation=cv2.INTER_AREA) for image in images]))
+    brightest = (functools.reduce(cv2.max, cv2.split(image)) for _, image in each_image(case.streams["video"], numbers))
+    picture = find_picture(np.stack([cv2.resize(grey, size, interpolation=cv2.INTER_AREA) for grey in brightest]))
     if picture.direction_deg is None:
         return None
     outside = cv2.resize((~picture.inside).view(np.uint8), shape[::-1], interpolation=cv2.INTER_NEAREST) > 0
-    edge = ndimage.binary_dilation(outside, iterations=math.ceil(2 / zoom)) & ~outside
+    edge = grow(outside, math.ceil(2 / zoom)) & ~outside
     angle = math.radians(picture.direction_deg)
     return Sector(int(np.count_nonzero(~outside)), edge, np.array([math.cos(angle), math.sin(angle)]))
 
@@ -127,26 +127,27 @@ def _find_clues(classes: Array, output: OutputSpec, sector: Sector | None, pixel
     cavity = largest_piece(classes == find_class(output, "lv"))
     if not cavity.any():
         return None
-    left, top, width, height = cv2.boundingRect(cavity.view(np.uint8))
-    box = np.s_[max(0, top - _REACH) : top + height + _REACH, max(0, left - _REACH) : left + width + _REACH]
-    cavity = ndimage.binary_fill_holes(cavity[box])
-    rim = cavity & ~ndimage.binary_erosion(cavity)
-    inside = np.argwhere(cavity) * pixel
-    side = math.sqrt(len(inside))
-    at_wall = ndimage.binary_dilation(classes[box] == find_class(output, "myo"), iterations=_REACH - 1)[rim]
+    box = find_box(cavity, _REACH)
+    cavity = fill_holes(box.cut(cavity))
+    rim = list_rim(cavity)
+    rows, columns = rim.T
+    area = np.count_nonzero(cavity)
+    side = math.sqrt(area)
+    at_wall = grow(box.cut(classes) == find_class(output, "myo"), _REACH - 1)[rows, columns]
     is_open = ~at_wall & at_wall.any()
     is_atrium = classes == find_class(output, "la")
-    at_atrium = ndimage.binary_dilation(is_atrium[box], iterations=_REACH)[rim]
-    at_atrium &= at_atrium.sum() > _NARROWEST_VALVE * side and is_atrium.sum() > 0.1 * len(inside)  # no mere speck
-    sector = sector if sector and sector.area >= 1.5 * len(inside) else None  # a lone bright shape is no sector
+    at_atrium = grow(box.cut(is_atrium), _REACH)[rows, columns]
+    at_atrium &= at_atrium.sum() > _NARROWEST_VALVE * side and np.count_nonzero(is_atrium) > 0.1 * area  # no mere speck
+    sector = sector if sector and sector.area >= 1.5 * area else None  # a lone bright shape is no sector
 
-    points = (np.argwhere(rim) * pixel - inside.mean(0)) / (side * math.sqrt(pixel.prod()))
+    centre, covariance = measure_spread(cavity, (pixel[0], pixel[1]))
+    points = (rim * pixel - centre) / (side * math.sqrt(pixel.prod()))
     heights = _DIRECTIONS @ points.T
     depths = heights.max(1, keepdims=True) - heights
     is_at_end = depths < 0.2
     clues = np.array([is_at_end & at_atrium, depths < 0.04, is_at_end & is_open])
     atrium, straightness, gap = np.minimum(clues.sum(2) / side, 1)
-    covariance = np.cov(inside.T, bias=True) + np.diag(pixel**2) / 12
+    covariance += np.diag(pixel**2) / 12
     length = np.log(((_DIRECTIONS @ covariance) * _DIRECTIONS).sum(1)) / 2
     away_from_probe = _DIRECTIONS @ sector.direction if sector else 0
     # A wall often drops out, so a gap weighs least: it tells the two ends apart, but cannot turn the axis sideways.

@@ -21,8 +21,8 @@ import math
 from typing import NamedTuple
 
 import numpy as np
-from scipy import ndimage
 
+from medvid.measuring.shapes import find_box, largest_piece, list_pixels, list_rim, measure_spread
 from medvid.measuring.vocabulary import term
 from medvid_core.arrays import Bools, Floats
 from medvid_core.errors import ConfigError
@@ -88,21 +88,26 @@ def discs(mask: Bools, spacing: tuple[float, float], around: Surroundings = UNKN
     if not piece.any():
         return np.full(DISCS + 1, math.nan)
     corners, apex = find_landmarks(piece, spacing, around)
-    return cut_into_discs(np.argwhere(piece).astype(np.float64) * spacing, corners.mean(0), apex, spacing)
+    return cut_into_discs(piece, corners.mean(0), apex, spacing)
 
 
-def cut_into_discs(points: Floats, base: Floats, apex: Floats, spacing: tuple[float, float]) -> Floats:
-    """Return the `discs` of the centres [N,2] of some pixels, along the axis from one point to another."""
+def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[float, float]) -> Floats:
+    """Return the `discs` of a chamber [H,W] along the axis from one point to another, in the unit of the spacing."""
     axis = apex - base
     length = float(np.hypot(*axis))
     along = axis / length if length else np.array([1.0, 0.0])
     half_pixel = float(np.hypot(*(along * spacing))) / 2  # outlines pass half a pixel beyond the outermost centres
     length += 2 * half_pixel
-    at = (points - base) @ along + half_pixel
-    borders = np.linspace(0, length, DISCS + 1)
+    box = find_box(chamber)
+    of_rows = (np.arange(box.top, box.top + box.height) * spacing[0] - base[0]) * along[0] + half_pixel
+    of_columns = (np.arange(box.left, box.left + box.width) * spacing[1] - base[1]) * along[1]
+    depths = np.sort(np.add.outer(of_rows, of_columns)[box.cut(chamber)])  # of each pixel's centre, along the axis
     width = float(np.abs(along) @ spacing)  # extent of a pixel along the axis
-    below = np.clip((borders[:, None] - at) / width + 0.5, 0, 1).sum(1)
-    below[0], below[-1] = 0, len(points)
+    below = [0.0]
+    for border in np.linspace(0, length, DISCS + 1)[1:-1]:
+        first, stop = np.searchsorted(depths, (border - width / 2, border + width / 2))  # the pixels on the border
+        below.append(first + ((border - depths[first:stop]) / width + 0.5).sum())
+    below.append(len(depths))
     return np.append(np.diff(below) * spacing[0] * spacing[1] * DISCS / length, length)
 
 
@@ -137,31 +142,27 @@ def is_contradicted(ends: Floats) -> bool:
 
 def elongation(mask: Bools, spacing: tuple[float, float]) -> float:
     """Return the ratio of the principal axes of a cavity [H,W]: 1 for a disc, NaN if the mask is empty."""
-    points = np.argwhere(largest_piece(mask)) * np.array(spacing, np.float64)
-    if not len(points):
+    if not mask.any():
         return math.nan
-    short, long = np.linalg.eigvalsh(np.cov(points.T, bias=True) + np.diag(np.square(spacing)) / 12)
+    _, covariance = measure_spread(largest_piece(mask), spacing)
+    short, long = np.linalg.eigvalsh(covariance + np.diag(np.square(spacing)) / 12)
     return math.sqrt(long / short)
-
-
-def largest_piece(mask: Bools) -> Bools:
-    """Return a mask [H,W] without its smaller pieces; pixels that touch at a corner are connected."""
-    pieces, count = ndimage.label(mask, np.ones((3, 3)))
-    return np.asarray(pieces == 1 + np.bincount(pieces.ravel())[1:].argmax()) if count > 1 else mask
 
 
 def find_landmarks(piece: Bools, spacing: tuple[float, float], around: Surroundings) -> tuple[Floats, Floats]:
     """Return both ends of the mitral plane [2,2] and the apex [2] of a cavity [H,W], in the unit of the spacing."""
-    points = np.argwhere(piece).astype(np.float64) * spacing
-    centred = points - points.mean(0)
+    centre, covariance = measure_spread(piece, spacing)
     if around.along_base is None:
-        up = np.linalg.eigh(centred.T @ centred)[1][:, 1]
+        up = np.linalg.eigh(covariance)[1][:, 1]
     else:
         along = around.along_base * spacing
         up = np.array([-along[1], along[0]]) / np.hypot(*along)
     known = None if around.towards_base is None else around.towards_base * spacing
     if known is not None and abs(up @ known) < math.cos(MOST_ASKEW) * np.hypot(*known):
         up = known / np.hypot(*known)  # the principal axis of a round cavity may point anywhere
+    # Every landmark lies on the rim. The inner pixels count only if the shape must tell which end is the base.
+    points = (list_pixels(piece) if known is None else list_rim(piece)) * np.array(spacing, np.float64)
+    centred = points - centre
     height = centred @ up
     width = centred @ np.array([-up[1], up[0]])
     is_turned = _count_flat(height, width) < _count_flat(-height, width) if known is None else up @ known < 0

@@ -30,8 +30,9 @@ from medvid.evaluation.gather import remembered
 from medvid.measuring import gate
 from medvid.measuring.beat import beat_obstacle, duration, judge_areas, named_frames, outline
 from medvid.measuring.reasons import SWAPPED, WITHHELD, Reason
+from medvid.measuring.shapes import largest_piece
 from medvid.measuring.surroundings import Sector, find_sector, survey_frame
-from medvid.measuring.ventricle import DISCS, Surroundings, elongation, largest_piece, left_ventricle, summed_discs
+from medvid.measuring.ventricle import DISCS, Surroundings, elongation, left_ventricle, summed_discs
 from medvid.statistics.agreement import agreement, list_pairs
 from medvid_core.arrays import Array, Floats
 from medvid_core.box import Box
