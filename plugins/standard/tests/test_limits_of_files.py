@@ -192,7 +192,7 @@ def fail_with(error):
 @pytest.mark.parametrize(
     ("name", "library"),
     [
-        ("a.nii.gz", "nibabel.load"),
+        ("a.nii.gz", "nibabel.Nifti1Header.from_fileobj"),
         ("a.nrrd", "nrrd.reader.read_header"),
         ("a.dcm", "pydicom.dcmread"),
         ("a.pt", "torch.load"),

@@ -46,6 +46,8 @@ SLICE_READER = f"{__name__}:read_slice"
 _HEADER, _GZIP_END = 352, 8
 """Bytes of the header of a NIfTI file, and of the checksum and size that a gzip file ends with."""
 
+_REMEMBERED_FILES = 4096
+
 _MILLIMETRES = {"mm": 1.0, "meter": 1000.0, "micron": 0.001, "unknown": 1.0}
 _SECONDS = {"sec": 1.0, "msec": 1e-3, "usec": 1e-6, "unknown": 1.0}
 _DEFAULT_SCALE = Remark(
@@ -115,22 +117,22 @@ def count_cines(path: str) -> int:
     return 1
 
 
-@functools.lru_cache(maxsize=4096)
+@functools.lru_cache(maxsize=_REMEMBERED_FILES)
 def _probe(file: FileVersion, stack: bool) -> CineInfo:
     path = file.path
     with report_damage("NIfTI", path):
-        image = _load(path)
-        axes = _axes(image, path)
-        shape = (axes[0], axes[1], axes[3]) if stack else _shape(image, path)
-        if file.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(image):
+        header = _load_version(file)
+        axes = _axes(header, path)
+        shape = (axes[0], axes[1], axes[3]) if stack else _shape(header, path)
+        if file.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(header):
             raise DataError(f"The NIfTI file {path} ends before its {shape[2]} frames do: it is truncated. {REMEDY}")
-        space, time = image.header.get_xyzt_units()
-        zooms = [float(zoom) for zoom in image.header.get_zooms()]
+        space, time = header.get_xyzt_units()
+        zooms = [float(zoom) for zoom in header.get_zooms()]
         step = _known(zooms[3], _SECONDS[time], time) if len(zooms) > 3 and time in _SECONDS else None
         sides = [_known(zoom, _MILLIMETRES[space], space) for zoom in zooms[:2]]
         spacing = (sides[1], sides[0]) if sides[0] and sides[1] else None
         notes: list[Note] = []
-        if spacing == (1, 1) and not image.affine[:3, 3].any():
+        if spacing == (1, 1) and not header.get_best_affine()[:3, 3].any():
             spacing = None
             notes.append(_DEFAULT_SCALE)
         if step and shape[2] > 1 and step >= _LONGEST_FRAME:
@@ -156,17 +158,17 @@ def _probe(file: FileVersion, stack: bool) -> CineInfo:
 def layout(path: str) -> Layout:
     """Read the header of a cine or of a volume with slices."""
     with report_damage("NIfTI", path):
-        image = _load(path)
+        header = _load(path)
         to_patient = np.diag([-1.0, -1, 1, 1])
-        to_patient[:3] *= _MILLIMETRES[image.header.get_xyzt_units()[0]]
-        forms = _forms(image)
-        return Layout(_axes(image, path), tuple(to_patient @ form for form in forms), _is_default(forms))
+        to_patient[:3] *= _MILLIMETRES[header.get_xyzt_units()[0]]
+        forms = _forms(header)
+        return Layout(_axes(header, path), tuple(to_patient @ form for form in forms), _is_default(forms))
 
 
-def _end(image: Any) -> int:
+def _end(header: Any) -> int:
     """Where the values of an uncompressed file end, in bytes."""
-    count: int = math.prod(image.shape)
-    return int(image.dataobj.offset) + count * int(image.get_data_dtype().itemsize)
+    count: int = math.prod(header.get_data_shape())
+    return int(header.get_data_offset()) + count * int(header.get_data_dtype().itemsize)
 
 
 def _known(zoom: float, unit: float, name: str) -> float | None:
@@ -212,8 +214,8 @@ def read_slice(source: Source, frames: Sequence[int]) -> Array:
 def is_deep(path: str) -> bool:
     """Whether a file holds other numbers than plain bytes."""
     with report_damage("NIfTI", path):
-        stored = _load(path).dataobj
-        return bool((stored.dtype, stored.slope, stored.inter) != (np.uint8, 1, 0))
+        header = _load(path)
+        return bool(header.get_data_dtype() != np.uint8 or header.get_slope_inter() not in ((1, 0), (None, None)))
 
 
 def read_values(path: str, frames: Sequence[int], plane: int | None) -> Array:
@@ -294,15 +296,15 @@ def _turn(path: str, cine: str) -> tuple[Turn, bool]:
         return _turn_of(FileVersion.require(path, "NIfTI file"), theirs)
 
 
-@functools.lru_cache(maxsize=4096)
+@functools.lru_cache(maxsize=_REMEMBERED_FILES)
 def _turn_of(mask: FileVersion, cine: FileVersion) -> tuple[Turn, bool]:
     """Compare the headers of a mask and its cine.
 
     Raises:
         DataError: according to them, the two show different places.
     """
-    ours = _load(mask.path)
-    theirs = _load(cine.path)
+    ours = _load_version(mask)
+    theirs = _load_version(cine)
     own, others = _forms(ours), _forms(theirs)
     if not own or not others or np.allclose(own[0], others[0], atol=1e-4):
         return Turn(), False
@@ -314,7 +316,8 @@ def _turn_of(mask: FileVersion, cine: FileVersion) -> tuple[Turn, bool]:
         turn = turn_between(steps[:2, [0, 1, 3]], lengths[1::-1], wanted[1::-1])
         near = max(0.5, NEAR / float(np.linalg.norm(other[:3, 2])))
         ends = [distance(steps[2, [0, 1, 3]] - (0, 0, end), lengths[1::-1]) for end in (0, wanted[2] - 1)]
-        backwards = len(ours.shape) == 3 and lengths[2] > 1 and steps[2, 2] < 0 and ends[1] < min(near, ends[0])
+        is_series = len(ours.get_data_shape()) == 3 and lengths[2] > 1
+        backwards = is_series and steps[2, 2] < 0 and ends[1] < min(near, ends[0])
         if turn and (ends[0] <= near or backwards or lengths[2] != wanted[2]):
             found.add((turn, bool(backwards)))
         elif turn:
@@ -332,10 +335,10 @@ def _turn_of(mask: FileVersion, cine: FileVersion) -> tuple[Turn, bool]:
     )
 
 
-def _forms(image: Any) -> list[Array]:
+def _forms(header: Any) -> list[Array]:
     """The valid affines of a header: the sform, and the qform if it differs."""
     found: list[Array] = []
-    for read in (image.header.get_sform, image.header.get_qform):
+    for read in (header.get_sform, header.get_qform):
         with suppress(ValueError):  # a quaternion that is no rotation
             form, _ = read(coded=True)
             valid = form is not None and np.isfinite(form).all() and np.linalg.matrix_rank(form) == 4
@@ -357,27 +360,29 @@ def _pick(stored: Array, frames: Sequence[int]) -> Array:
 def _volume(version: FileVersion) -> _Volume:
     """Open the values: mapped from the file if it is uncompressed, else in memory."""
     path = version.path
-    image = _load(path)
-    shape = _axes(image, path)
-    if version.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(image):
+    header = _load_version(version)
+    shape = _axes(header, path)
+    if version.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(header):
         raise DataError(f"The NIfTI file {path} cannot be read: it is truncated. {REMEDY}")
     if not path.lower().endswith(".gz"):
-        return _values(image, shape)
+        return _values(path, header, shape)
     advice = "Unpack it: a .nii file has no such limit."
-    limits.check_bytes(f"What {path} unpacks to", _end(image), limits.UNPACKED_BYTES, advice)
+    limits.check_bytes(f"What {path} unpacks to", _end(header), limits.UNPACKED_BYTES, advice)
     with gzip.open(path) as file:
-        volume = _values(type(image).from_stream(file), shape)
+        volume = _values(file, header, shape)
         end = file.seek(limits.UNPACKED_BYTES + 1)  # to the checksum at the end, which nibabel does not reach
     limits.check_bytes(f"What {path} unpacks to", end, limits.UNPACKED_BYTES, advice)
     return volume
 
 
-def _values(image: Any, shape: tuple[int, ...]) -> _Volume:
-    proxy = image.dataobj
+def _values(file: str | gzip.GzipFile, header: Any, shape: tuple[int, ...]) -> _Volume:
+    from nibabel.arrayproxy import ArrayProxy
+
+    proxy: Any = ArrayProxy(file, header)  # type: ignore[no-untyped-call]
     return _Volume(proxy.get_unscaled().reshape(shape, order="F"), float(proxy.slope), float(proxy.inter))
 
 
-@functools.lru_cache(maxsize=4096)
+@functools.lru_cache(maxsize=_REMEMBERED_FILES)
 def _extremes(key: FileVersion) -> tuple[float, float]:
     """The smallest and the largest number in a file, as stored."""
     stored = _volume(key).stored
@@ -394,42 +399,51 @@ class _HeaderFile(gzip.GzipFile):
         return super().read(size)
 
 
-def _check_header(path: str) -> None:
+def read_header(path: str) -> Any:
+    """Return nibabel's header of a file, with its extensions. A damaged file raises whatever nibabel does."""
     import nibabel
 
-    with _HeaderFile(path) as file:
-        is_nifti2 = nibabel.Nifti2Header.may_contain_header(file.read(nibabel.Nifti2Header.sizeof_hdr))
+    with _HeaderFile(path) if path.lower().endswith(".gz") else open(path, "rb") as file:
+        start = file.read(nibabel.Nifti2Header.sizeof_hdr)
         file.seek(0)
-        header_class: Any = nibabel.Nifti2Header if is_nifti2 else nibabel.Nifti1Header
-        header_class.from_fileobj(file, check=False)
+        header_classes: tuple[Any, ...] = (nibabel.Nifti1Header, nibabel.Nifti2Header)
+        for header_class in header_classes:
+            if header_class.may_contain_header(start):
+                return header_class.from_fileobj(file)
+    raise ValueError("it does not begin with a header")
 
 
 def _load(path: str) -> Any:
-    """Open a file with nibabel. A cine's single slice becomes the third axis, wherever reorienting has put it."""
-    import nibabel
+    return _load_version(FileVersion.require(path, "NIfTI file"))
 
-    if path.lower().endswith(".gz"):
-        _check_header(path)
-    image: Any = nibabel.load(path)
-    if len(image.shape) != 4 or image.shape[2] == 1 or 1 not in image.shape[:2]:
-        return image
-    order, header = [1, 2, 0, 3] if image.shape[0] == 1 else [0, 2, 1, 3], image.header.copy()
-    for get_form, set_form in ((image.get_qform, header.set_qform), (image.get_sform, header.set_sform)):
+
+@functools.lru_cache(maxsize=_REMEMBERED_FILES)
+def _load_version(file: FileVersion) -> Any:
+    """Return a header without its extensions. A cine's single slice becomes the third axis, wherever it was stored."""
+    header = read_header(file.path)
+    header.extensions.clear()
+    shape = header.get_data_shape()
+    if len(shape) != 4 or shape[2] == 1 or 1 not in shape[:2]:
+        return header
+    order = [1, 2, 0, 3] if shape[0] == 1 else [0, 2, 1, 3]
+    moved = header.copy()
+    moved.set_data_shape(np.take(shape, order).tolist())
+    for get_form, set_form in ((header.get_qform, moved.set_qform), (header.get_sform, moved.set_sform)):
         affine, code = get_form(coded=True)
         if code:
             set_form(affine[:, order], code)
-    header.set_zooms(np.take(image.header.get_zooms(), order))
-    return type(image)(image.dataobj.reshape(np.take(image.shape, order).tolist()), header.get_best_affine(), header)
+    moved.set_zooms(np.take(header.get_zooms(), order))
+    return moved
 
 
-def _shape(image: Any, path: str) -> tuple[int, int, int]:
+def _shape(header: Any, path: str) -> tuple[int, int, int]:
     """Return the number of columns, rows and frames.
 
     Raises:
         DataError: if the axes are different.
     """
-    shape = _axes(image, path)
-    if len(image.shape) > 3 and shape[2] != 1:
+    shape = _axes(header, path)
+    if len(header.get_data_shape()) > 3 and shape[2] != 1:
         raise DataError(
             f"The NIfTI file {path} holds {shape[2]} slices in each of {shape[3]} volumes (axes {shape}): it "
             "is not a video of one plane. Save each slice as a file of axes (x, y, time). In predict, a manifest or "
@@ -438,20 +452,20 @@ def _shape(image: Any, path: str) -> tuple[int, int, int]:
     return shape[0], shape[1], shape[2] * shape[3]
 
 
-def _axes(image: Any, path: str) -> tuple[int, ...]:
+def _axes(header: Any, path: str) -> tuple[int, ...]:
     """Return the number of voxels along x, y, z and time.
 
     Raises:
         DataError: if there are other axes, the values are not grey, or the file exceeds the limits.
     """
-    shape = tuple(int(side) for side in image.shape)
+    shape = tuple(int(side) for side in header.get_data_shape())
     while len(shape) > 4 and shape[-1] == 1:
         shape = shape[:-1]
     if not 2 <= len(shape) <= 4 or min(shape) < 1:
         raise DataError(f"The NIfTI file {path} has the axes {shape}; a video has (x, y, time) or (x, y, 1, time).")
-    if image.get_data_dtype().kind not in "iuf":
+    if header.get_data_dtype().kind not in "iuf":
         raise DataError(
-            f"The NIfTI file {path} holds {image.get_data_dtype()} values; only grey values are supported. "
+            f"The NIfTI file {path} holds {header.get_data_dtype()} values; only grey values are supported. "
             "Convert it to uint8."
         )
     check_limits(f"The NIfTI file {path}", shape[1], shape[0], math.prod(shape[2:]))

@@ -303,3 +303,17 @@ def test_functional_images_are_refused_with_the_reason():
         find_cases(SHARED / "nifti_4d/functional.nii")
     with pytest.raises(DataError, match=r"functional\.nii holds 3 slices"):
         read_images(source(SHARED / "nifti_4d/functional.nii"), [0])
+
+
+def test_a_header_is_read_once_for_each_version_of_its_file(tmp_path, monkeypatch):
+    path, opened = tmp_path / "cine.nii.gz", []
+    read_header = nifti.read_header
+    monkeypatch.setattr(nifti, "read_header", lambda name: opened.append(name) or read_header(name))
+    for version, rows in enumerate((6, 40), 1):
+        nibabel.save(nibabel.Nifti1Image(np.ones((8, rows, 3), np.uint8), np.eye(4)), path)
+        assert nifti.probe(str(path)).frames == 3
+        assert nifti.size(str(path)) == (rows, 8)
+        assert nifti.layout(str(path)).shape == (8, rows, 3, 1)
+        assert not nifti.is_deep(str(path))
+        assert nifti.read(str(path), [0]).shape == (1, rows, 8, 3)
+        assert len(opened) == version

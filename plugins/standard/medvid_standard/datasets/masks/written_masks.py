@@ -15,6 +15,7 @@ from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.io.json import read_json
+from medvid_standard.formats import nifti
 
 NIFTI_MARK = b"model-labelled masks"
 """The description in the header. A comment that begins with it has the `checksum_frames` of the masks as written."""
@@ -49,16 +50,17 @@ def _recall_unchanged(path: str, frames: int) -> tuple[int, ...]:
 
 def _find_unchanged(path: str, frames: int) -> tuple[int, ...]:
     """Return the frames that are as they were written; all of a marked file whose corrections cannot be told."""
-    import nibabel  # listing other data does not need it
-
-    image: Any = nibabel.load(path)
-    comments = (bytes(each.get_content()) for each in image.header.extensions if each.get_code() == _COMMENT)
+    header = nifti.read_header(path)
+    comments = (bytes(each.get_content()) for each in header.extensions if each.get_code() == _COMMENT)
     written = next((text[len(NIFTI_MARK) :].split() for text in comments if text.startswith(NIFTI_MARK)), [])
     if len(written) == frames:
+        import nibabel  # listing other data does not need it
+
+        image: Any = nibabel.load(path)
         with suppress(OSError, EOFError, ValueError, zlib.error):  # the reader of the masks reports damage
             found = checksum_frames(np.asarray(image.dataobj), frames)
             return tuple(frame for frame in range(frames) if found[frame] == written[frame])
-    return tuple(range(frames)) if written or image.header["descrip"] == NIFTI_MARK else ()
+    return tuple(range(frames)) if written or header["descrip"] == NIFTI_MARK else ()
 
 
 def is_propagated(path: str) -> bool:
