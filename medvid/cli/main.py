@@ -17,6 +17,7 @@ from medvid.formatting import printable
 from medvid.settings.launcher import find_program, refuse_sharding
 from medvid.system.console import open_console
 from medvid.system.device_scope import on_device
+from medvid.system.lifetime import collect_seldom, is_own_process, skip_teardown
 from medvid.system.open_files import release_files
 from medvid.system.packages import how_to_get
 from medvid.system.signals import Watchdog, is_killed_soon
@@ -172,8 +173,7 @@ def _parse_command(name: str, words: Sequence[str]) -> argparse.Namespace:
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command; exits with 0, or with 2 after an error the user can fix."""
     if argv is None:  # the process is the command's own
-        with watch_command():
-            return main(sys.argv[1:])
+        return _run_as_process()
     words = list(argv)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -207,6 +207,16 @@ def main(argv: Sequence[str] | None = None) -> None:
         sys.exit(130)
     finally:
         StoredRun.program = usual_program
+
+
+def _run_as_process() -> None:
+    is_own = is_own_process()
+    if is_own:
+        collect_seldom()
+    with watch_command():
+        main(sys.argv[1:])
+    if is_own:
+        skip_teardown()
 
 
 @contextmanager
