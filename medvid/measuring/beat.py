@@ -20,7 +20,7 @@ from medvid.measuring.ventricle import (
     is_contradicted,
     summed_discs,
 )
-from medvid_core.arrays import Bools, Floats
+from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.data.cases import Case
 
 _JUMP, _FASTEST = 0.5, 8.0
@@ -253,16 +253,30 @@ def _find_contractions(volumes: Floats, interval: float) -> list[_Ends]:
 
 def _find_falls(volumes: Floats, smooth: Floats, least: float) -> list[_Ends]:
     """Return each peak of the volumes [T] with the trough that follows it, of at least this prominence when smooth."""
-    from scipy.signal import find_peaks  # slow to import
-
     is_full = volumes[:2].max() >= volumes.max() - _NOISE * np.ptp(volumes)  # a clip may begin at end diastole
-    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), prominence=least)[0]
-    troughs = find_peaks(-smooth, prominence=least)[0]
+    peaks = find_peaks(np.insert(smooth, 0, smooth.min() if is_full else smooth[0]), least)
+    troughs = find_peaks(-smooth, least)
     return [
         (_nearby(volumes, peak), _nearby(-volumes, trough))
         for peak, following in itertools.pairwise([*peaks - 1, len(volumes)])
         for trough in troughs[(peak < troughs) & (troughs < following)][:1]
     ]
+
+
+def find_peaks(curve: Floats, least: float) -> Integers:
+    """Return the peaks of at least this prominence, as ``scipy.signal`` does, whose import takes half a second."""
+    starts = np.flatnonzero(np.diff(curve, prepend=np.nan))  # of each run of equal values
+    middles = (starts + np.append(starts[1:], len(curve)) - 1) // 2
+    levels = curve[starts]
+    tops = 1 + np.flatnonzero(levels[1:-1] > np.maximum(levels[:-2], levels[2:]))
+    prominences = np.array([min(_measure_descent(levels[top::-1]), _measure_descent(levels[top:])) for top in tops])
+    return middles[tops[prominences >= least]]
+
+
+def _measure_descent(curve: Floats) -> float:
+    """Return how far a curve falls before it first exceeds its first value."""
+    end = (curve > curve[0]).argmax() or len(curve)
+    return float(curve[0] - curve[:end].min())
 
 
 def _nearby(curve: Floats, frame: int) -> int:

@@ -13,7 +13,6 @@ import cv2
 import numpy as np
 from PIL import Image, ImageDraw
 from scipy import ndimage
-from scipy.spatial import ConvexHull
 
 from medvid.media.fan import parts_of, solid_part
 from medvid_core.arrays import Array, Bools
@@ -196,7 +195,7 @@ def _hull(piece: Bools) -> Bools:
     if not np.ptp(points, axis=0).all():  # a line
         return piece
     canvas = Image.new("1", piece.shape[::-1])
-    ImageDraw.Draw(canvas).polygon(points[ConvexHull(points).vertices].ravel().tolist(), fill=1)
+    ImageDraw.Draw(canvas).polygon(cv2.convexHull(points.astype(np.int32)).ravel().tolist(), fill=1)
     return np.asarray(canvas)
 
 

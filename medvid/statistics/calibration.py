@@ -3,7 +3,8 @@
 import math
 
 import numpy as np
-from scipy import optimize, special
+import scipy
+from scipy import special
 
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import mean
@@ -68,7 +69,7 @@ def intercept(p: Floats, y: Bools) -> float:
         return math.nan
     x = _logit(p)
     positive = y.sum()
-    return float(optimize.brentq(lambda a: special.expit(a + x).sum() - positive, -50, 50))
+    return float(scipy.optimize.brentq(lambda a: special.expit(a + x).sum() - positive, -50, 50))
 
 
 def slope(p: Floats, y: Bools) -> float:

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
-from scipy import special, stats
+from scipy import special
 
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid_core.arrays import Floats
@@ -269,7 +269,7 @@ def _bca_levels(value: float, drawn: Floats, without: Floats, groups: int) -> Fl
     deviations = without.mean() - without if len(without) else np.zeros(1)
     spread = (deviations**2).sum()
     acceleration = (deviations**3).sum() / (6 * spread**1.5) if spread > 0 else 0.0
-    half = math.sqrt(groups / (groups - 1)) * stats.t.ppf((1 + LEVEL) / 2, groups - 1)
+    half = math.sqrt(groups / (groups - 1)) * special.stdtrit(groups - 1, (1 + LEVEL) / 2)
     z = bias + np.array([-half, half])
     # the pole is reached only with few patients; from there on, the end is the most extreme resample
     shrunk = np.maximum(1 - acceleration * z, 1e-9)
@@ -308,7 +308,7 @@ def mean_interval(values_by_group: Mapping[str, Sequence[float]]) -> Interval:
         return replace(bare, doubts=(doubt_few_patients("one patient, nothing to compare with"),))
     residual = sums - mean * counts
     error = math.sqrt(groups / (groups - 1) * (residual**2).sum()) / counts.sum()
-    half = float(stats.t.ppf((1 + LEVEL) / 2, groups - 1)) * error
+    half = float(special.stdtrit(groups - 1, (1 + LEVEL) / 2)) * error
     if not has_width(mean - half, mean + half):
         return bare
     return replace(bare, low=mean - half, high=mean + half, doubts=_doubt_width(groups))

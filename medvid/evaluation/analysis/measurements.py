@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from scipy import stats
+from scipy import special
 
 from medvid.formatting import as_float
 from medvid.statistics.agreement import slope, varies
@@ -127,4 +127,4 @@ def _half_width(true: Floats, predicted: Floats, patients: Integers) -> float:
     if spread.min() <= 1e-9 * (x @ x):  # the slope rests on one patient
         return math.nan
     slopes = (sxy - sx * sy / n) / spread
-    return float(stats.t.ppf(0.975, count - 1) * math.sqrt((count - 1) * slopes.var()))
+    return float(special.stdtrit(count - 1, 0.975) * math.sqrt((count - 1) * slopes.var()))

@@ -10,7 +10,8 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from scipy import ndimage, optimize, special
+import scipy
+from scipy import ndimage, special
 
 Array = npt.NDArray[Any]
 
@@ -172,7 +173,7 @@ class Linker:
         # A lost track must not drift into another lesion, and take one of its pieces.
         is_allowed = np.where(is_touching.any(0), is_touching, is_in_reach)
         mean_distances = (earlier @ cells.T / areas + earlier_cells @ distances.T / earlier_areas) / 2
-        pairs = zip(*optimize.linear_sum_assignment(np.where(is_allowed, mean_distances, 2)), strict=True)
+        pairs = zip(*scipy.optimize.linear_sum_assignment(np.where(is_allowed, mean_distances, 2)), strict=True)
         return {piece: self.tracks[track] for track, piece in pairs if is_allowed[track, piece]}, is_touching
 
 

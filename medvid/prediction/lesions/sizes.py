@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import cv2
 import numpy as np
+import scipy
 from scipy import ndimage
-from scipy.spatial.distance import cdist
 
 from medvid.formatting import counted
 from medvid.measuring import gate
@@ -116,7 +116,7 @@ def _place_calipers(outline: Floats, step: float) -> Floats:
     The second is sought in strips of the width ``step``.
     """
     hull = outline[cv2.convexHull(outline.astype(np.float32), returnPoints=False).ravel().astype(int)]
-    start, end = hull[list(divmod(cdist(hull, hull).argmax(), len(hull)))]
+    start, end = hull[list(divmod(scipy.spatial.distance.cdist(hull, hull).argmax(), len(hull)))]
     x, y = (end - start) / np.linalg.norm(end - start)
     axes = np.array([(x, y), (-y, x)])
     along, across = axes @ (outline - start).T
