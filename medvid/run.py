@@ -4,11 +4,11 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.cohort.reuse import indexed_once
 from medvid.formatting import printable
 from medvid.settings.explanation import explain_settings
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.progress import Progress
+from medvid.system.reuse import indexed_once
 from medvid.training.planner import settle_run
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights

@@ -23,7 +23,6 @@ from medvid.cohort.notes import case_notes, refuse_guesses
 from medvid.cohort.partial import warn_of_missing_background, warn_of_partial_classes, warn_of_scribbles
 from medvid.cohort.parts import Data, Splits, require_two_answers
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
-from medvid.cohort.reuse import reused
 from medvid.cohort.splits import (
     describe_missing_classes,
     describe_shared,
@@ -43,6 +42,7 @@ from medvid.settings.split import SplitConfig
 from medvid.system.hashes import hash_of_texts
 from medvid.system.packages import install_command
 from medvid.system.progress import Progress
+from medvid.system.reuse import reused
 from medvid.system.sharing import collector_paused
 from medvid_core.contract import call, require
 from medvid_core.data.cases import Case, Index, drop_masks

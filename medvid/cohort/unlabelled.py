@@ -11,12 +11,12 @@ from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UNANNOTATED
 from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import is_pseudonym
-from medvid.cohort.reuse import reused
 from medvid.formatting import counted
 from medvid.media.formats import stem
 from medvid.settings.composition import compose_data
 from medvid.settings.datasets import datasets_for, located
 from medvid.settings.resolved import ResolvedConfig
+from medvid.system.reuse import reused
 from medvid_core.data.cases import Case, Index, drop_masks
 from medvid_core.errors import ConfigError, DataError, MedvidError
 from medvid_core.plugins import registry

@@ -3,12 +3,14 @@
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from medvid.settings.layers import Layers
 from medvid.settings.media_files import find_media, is_picture, is_result
 from medvid.settings.origins import COMMAND_LINE
 from medvid.settings.parsing import parse_overrides
+from medvid.system.reuse import reused
 from medvid_core import remedies
 from medvid_core.errors import ConfigError, did_you_mean, quoted
 from medvid_core.plugins import Problem, Registry, normalise
@@ -184,11 +186,12 @@ def choose_dataset(registry: Registry, data: str | None, user: Layers, embedded:
                 name = None  # a stored configuration names the data it was made with, not the data asked for now
     place = located(root)
     if root and isinstance(place, Path):
-        place = find_root(registry, place, registry.get(DatasetSpec, str(name)) if name else None)
+        layout = registry.get(DatasetSpec, str(name)) if name else None
+        place = reused(("root", place, layout), partial(find_root, registry, place, layout))
     if root:
         root = str(place.resolve()) if isinstance(place, Path) else place
     if name is None and root:
-        return detect_dataset(registry, place), root
+        return reused(("layout", place), partial(detect_dataset, registry, place)), root
     spec = registry.get(DatasetSpec, str(name or embedded))
     if isinstance(place, str) and not spec.urls:
         raise ConfigError(f"dataset={spec.name} reads no URL. Leave it out, or copy the data to a folder.")

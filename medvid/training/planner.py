@@ -13,12 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from medvid.cohort.reuse import indexed_once
 from medvid.planning.request import PlanRequest
 from medvid.settings.composition import accepts_settings
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET
+from medvid.system.reuse import indexed_once
 from medvid.training.request import TrainingRequest
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import CheckpointError, ConfigError, DataError

@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from medvid.cohort.reuse import indexed_once
 from medvid.evaluation.analysis.contrast import common_metrics
 from medvid.evaluation.evaluator import prepare_scoring
 from medvid.evaluation.plan import plan_evaluation
@@ -21,6 +20,7 @@ from medvid.prediction.predictor import Predictor
 from medvid.prediction.prompts import Prompts
 from medvid.reports.overlay import draw_still, frames_of
 from medvid.reports.render.plots import in_legend, open_paper_figure, wrap
+from medvid.system.reuse import indexed_once
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.loader import read_case_masks
 from medvid_core.data.readers import image_size
