@@ -143,7 +143,7 @@ NAMED_MEMBERS = {
     "Lesion": "start_frame end_frame start_s end_s confidence peak best_frame box diameter diameter_across area shares "
     "cut_off doubt",
     "Prediction": "case outputs pixels values events remarks organ_areas doubt doubtful_frames curves plot_curves "
-    "withhold_answers row",
+    "frame_charts forecast_charts withhold_answers row",
     "predict": "video single_file format overlap prompts cache precision",
     "Predictor": "model accelerator progress BATCH_SIZE info device unchecked cautions list_remarks_on_model "
     "answers masks step predict",

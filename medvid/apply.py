@@ -78,7 +78,7 @@ def predict(
     Masks go to ``<case>/masks/<frame>.png``, under the names of the frames if these are files, else their numbers.
     ``<case>/prediction.csv`` and, if frames have values, ``<case>/frames.csv`` have the columns of a run's
     ``cases.csv`` and ``frames.csv``; for masks, they hold areas and other measurements, which ``<case>/areas.svg``
-    plots. The first also has the decisions at a calibrated model's thresholds, and ``cautions`` if there are any.
+    plots for a video. The first also has the decisions at a calibrated model's thresholds, and any ``cautions``.
     ``predictions.csv`` has a row for every case, the doubtful ones first. Masks always cover whole frames, with
     background where the network saw nothing. ``<case>/made.json`` says how the video was adapted to the model, and with
     ``clip.fan_crop``, ``<case>/crop.json`` gives the crop in source pixels.

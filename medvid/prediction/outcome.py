@@ -22,6 +22,7 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.calibration import Decision
+from medvid.prediction.charts import Chart, make_forecast_chart, make_frame_chart
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.drawing import with_prediction
 from medvid.prediction.forecasts import Forecast, read_forecasts
@@ -242,13 +243,21 @@ class Prediction:
     def _plot(
         self, lines: Sequence[str], stills: Mapping[int, bytes], answers: Mapping[str, Mapping[str, float]]
     ) -> Figure:
-        from medvid.prediction.plotting import Events, plot_prediction  # Matplotlib is slow to import
+        from medvid.prediction.plotting import plot_prediction  # Matplotlib is slow to import
 
+        return plot_prediction(lines, stills, [*self.frame_charts, *self.forecast_charts], answers)
+
+    @property
+    def frame_charts(self) -> list[Chart]:
+        """A chart for each axis of `curves`."""
         beats = [(event.start_frame, event.end_frame) for event in self.events if event.label == "beat"]
-        ends = dict(zip(("end diastole", "end systole"), zip(*beats, strict=True), strict=False))
         cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
-        events = Events(ends, self.doubtful_frames, cuts)
-        return plot_prediction(lines, stills, self.curves, answers, events, self.forecasts)
+        return [make_frame_chart(label, own, beats, self.doubtful_frames, cuts) for label, own in self.curves.items()]
+
+    @property
+    def forecast_charts(self) -> list[Chart]:
+        """A chart for each of `forecasts`."""
+        return [make_forecast_chart(name, forecast) for name, forecast in self.forecasts.items()]
 
     @property
     def doubtful_frames(self) -> list[int]:

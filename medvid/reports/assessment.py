@@ -9,21 +9,22 @@ from typing import Any
 import cv2
 import numpy as np
 from markupsafe import Markup
-from matplotlib.figure import Figure
 from PIL import Image
 
 from medvid.media.text import read_shown
+from medvid.prediction.charts import Chart, Line
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.drawing import resize_image
 from medvid.prediction.segments import FrameClock, Segment, Timeline
 from medvid.reports.card import DISPLAYED, make_assessment_card
 from medvid.reports.playback import Locate, render_playback, write_playback
+from medvid.reports.render.charts import render_charts
 from medvid.reports.render.draw import fitted_size
 from medvid.reports.render.pages import render
-from medvid.reports.render.plots import INK, write_figure
 from medvid.reports.render.video import VideoWriter, read_together, shown_times
 from medvid_core.data.cases import Assessment, Case
 from medvid_core.data.readers import image_size
+from medvid_core.io.files import write_text
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import write_rows
 
@@ -33,6 +34,7 @@ _TIMELINE = "measured-timeline.json"
 _VIDEO = "measured.webm"
 _POSTER = "measured.jpg"
 _SHORTEST, _LONGEST = 360, 640  # the sides of the video
+_CHART_WIDTH = 680
 
 
 def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -> None:
@@ -65,7 +67,8 @@ def write_assessment(assessment: Assessment, folder: Path, video: bool = True) -
     shown = {"numbers": display["numbers"], "legend": legend, "curves": bool(display["curves"])}
     write_json(folder / DISPLAYED, shown | {"tables": list(assessment.tables)})
     if display["curves"]:
-        write_figure(_plot_curves(display, positions, clock, colours), folder / CURVES)
+        charts = _make_charts(display, positions, clock, colours)
+        write_text(folder / CURVES, render_charts(charts, "The measurements over time", _CHART_WIDTH))
     played: dict[str, Any] = {}
     if video:
         times_s = (positions if clock.seconds is not None else clock.assumed_seconds[display["frames"]]).tolist()
@@ -114,24 +117,22 @@ def _make_timelines(
     ]
 
 
-def _plot_curves(display: Mapping[str, Any], positions: Any, clock: FrameClock, colours: Mapping[str, Any]) -> Figure:
-    figure = Figure(figsize=(10, 0.4 + 1.7 * len(display["curves"])), layout="constrained")
-    column = figure.subplots(len(display["curves"]), sharex=True, squeeze=False)[:, 0]
+def _make_charts(
+    display: Mapping[str, Any], positions: Any, clock: FrameClock, colours: Mapping[str, Any]
+) -> list[Chart]:
     events: dict[str, list[float]] = {}
     for name, frame, time_s in display["events"]:
         events.setdefault(name, []).append(frame if clock.seconds is None else time_s)
-    for axes, (label, curves) in zip(column, display["curves"].items(), strict=True):
-        for name, values in curves.items():
-            colour = to_hex(colours[name]) if name in colours else INK if len(curves) == 1 else None
-            axes.plot(positions, np.array(values, float), label=name, color=colour)
-        for name, places in events.items():
-            along = axes.get_xaxis_transform()
-            axes.vlines(places, 0, 1, to_hex(colours[name]), "dotted", name, transform=along)
-        axes.set_ylabel(label)
-        axes.spines[["top", "right"]].set_visible(False)
-        axes.legend(loc="upper left", bbox_to_anchor=(1, 1), frameon=False)
-    column[-1].set_xlabel("frame" if clock.seconds is None else "time (s)")
-    return figure
+    marks = [Line(name, to_hex(colours[name]), places, dashes="dotted") for name, places in events.items()]
+    charts = []
+    for label, curves in display["curves"].items():
+        spare = ["black"] if len(curves) == 1 else [to_hex(colour) for colour in palette(len(curves) + 1)[1:]]
+        lines = [
+            Line(name, to_hex(colours[name]) if name in colours else colour, positions, np.array(values, float))
+            for (name, values), colour in zip(curves.items(), spare, strict=False)
+        ]
+        charts.append(Chart("frame" if clock.seconds is None else "time (s)", label, [*lines, *marks]))
+    return charts
 
 
 def _write_video(

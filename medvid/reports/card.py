@@ -214,7 +214,8 @@ def _list_areas(prediction: Prediction) -> Iterator[tuple[str, str]]:
             yield f"Area of {name}", "not found"
             continue
         where = f", in {len(found)} of {counted(len(areas), 'frame')}" if len(found) < len(areas) else ""
-        yield f"Area of {name}", f"{found.min():,.0f} to {found.max():,.0f} {prediction.area_unit}{where}"
+        extent = f"{found.min():,.0f} to {found.max():,.0f}" if len(found) > 1 else f"{found[0]:,.0f}"
+        yield f"Area of {name}", f"{extent} {prediction.area_unit}{where}"
 
 
 def _sort_remarks(remarks: Sequence[Remark], values: Sequence[Value], doubt: str = "") -> list[Remark]:

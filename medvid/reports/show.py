@@ -30,7 +30,7 @@ from medvid.reports.next_round import describe_next_round
 from medvid.reports.overlay import write_overlays, write_predicted
 from medvid.reports.playback import TIMELINE, write_playback
 from medvid.reports.ranking import best_and_worst
-from medvid.reports.render.plots import write_figure
+from medvid.reports.render.charts import render_charts
 from medvid.reports.robustness import describe_changes, describe_findings, list_breaks
 from medvid.reports.rundata import run_data
 from medvid.reports.studies import write_studies, write_study_tables
@@ -39,6 +39,7 @@ from medvid.runs.cautions import POSITION_CAUTION
 from medvid.system.progress import Progress
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
+from medvid_core.io.files import write_text
 from medvid_core.models.build import describe
 from medvid_core.plugins import guard_report
 from medvid_core.runs.record import Run
@@ -161,10 +162,10 @@ def show_predicted(predicted: Predicted) -> None:
     folder = predicted.folder
     make_card(prediction).write(folder)
     keep_view(prediction, folder)
-    if prediction.organ_areas:
-        write_figure(prediction.plot_curves(), folder / "areas.svg")
-    if prediction.forecasts:
-        write_figure(prediction.plot_curves(), folder / "course.svg")
+    if prediction.organ_areas and predicted.case.frames > 1:
+        write_text(folder / "areas.svg", render_charts(prediction.frame_charts, "The areas over time"))
+    if charts := prediction.forecast_charts:
+        write_text(folder / "course.svg", render_charts(charts, "The earlier values and the forecast"))
     if predicted.scored and predicted.scored.clips:
         write_study_tables(folder, [(predicted.case, predicted.scored)], predicted.outputs, prediction.withheld)
     if predicted.video:

@@ -5,7 +5,7 @@ import functools
 import io
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from importlib.metadata import distribution
 
 from PIL import Image, ImageDraw, ImageFont
 
@@ -57,9 +57,9 @@ def font(size: int) -> ImageFont.FreeTypeFont:
     Args:
         size: pixels.
     """
-    import matplotlib  # imported here, because listing plugins must not load it
-
-    return ImageFont.truetype(Path(matplotlib.get_data_path()) / "fonts" / "ttf" / "DejaVuSans.ttf", size)
+    # Matplotlib is slow to import, so it is not asked for its folder.
+    file = distribution("matplotlib").locate_file("matplotlib/mpl-data/fonts/ttf/DejaVuSans.ttf")
+    return ImageFont.truetype(str(file), size)
 
 
 def frame_row(images: Sequence[Bytes], labels: Sequence[str]) -> Image.Image:

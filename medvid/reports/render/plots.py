@@ -130,14 +130,6 @@ def wrap(text: str, inches: float, points: float = 10.5) -> str:
     return textwrap.fill(printable(text), int(inches * 110 / points))
 
 
-def write_figure(figure: Any, path: Path) -> None:
-    """Write a Matplotlib figure as SVG. The same figure always gives the same file."""
-    import matplotlib
-
-    with matplotlib.rc_context({key: _STYLE[key] for key in ("svg.fonttype", "svg.hashsalt")}):
-        figure.savefig(path, format="svg", metadata={"Date": None})
-
-
 def in_legend(name: str) -> str:
     """Return a name as the label of a curve: Matplotlib leaves out of the legend what begins with an underscore."""
     return f"\N{ZERO WIDTH SPACE}{name}" if name.startswith("_") else name

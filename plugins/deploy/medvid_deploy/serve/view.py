@@ -17,9 +17,9 @@ from medvid.prediction.segments import Timeline
 from medvid.prediction.writing import read_mask
 from medvid.reports.card import make_card
 from medvid.reports.render.captions import marked
+from medvid.reports.render.charts import render_charts
 from medvid.reports.render.draw import data_uri, fitted_size
 from medvid.reports.render.pages import render
-from medvid.reports.render.plots import inline_svg, write_figure
 from medvid.reports.render.previews import draw_segment_pictures, time_frames
 from medvid.reports.render.timeline import choose_cards, render_cards, render_timeline
 from medvid.reports.render.video import VideoWriter, read_together, shown_fps, shown_times
@@ -89,12 +89,8 @@ def _plot_curves(predicted: Predicted) -> Markup:
     plotted = replace(found, outputs=outputs, pixels=found.pixels if found.organ_areas else None)
     if not plotted.curves:
         return Markup()
-    figure = plotted.plot_curves()
-    for axes in figure.axes:
-        axes.axvspan(0, predicted.case.frames - 1, gid="span", alpha=0)
-        axes.axvline(0, gid="cursor", color="black")
-    write_figure(figure, file := predicted.folder / "curves.svg")
-    return Markup(inline_svg(file.read_text("utf-8"), "The answers over time"))
+    charts = [replace(chart, has_cursor=True) for chart in plotted.frame_charts]
+    return render_charts([*charts, *plotted.forecast_charts], "The answers over time")
 
 
 def _draw_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float]:

@@ -1,0 +1,103 @@
+"""What the charts of a prediction show. Pages draw them from a template, and `Prediction.plot` with Matplotlib."""
+
+import itertools
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from medvid.prediction.colours import palette, to_hex
+from medvid.prediction.forecasts import Forecast
+from medvid_core.arrays import Floats
+
+MOST_NAMES = 12
+"""A legend or a bar chart names at most this many classes."""
+SPAN_COLOUR = "#f9dfdf"
+_MOST_POINTS = 60  # of a curve whose points are marked
+
+type Dashes = Literal["solid", "dashed", "dotted"]
+
+
+class Line(NamedTuple):
+    """A line in a chart.
+
+    Attributes:
+        name: in the legend; empty for none.
+        colour: as in CSS.
+        x: the positions of its points.
+        y: their values, with NaN for a gap. None: an upright line crosses the chart at each position.
+        dashes: its pattern.
+        width: in points.
+        has_points: whether each point is marked.
+    """
+
+    name: str
+    colour: str
+    x: ArrayLike
+    y: ArrayLike | None = None
+    dashes: Dashes = "solid"
+    width: float = 1.5
+    has_points: bool = False
+
+
+@dataclass(frozen=True)
+class Chart:
+    """Lines over one pair of axes.
+
+    Attributes:
+        x_label: what runs from left to right.
+        y_label: what is plotted.
+        lines: drawn in this order.
+        spans: the start and the end of each stretch that is tinted, by their name in the legend.
+        has_cursor: whether a page moves an upright line over it while a video plays.
+    """
+
+    x_label: str
+    y_label: str
+    lines: Sequence[Line]
+    spans: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
+    has_cursor: bool = False
+
+
+def make_frame_chart(
+    label: str,
+    curves: Mapping[str, Floats],
+    beats: Sequence[tuple[int, int]],
+    doubtful: Sequence[int],
+    cuts: Sequence[int],
+) -> Chart:
+    """Return curves over the frames, with both ends of each beat, the doubtful frames, and the cuts in the video."""
+    colours = palette(len(curves) + 1)[1:]
+    lines = []
+    for place, (name, values) in enumerate(curves.items()):
+        line = Line(name if place < MOST_NAMES else "", to_hex(colours[place]), np.arange(len(values)), values)
+        lines.append(line._replace(has_points=len(values) <= _MOST_POINTS))
+    if beats:
+        diastoles, systoles = zip(*beats, strict=True)
+        lines += [_mark_frames("end diastole", diastoles, "dashed"), _mark_frames("end systole", systoles, "dotted")]
+    if cuts:
+        lines.append(Line("the picture changes", "grey", np.subtract(cuts, 0.5), width=2))
+    spans = []
+    for _, run in itertools.groupby(enumerate(doubtful), lambda pair: pair[1] - pair[0]):
+        frames = [frame for _, frame in run]
+        spans.append((frames[0] - 0.5, frames[-1] + 0.5))
+    return Chart("frame", label, lines, {"doubtful": spans} if spans else {})
+
+
+def _mark_frames(name: str, frames: Sequence[int], dashes: Dashes) -> Line:
+    return Line(f"{name} ({frames[0]})" if len(frames) == 1 else name, "black", frames, dashes=dashes, width=1)
+
+
+def make_forecast_chart(name: str, forecast: Forecast) -> Chart:
+    """Return the earlier values of a number and its forecast, over the days."""
+    days, values = zip(*forecast.earlier, strict=True)
+    ahead = forecast.days_ahead
+    lines = [
+        Line("forecast", "#1f77b4", [0, ahead], [values[-1], forecast.value], "dotted", has_points=True),
+        Line("measured", "black", days, values, has_points=True),
+    ]
+    if forecast.interval:
+        lines.insert(0, Line("90 % interval", "#bcd6e9", [ahead, ahead], forecast.interval, width=8))
+    return Chart("days after the last measurement", name.removeprefix("next_"), lines)
