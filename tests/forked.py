@@ -21,7 +21,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-LIBRARIES = ("torch", "torchvision", "accelerate", "monai", "timm", "av", "numba", "matplotlib.figure")
+LIBRARIES = ("torch", "torchvision", "accelerate", "timm", "av", "numba", "matplotlib.figure")
 PATIENCE_S = 900
 
 KILLED_AT_STEP_TWO = """

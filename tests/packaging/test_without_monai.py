@@ -6,7 +6,6 @@ import sys
 import pytest
 import torch
 
-import medvid
 from medvid_core import OutputSpec
 from medvid_core.errors import PluginError
 from medvid_core.specs import resolve
@@ -28,15 +27,10 @@ def broken_monai(tmp_path, monkeypatch):
         monkeypatch.delitem(sys.modules, name)
 
 
-def test_the_u_net_with_an_encoder_needs_no_monai():
-    build = runpy.run_path(unet.__file__)["build"]  # this runs the module's imports again
-    network = build(UNetConfig(encoder="test_resnet"), OUTPUTS)
+@pytest.mark.parametrize("config", [UNetConfig(encoder="test_resnet"), UNetConfig(channels=(4, 8))])
+def test_the_u_nets_need_no_monai(config):
+    network = runpy.run_path(unet.__file__)["build"](config, OUTPUTS)  # this runs the module's imports again
     assert network({"video": torch.zeros(1, 2, 3, 64, 64)})["mask"].shape == (1, 2, 1, 64, 64)
-
-
-def test_the_plain_u_net_says_what_to_type():
-    with pytest.raises(PluginError, match=ADVICE):
-        medvid.create_model("unet", outputs=OUTPUTS, preset="tiny")
 
 
 def test_grad_cam_says_what_to_type():

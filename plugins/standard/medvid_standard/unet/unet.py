@@ -1,4 +1,4 @@
-"""MONAI's residual U-Net applied to each frame: the baseline for video models."""
+"""A residual U-Net applied to each frame: the baseline for video models."""
 
 import torch
 from torch import Tensor, nn
@@ -6,9 +6,10 @@ from torch import Tensor, nn
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
-from medvid_core.specs import OutputSpec, load_module
+from medvid_core.specs import OutputSpec
 from medvid_standard.layers.pyramid import Pyramid, UpPath, resized
 from medvid_standard.unet.config import UNetConfig
+from medvid_standard.unet.residual import Layers
 
 
 class _StreamingUNet(nn.Module):
@@ -31,7 +32,7 @@ class _StreamingUNet(nn.Module):
 class FrameUNet(_StreamingUNet):
     """Segments every frame, by default without seeing the others: ``video`` [B,T,C,H,W] → logits [B,T,K,H,W].
 
-    With residual units, MONAI's decoder normalises its final channels. Therefore they are used as features here, and a
+    With residual units, the decoder normalises its final channels. Therefore they are used as features here, and a
     1×1 convolution computes the logits, as in the paper (Ronneberger et al., MICCAI 2015): a separately normalised
     class would cover the same share of every frame.
     """
@@ -41,17 +42,9 @@ class FrameUNet(_StreamingUNet):
         self.output_name = output.name
         self.spans, self.neighbours = config.time == "convolutions", config.neighbours * (config.time == "channels")
         self.sees_other_frames = self.spans or self.neighbours > 0
-        width = config.channels[0]
-        self.net = load_module("monai.networks.nets").UNet(
-            spatial_dims=3 if self.spans else 2,
-            in_channels=config.in_channels * (1 + 2 * self.neighbours),
-            out_channels=width,
-            channels=config.channels,
-            strides=((1, 2, 2) if self.spans else 2,) * (len(config.channels) - 1),  # time keeps its length
-            num_res_units=config.residual_units,
-            dropout=config.dropout,
-        )
-        self.head = nn.Conv2d(width, len(output.classes), 1)
+        layers = Layers(spans_time=self.spans, units=config.residual_units, dropout=config.dropout)
+        self.net = layers.build_network(config.in_channels * (1 + 2 * self.neighbours), config.channels)
+        self.head = nn.Conv2d(config.channels[0], len(output.classes), 1)
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
         """Segment every frame."""
