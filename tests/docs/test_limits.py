@@ -24,6 +24,6 @@ def test_those_of_clips_and_of_the_page_too():
         assert f"(`--max-{name}`) | {value:,} |" in PAGE
 
 
-def test_the_manual_has_fewer_than_84_000_words(docs):
+def test_the_manual_has_fewer_than_70_000_words(docs):
     """They are counted as by ``wc -w``, with code, tables and generated parts."""
-    assert sum(len(docs.source(page).split()) for page in docs.pages()) < 84_000
+    assert sum(len(docs.source(page).split()) for page in docs.pages()) < 70_000

@@ -120,7 +120,8 @@ def tabulate_headline(found: Comparison) -> Table:
     columns = _list_headline_columns(found)
     legend = f"{describe_cases(found)} of {found.first_run.data_name}; in brackets the 95 % interval."
     if "difference" in columns:
-        legend += f" Differences are from {found.reference}; p is corrected for their number."
+        correction = "; p is corrected for their number" if len(found.rows) > 2 else ""
+        legend += f" Differences are from {found.reference}{correction}."
     return Table("Result", list(columns), list(zip(*columns.values(), strict=True)), after=legend)
 
 
