@@ -48,7 +48,8 @@ def train_settled(
     from medvid.training.checkpoint import shrink_checkpoints_when_done
     from medvid.training.cohort import load_cohort, prepare_cohort
     from medvid.training.criterion import rescore_earlier_best
-    from medvid.training.finish import evaluate, fit_after_training, write_report
+    from medvid.training.feeding.folder import open_output_cache
+    from medvid.training.finish import evaluate, fit_after_training, keep_last_validation, write_report
     from medvid.training.first_record import begin_run
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
     from medvid.training.precision import check_precision
@@ -79,12 +80,15 @@ def train_settled(
         begin_run(start, session, [*precision_notes, *cohort.changes, *strategy.notes, *batch_notes])
         trainer = build_trainer(start, session, strategy, method, trackers)
 
-        with supervise(start, session, trainer):
+        with (
+            supervise(start, session, trainer),
+            open_output_cache(session.config, session.network, session.accelerator) as cache,
+        ):
             with save_if_interrupted(start, trainer), keep_frames(session, trainer) as caching_trainer:
                 rescore_earlier_best(trainer)  # only for a run that an earlier release has begun
-                train_loop(caching_trainer)
+                train_loop(keep_last_validation(caching_trainer, cache))
             with end_if_interrupted(start, trainer):
-                fitted = fit_after_training(session, strategy)
+                fitted = fit_after_training(session, strategy, cache)
                 results = evaluate(fitted, trainer.observers)
                 write_report(fitted, results, trainer.observers)
     return start.directory

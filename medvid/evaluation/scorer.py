@@ -1,5 +1,6 @@
 """Score a model on the answers that ``predict`` would give."""
 
+import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -24,6 +25,7 @@ from medvid_core.data.cases import Case
 from medvid_core.evaluation.masks import FrameScorer, Tally
 from medvid_core.evaluation.scoring import CaseRow, PlainScorer, problems, summarise
 from medvid_core.inference.answers import Answers, with_truth
+from medvid_core.inference.cutting import RunNetwork
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, without_masks
@@ -43,11 +45,12 @@ class Scorer(PlainScorer):
     matching: Matched | None = None
     on_masks: Callable[[Case, FrameBlock], None] = lambda case, block: None
     abilities: Abilities | None = None
+    run_network: RunNetwork = operator.call
 
     @property
     def windows(self) -> Windows:
         """How cases are read."""
-        return Windows(self.clips, self.settings.batch_size, self.device, self.watch)
+        return Windows(self.clips, self.settings.batch_size, self.device, self.watch, run_network=self.run_network)
 
     def prepare_for(self, model: nn.Module) -> Scorer:
         """Return a scorer that holds what the model can do."""

@@ -25,7 +25,7 @@ from medvid.fitting.stage_examples import Random, SegmentedClip, draw_example
 from medvid.fitting.stage_proof import DrawnClip, judge_stage
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.system.progress import Progress
-from medvid_core.cases import Case
+from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import list_labelled_frames
 from medvid_core.errors import DataError
@@ -131,10 +131,17 @@ def _segment_clips(session: Session, clips: Sequence[tuple[Case, range]], part: 
     for video, frames in session.progress.track(clips, title):
         with suppress(DataError):  # the other clips are enough
             samples = [single_frames.read(video, np.array([frame]), np.array([True])) for frame in frames]
-            batches = (collate(samples[n : n + windows.batch_size]) for n in range(0, len(frames), windows.batch_size))
-            logits = torch.cat([network(to_device(batch, windows.device))[output.name][:, 0] for batch in batches])
             pixels, mask = (torch.cat([sample[name] for sample in samples]) for name in ("video", "mask"))
+            batches = map(collate, itertools.batched(map(_hide_masks, samples), windows.batch_size, strict=False))
+            outputs = (windows.run_network(network, to_device(batch, windows.device)) for batch in batches)
+            logits = torch.cat([each[output.name][:, 0] for each in outputs])
             yield DrawnClip(video.group_id, pixels, logits.float().cpu(), mask)
+
+
+def _hide_masks(sample: Sample) -> Sample:
+    """Return a sample as scoring reads it, so that both share the network's outputs."""
+    is_labelled = torch.zeros_like(sample["mask_labelled"])
+    return sample | {"mask": torch.full_like(sample["mask"], UNLABELLED), "mask_labelled": is_labelled}
 
 
 def measure_overlap(clips: Sequence[SegmentedClip]) -> float:

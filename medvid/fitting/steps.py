@@ -1,9 +1,11 @@
 """The steps that complete a model, in their order, and the rule for the parts that ``--weights`` has brought."""
 
+import operator
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from medvid.evaluation.output_cache import OutputCache
 from medvid.fitting.calibration import fit_calibration
 from medvid.fitting.class_weights import find_class_weights
 from medvid.fitting.decoder import fit_decoders
@@ -70,18 +72,26 @@ STEPS = (
 )
 
 
-def fit_parts(session: Session) -> None:
-    """Let the layers of plugins fit themselves, and then take each of the `STEPS`."""
+def fit_parts(session: Session, cache: OutputCache) -> None:
+    """Let the layers of plugins fit themselves, and then take each of the `STEPS`.
+
+    The session's scorer uses the ``cache``. A layer changes the network while it is fitted, and so has to do without.
+    Only a temporal stage leaves the outputs for single frames as they are, and asks for no others.
+    """
     network: Any = session.network
-    unfinished = replace(session)  # a plugin may still add layers, which the abilities of `session` must include
+    uncached = replace(session, scorer=replace(session.scorer, run_network=operator.call))
+    unfinished = replace(uncached)  # a plugin may still add layers, which the abilities of the others must include
     for name in unfinished.abilities.late_layers:
         network.get_submodule(name).after_training(unfinished)
+        cache.forget()
     left_out = session.abilities.collect_left_out_scores()
     for step in STEPS:
         if step.layer:
             for layer in network.modules():
                 if isinstance(layer, step.layer) and layer.asks_for_fit and not _inherit(session, step, layer):
-                    left_out |= step.fit(layer, session) or {}
+                    is_stage = step.layer is TemporalStage
+                    left_out |= step.fit(layer, session if is_stage else uncached) or {}
+                    cache.forget(keeps_single_frames=is_stage)
         elif left_out or not _inherit(session, step, describe(network)):  # only a new fit gives left-out answers
             network.medvid = replace(describe(network), **step.fit(session, left_out))
 

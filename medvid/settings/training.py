@@ -25,8 +25,8 @@ class TrainConfig(LoopConfig):
             default, which is TF32 in convolutions but not in matrix products.
         cudnn_benchmark: whether training lets cuDNN time its kernels and take the fastest; null: PyTorch's default,
             which is off.
-        cache_gb: gigabytes of disk on each host for decoded frames, until training ends; 0 for none; null for half of
-            the free space, up to 100.
+        cache_gb: gigabytes of disk on each host for decoded frames, and half as many for a CPU's outputs; 0 for none;
+            null for half of the free space, up to 100.
         trainable: which parameters to train: ``all``, or a selection that the model names, such as ``decoder``.
         save: save ``all`` weights, or only the ``trained`` ones. With ``trained``, the other weights are read from
             their published file, which must be available whenever the model is loaded.

@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import nn
@@ -12,9 +12,10 @@ from torch import nn
 from medvid.cohort.unlabelled import add_unlabelled
 from medvid.evaluation.alarms import own_alarms
 from medvid.evaluation.baselines import score_baselines
+from medvid.evaluation.output_cache import OutputCache
 from medvid.evaluation.results import read_results
 from medvid.evaluation.scored import Scored
-from medvid.evaluation.scorer import score_live, score_single_frames, without_further_metrics
+from medvid.evaluation.scorer import Scorer, score_live, score_single_frames, without_further_metrics
 from medvid.evaluation.tables import write_tables
 from medvid.fitting.session import Session, score
 from medvid.fitting.steps import fit_parts
@@ -36,7 +37,7 @@ from medvid.system.progress import Progress
 from medvid.training.epoch import have_targets
 from medvid.training.followed_method import record_epochs
 from medvid.training.pretrained import find_unchanged_parts
-from medvid_core.cases import Case
+from medvid_core.cases import Batch, Case
 from medvid_core.errors import MedvidError, quoted
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.answers import Answers
@@ -45,7 +46,7 @@ from medvid_core.models.build import build_model, describe, write_model
 from medvid_core.plugins import Observers
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import drop_unneeded_masks
-from medvid_core.training.trainer import Strategy
+from medvid_core.training.trainer import Strategy, Trainer
 
 _MOST_TRAINING_CASES, _MOST_TRAINING_FRAMES = 8, 200
 
@@ -60,11 +61,13 @@ class Fitted(NamedTuple):
         session: its ``network`` has the best weights, and all that is fitted after training.
         cases: those of ``session.reported_split``.
         is_sampled: whether they are only a few of the training cases.
+        cache: of the network's outputs. The session's scorer uses it.
     """
 
     session: Session
     cases: list[Case]
     is_sampled: bool
+    cache: OutputCache
 
 
 class Results(NamedTuple):
@@ -83,9 +86,21 @@ class Results(NamedTuple):
     rows_alone: list[CaseRow]
 
 
-def fit_after_training(trained: Session, strategy: Strategy) -> Fitted:
+def keep_last_validation(trainer: Trainer, cache: OutputCache) -> Trainer:
+    """Return a trainer whose validation after the last step fills the cache, since those weights are often the best."""
+
+    def run_network(model: nn.Module, batch: Batch) -> Any:
+        return cache.run(model, batch) if trainer.state.step == trainer.batches.last_step else model(batch)
+
+    return replace(trainer, scorer=replace(cast(Scorer, trainer.scorer), run_network=run_network))
+
+
+def fit_after_training(trained: Session, strategy: Strategy, cache: OutputCache) -> Fitted:
     """Load the best weights, fit what remains to be fitted, and write the model file."""
-    session = replace(trained, network=_load_best(trained, strategy))
+    cache.follow(_load_best(trained, strategy))
+    if trained.state.best_step != trained.batches.last_step:
+        cache.forget()
+    session = replace(trained, network=cache.network, scorer=replace(trained.scorer, run_network=cache.run))
     run = session.run
     part = session.reported_split
     cases = session.list_cases_to_score(part)
@@ -97,16 +112,16 @@ def fit_after_training(trained: Session, strategy: Strategy) -> Fitted:
         command = f"medvid-run evaluate {quoted(run.directory)} --split {part}"
         session.note(f"only {total - omitted} of {total} {part} cases are scored{choice}. For all: {command}")
     record_epochs(session)
-    fit_parts(session)
+    fit_parts(session, cache)
     _check_positions(session, cases)
     _save_model(session)
     _describe_best(session)
-    return Fitted(session, cases, is_sampled)
+    return Fitted(session, cases, is_sampled, cache)
 
 
 def evaluate(fitted: Fitted, observers: Observers) -> Results:
     """Score the model and the baselines, and add the results to the run's record."""
-    session, cases, is_sampled = fitted
+    session, cases, is_sampled, _ = fitted
     run = session.run
     network = session.network
     part = session.reported_split
@@ -120,7 +135,7 @@ def evaluate(fitted: Fitted, observers: Observers) -> Results:
     single_frames = score_single_frames(rows, session.scorer)  # with these, no video needs to be encoded again
     with_untrained = not (single_frames or session.abilities.revises_answers)
     baselines = {} if is_sampled else _baselines(session, cases, with_untrained) | single_frames
-    rows_alone = [] if single_frames else score_frames_alone(session, cases)
+    rows_alone = [] if single_frames else score_frames_alone(session, cases, rows)
     if with_untrained and not (session.state.step or session.info.weights):  # the untrained network has been scored
         baselines = {"untrained": summary, **baselines}
     observers.notify("medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary)
@@ -147,7 +162,7 @@ def write_report(fitted: Fitted, results: Results, observers: Observers) -> None
     """Write the tables and the report, and show the result. The other processes wait for the main one."""
     session = fitted.session
     if session.run.main:
-        _write_results(session, fitted.cases, results, observers)
+        _write_results(fitted, results, observers)
         _say_result(session, results.summary, results.baselines)
     session.accelerator.wait_for_everyone()
 
@@ -258,8 +273,9 @@ def _summarise_training(session: Session, results: Results) -> TrainingSummary:
     )
 
 
-def _write_results(session: Session, cases: Sequence[Case], results: Results, observers: Observers) -> None:
+def _write_results(fitted: Fitted, results: Results, observers: Observers) -> None:
     """Write the tables, keep with the model how it scored and how its measurements agreed, and write the report."""
+    session = fitted.session
     run = session.run
     write_tables(run.directory, results.rows, session.scorer.outputs)
     info = replace(describe(session.network), training_summary=_summarise_training(session, results).to_dict())
@@ -273,7 +289,7 @@ def _write_results(session: Session, cases: Sequence[Case], results: Results, ob
         trained=True,
         record=run.record,
         model=session.network.eval(),
-        cases=cases,
+        cases=fitted.cases,
         rows=results.rows,
         scorer=session.scorer,
         metrics=run.record["metrics"],
@@ -285,6 +301,7 @@ def _write_results(session: Session, cases: Sequence[Case], results: Results, ob
         unlabelled=_list_unlabelled(session),
     )
     show_scored(scored)
+    fitted.cache.close()  # a plugin may change the network, and score it again
     observers.notify("medvid_scored", scored=scored)
 
 
@@ -322,13 +339,18 @@ def _say_result(session: Session, summary: Mapping[str, float], baselines: Mappi
         session.progress.say("On these cases, the model is no better than the untrained network.", "detail")
 
 
-def score_frames_alone(session: Session, cases: Sequence[Case]) -> list[CaseRow]:
-    """Return the rows of as many cases as ``evaluate.frames_alone`` asks for. All processes call it together."""
+def score_frames_alone(session: Session, cases: Sequence[Case], usual_rows: list[CaseRow]) -> list[CaseRow]:
+    """Return the rows of as many cases as ``evaluate.frames_alone`` asks for. All processes call it together.
+
+    If a temporal stage has no effect, the ``usual_rows`` are already those of single frames.
+    """
     scorer, most = without_further_metrics(session.scorer, session.config.metrics), session.config.evaluate.frames_alone
     clip = scorer.clips.config
     sees_other_frames = clip.frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
     if not most or not sees_other_frames or scorer.pointing or session.reported_split == "train":
         return []
+    if clip.frames == 1 and session.abilities.has_idle_stage and most >= len(cases) and not scorer.others:
+        return usual_rows
     # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
     alone = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
     scorer = replace(

@@ -1,18 +1,23 @@
 """How a video is cut into windows."""
 
-from collections.abc import Iterator, Mapping
+import operator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.cases import Case, Sample
+from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
 
 Chunk = tuple[list[int], list[Sample]]
 """First frames and samples of the windows that are computed together."""
+
+RunNetwork = Callable[[nn.Module, Batch], Any]
+"""Returns the outputs of a network for a batch."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +30,7 @@ class PlainWindows:
         device: where they are computed.
         whole_clip: whether they are for answers about the whole clip, so that ``clip.windows`` limits their number.
         only: the first frames, rising, of the only windows to read; empty for all.
+        run_network: calls the network, or knows its outputs from an earlier call.
     """
 
     clips: ClipPlan
@@ -32,6 +38,7 @@ class PlainWindows:
     device: torch.device
     whole_clip: bool = field(default=False, kw_only=True)
     only: tuple[int, ...] = field(default=(), kw_only=True)
+    run_network: RunNetwork = field(default=operator.call, kw_only=True)
 
     @property
     def clip(self) -> ClipConfig:

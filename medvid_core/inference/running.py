@@ -45,7 +45,7 @@ def run_windows(
     for chunk, samples in chunks or replace(windows, clips=windows.clips.adapt_to(model)).batches(case):
         stacked = collate(samples)
         finished = [move_to_host(each) for each in running]
-        kept = _run_within_memory(model, stacked, windows.device, keep)
+        kept = _run_within_memory(model, stacked, windows, keep)
         done += len(chunk)
         running = [WindowBatch(chunk, samples, kept, starts[done] if done < len(starts) else case.frames)]
         del stacked, kept
@@ -55,21 +55,21 @@ def run_windows(
     yield from map(move_to_host, running)
 
 
-def _run_within_memory(model: nn.Module, batch: Batch, device: torch.device, keep: _Keep) -> Mapping[str, Tensor]:
+def _run_within_memory(model: nn.Module, batch: Batch, windows: PlainWindows, keep: _Keep) -> Mapping[str, Tensor]:
     """Return what ``keep`` makes of the model's outputs. If the GPU's memory runs out, compute each half in turn."""
     try:
-        return keep(_run_model(model, to_device(batch, device)))
+        return keep(_run_model(model, to_device(batch, windows.device), windows))
     except RuntimeError as error:
         if not is_out_of_memory(error) or (half := len(batch["case_id"]) // 2) == 0:
             raise
     halves = select_clips(batch, slice(half)), select_clips(batch, slice(half, None))
-    first, second = (_run_within_memory(model, each, device, keep) for each in halves)
+    first, second = (_run_within_memory(model, each, windows, keep) for each in halves)
     return {name: torch.cat([first[name].cpu(), second[name].cpu()]) for name in first}
 
 
-def _run_model(model: nn.Module, batch: Batch) -> Any:
+def _run_model(model: nn.Module, batch: Batch, windows: PlainWindows) -> Any:
     with torch.inference_mode(), describe_batch_on_error(batch):
-        return model(batch)
+        return windows.run_network(model, batch)
 
 
 def move_to_host(batch: WindowBatch) -> WindowBatch:

@@ -121,7 +121,7 @@ def test_fine_tuning_on_few_patients_keeps_the_lesions_and_their_threshold(data,
 
 
 @pytest.mark.slow
-def test_validation_videos_set_a_level_for_faint_pieces(tmp_path):
+def test_validation_videos_set_a_level_for_faint_pieces_and_pass_the_network_once(tmp_path, monkeypatch):
     disc = np.hypot(*np.mgrid[:32, :32] - 16) < 6
     for video in range(30):
         greys = [240, 240, 240, 135] if video % 5 else [150] * 4
@@ -132,7 +132,21 @@ def test_validation_videos_set_a_level_for_faint_pieces(tmp_path):
                 Image.fromarray(np.uint8(pixels)).save(tmp_path / kind / f"v{video}" / f"{frame}.png")
     rows = (f"frames/v{video},masks/v{video},25" for video in range(30))
     (tmp_path / "manifest.csv").write_text("\n".join(["file,mask,fps", *rows]))
-    run = medvid.train(Bright(), tmp_path, [*FITTED, "split.val=0.6", "clip.adapt=false"], out=tmp_path / "run")
+    passes = Counter()
+    forward = Bright.forward
+
+    def count_passes(network, video):
+        passes.update(frame.numpy().tobytes() for frame in video if torch.is_inference_mode_enabled())
+        return forward(network, video)
+
+    monkeypatch.setattr(Bright, "forward", count_passes)
+    settings = [*FITTED, "split.val=0.6", "clip.adapt=false"]
+    uncached = medvid.train(Bright(), tmp_path, [*settings, "train.cache_gb=0"], out=tmp_path / "uncached")
+    assert list(passes.values()).count(3) == 18 * 4  # to validate, for the threshold, and for the level
+    passes.clear()
+    run = medvid.train(Bright(), tmp_path, settings, out=tmp_path / "run")
+    assert list(passes.values()).count(1) == 18 * 4
+    assert run.record["lesions"] == uncached.record["lesions"]
     assert 0.5 < run.record["lesions"]["level"] <= run.record["lesions"]["threshold"]
     assert (run.record["results"]["dice-present"], run.record["results"]["empty-frames-marked"]) == (1, 0)
 

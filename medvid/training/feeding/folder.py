@@ -1,4 +1,4 @@
-"""The folder of decoded frames: one on each host, for this user only, and removed when training ends."""
+"""The folders of a run's caches: one on each host, for this user only, and removed when they are no longer needed."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import math
 import platform
 import shutil
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import psutil
 
+from medvid.evaluation.output_cache import OutputCache
 from medvid.settings.run import RunConfig
 from medvid.system.private import open_private_folder, remove_after_exit
 from medvid.training.feeding.budget import GB, RESERVE, Budget
@@ -23,6 +24,7 @@ from medvid_core.runtime.display import Display
 
 if TYPE_CHECKING:
     from accelerate import Accelerator
+    from torch import nn
 
 MOST = 100 * GB
 """The largest budget that is chosen without being asked for."""
@@ -51,22 +53,50 @@ def frame_caches(
         yield None
         return
 
+    def open_caches(held: ExitStack) -> Caches | None:
+        try:
+            return _open(config, validation, epochs, held, display)
+        except OSError as error:
+            display.say(f"frames   are decoded in every epoch: {error}. To keep them, choose a disk with cache=DIR")
+            return None
+
+    with _open_once_per_host(open_caches, accelerator) as caches:
+        yield caches
+
+
+@contextmanager
+def open_output_cache(config: RunConfig, network: nn.Module, accelerator: Accelerator) -> Iterator[OutputCache]:
+    """Yield the cache of a network's outputs. All processes enter the context together.
+
+    It keeps nothing for a GPU, which is quick at computing again, and would stand still while its batches are compared.
+    """
+
+    def open_folder(held: ExitStack) -> tuple[Path | None, int]:
+        if accelerator.device.type == "cpu" and config.train.cache_gb != 0:
+            with suppress(OSError):  # without a disk, the network computes again
+                return _make_folder(config, held)
+        return None, 0
+
+    with _open_once_per_host(open_folder, accelerator) as (folder, size):
+        room = size // 2  # at first, the decoded frames lie on the same disk
+        yield OutputCache(network, folder, room // accelerator.num_processes)
+
+
+@contextmanager
+def _open_once_per_host[T](open_cache: Callable[[ExitStack], T], accelerator: Accelerator | None) -> Iterator[T]:
+    """Yield what the first process of this host has opened. That process closes it at the end of the block."""
+
     def gather_objects(own: Any) -> list[Any]:
         return [own] if accelerator is None else accelerator.gather_objects(own)
 
     first = gather_objects(platform.node()).index(platform.node())
     with ExitStack() as held:
-        caches = None
-        if accelerator is None or accelerator.process_index == first:
-            try:
-                caches = _open(config, validation, epochs, held, display)
-            except OSError as error:
-                display.say(f"frames   are decoded in every epoch: {error}. To keep them, choose a disk with cache=DIR")
-        yield gather_objects(caches)[first]
+        is_first = accelerator is None or accelerator.process_index == first
+        yield gather_objects(open_cache(held) if is_first else None)[first]
 
 
-def _open(config: RunConfig, validation: Sequence[Case], epochs: float, held: ExitStack, display: Display) -> Caches:
-    """Make the folder, which ``held`` removes.
+def _make_folder(config: RunConfig, held: ExitStack) -> tuple[Path, int]:
+    """Make a folder, which ``held`` removes, and return it with the bytes that it may take.
 
     Raises:
         OSError: there is no disk with room that can be written to.
@@ -82,13 +112,20 @@ def _open(config: RunConfig, validation: Sequence[Case], epochs: float, held: Ex
     folder = outer / "frames"
     folder.mkdir(0o700)
     held.callback(_withdraw, folder)
+    return folder, size
+
+
+def _open(config: RunConfig, validation: Sequence[Case], epochs: float, held: ExitStack, display: Display) -> Caches:
+    """Make the caches of frames. OSError: see `_make_folder`."""
+    folder, size = _make_folder(config, held)
+    asked = config.train.cache_gb
     validated = _room_for(validation, config.clip.size, size // 2)
     budgets = Budget(folder / "train", size - validated), Budget(folder / "val", validated)
     for budget in budgets:
         budget.create()
     lowered = asked is not None and size < int(asked * GB)
     why = f"the disk has no room for train.cache_gb={asked:g}" if lowered else "train.cache_gb"
-    line = f"frames   are kept in {parent} until training ends, up to {size / GB:.3g} GB ({why})"
+    line = f"frames   are kept in {folder.parents[1]} until training ends, up to {size / GB:.3g} GB ({why})"
     display.say(line, "message" if lowered else "detail")
     draws = epochs * config.clip.per_case if config.clip.sampling == "random" else 0
     return DiskCache(budgets[0], draws), DiskCache(budgets[1])
