@@ -33,12 +33,16 @@ def contour(mask: Bytes) -> Bools:
 
 def _fill(image: Bytes, inside: Bools, colour: Bytes) -> None:
     """Tint the pixels of an image [H,W,3] that are ``inside`` [H,W], in place."""
-    rows = np.flatnonzero(inside.any(1))
-    if len(rows):
-        columns = np.flatnonzero(inside.any(0))
-        box = slice(rows[0], rows[-1] + 1), slice(columns[0], columns[-1] + 1)
+    if inside.any():
+        box = _find_box(inside.view(np.uint8))
         table = np.rint((1 - FILL) * np.arange(256) + FILL * colour[:, None]).astype(np.uint8)
         cv2.copyTo(cv2.LUT(image[box], table.T[None]), inside[box].view(np.uint8), image[box])
+
+
+def _find_box(mask: Bytes) -> tuple[slice, slice]:
+    """Return the rows and columns that hold all but the background of a mask [H,W], and a pixel around that."""
+    left, top, width, height = cv2.boundingRect(mask)
+    return slice(max(0, top - 1), top + height + 1), slice(max(0, left - 1), left + width + 1)
 
 
 def _places(chosen: Bools) -> tuple[Integers, Integers]:
@@ -63,11 +67,12 @@ def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) ->
         uint8 [H,W,3].
     """
     out = image.copy()
-    for number in range(1, int(predicted.max(initial=0)) + 1):
-        _fill(out, predicted == number, palette[number])
-    if predicted.any():
-        edge = _places(contour(predicted))
-        out[edge] = palette[predicted[edge]]
+    box = _find_box(predicted.astype(np.uint8, copy=False))
+    classes = predicted[box]
+    for number in range(1, int(classes.max(initial=0)) + 1):
+        _fill(out[box], classes == number, palette[number])
+    edge = _places(contour(classes))
+    out[box][edge] = palette[classes[edge]]
     if truth is not None:
         rows, columns = _places(contour(truth))
         white = (columns + 2 * rows) // _DASH % 2 == 0  # stripes: a line through them is dashed in nearly any direction
@@ -78,7 +83,7 @@ def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) ->
 def draw_resized(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes, size: tuple[int, int]) -> Bytes:
     """Return what `draw` does, at another height and width. The contours stay one pixel wide."""
     truth = None if truth is None else resize_mask(truth, size)
-    return draw(resize_image(image, size), resize_mask(predicted, size), truth, palette)
+    return draw(resize_frame(image, size), resize_mask(predicted, size), truth, palette)
 
 
 def with_prediction(image: Bytes, predicted: Bytes, classes: int) -> Bytes:
@@ -92,6 +97,16 @@ def resize_image(image: Bytes, size: tuple[int, int]) -> Bytes:
     if image.shape[:2] != size and image.shape[0] <= size[0] and image.shape[1] <= size[1]:
         return np.asarray(cv2.resize(image, size[::-1]))  # several times as fast as Pillow, but it cannot average
     return _resized(image, size, Image.Resampling.BILINEAR)
+
+
+def resize_frame(image: Bytes, size: tuple[int, int]) -> Bytes:
+    """Return a frame of a video that is written, at another size. It shrinks faster than with `resize_image`.
+
+    The frame is halved for as long as that fits, since interpolation between neighbours would then skip pixels.
+    """
+    while image.shape[0] >= 2 * size[0] and image.shape[1] >= 2 * size[1]:
+        image = np.asarray(cv2.resize(image, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA))
+    return image if image.shape[:2] == size else np.asarray(cv2.resize(image, size[::-1]))
 
 
 def resize_mask(mask: Bytes, size: tuple[int, int]) -> Bytes:

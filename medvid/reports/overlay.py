@@ -15,7 +15,7 @@ from medvid.measuring.vocabulary import term
 from medvid.media.text import read_shown
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.colours import foreground
-from medvid.prediction.drawing import Bytes, draw_resized, resize_image
+from medvid.prediction.drawing import Bytes, draw_resized, resize_frame, resize_image
 from medvid.prediction.order import has_segments, read_orders
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline, make_timelines
@@ -293,7 +293,7 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
                 is_empty = counts is not None and not counts[number, 1:].any()
                 mask = np.zeros(images.shape[1:3], np.uint8) if is_empty else read_mask(predicted.masks[number])
                 drawn = writer.write(images[place], mask, truth[place] if labelled[place] else None)
-                plain = resize_image(images[place], plain_size)
+                plain = resize_frame(images[place], plain_size)
                 plain_writer.append(plain)
                 if (pixels := int(np.count_nonzero(mask))) > most_pixels:
                     posters = {POSTER: drawn, PLAIN_POSTER: plain}

@@ -83,10 +83,13 @@ def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iter
     with ExitStack() as held:
         try:
             parent.stat()  # the lock would make it
-            try:
-                held.enter_context(locked(_lock_of(folder)))
-            except OSError:  # writing must work on any file system
-                folder = parent / f".medvid-{_UNLOCKED}-{secrets.token_hex(4)}"
+            if any(map(_SCRATCH.fullmatch, parent.parts)):  # it needs no lock: it is removed with the outer folder
+                folder = parent / f".inner-{secrets.token_hex(4)}"
+            else:
+                try:
+                    held.enter_context(locked(_lock_of(folder)))
+                except OSError:  # writing must work on any file system
+                    folder = parent / f".medvid-{_UNLOCKED}-{secrets.token_hex(4)}"
             folder.mkdir(mode)
             held.callback(shutil.rmtree, folder, ignore_errors=True)
             yield folder

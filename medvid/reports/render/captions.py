@@ -7,7 +7,7 @@ import numpy as np
 from PIL import Image, ImageDraw
 
 from medvid.media.text import read_shown
-from medvid.prediction.drawing import Bytes, resize_image
+from medvid.prediction.drawing import Bytes, resize_frame
 from medvid.prediction.order import has_segments
 from medvid.reports.render.captionbox import Captions
 from medvid.reports.render.draw import fitted_size, font, frame_row
@@ -66,7 +66,7 @@ def marked(
     """Return a frame [H,W,3] at another size (height, width), with its class and its points drawn on it."""
     scale = size[0] / image.shape[0]
     width = round(scale * image.shape[1])  # marks have one scale, so oblong pixels are stretched after them
-    picture = Image.fromarray(resize_image(image, size if abs(width - size[1]) <= 2 else (size[0], max(1, width))))
+    picture = Image.fromarray(resize_frame(image, size if abs(width - size[1]) <= 2 else (size[0], max(1, width))))
     for output in outputs:
         task_of(output).mark(output, case, frame, picture, scale)
     picture = picture.resize(size[::-1], Image.Resampling.BILINEAR)

@@ -1,8 +1,7 @@
 """Writing overlay videos that a browser plays, one frame at a time.
 
-VP9 in WebM: every current browser plays it, while AV1 (smaller and faster to write) needs special hardware in Safari.
-The encoder's real-time mode is used; in our tests it is five times faster than the default, and files are a fifth
-larger.
+VP8 in WebM: every current browser plays it. In our tests it is written nearly twice as fast as VP9, and files
+of the same quality are about half as large again.
 """
 
 import math
@@ -14,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 
 import av
+import cv2
 import numpy as np
 from av.error import FFmpegError
 from PIL import Image
@@ -32,9 +32,16 @@ HIGHEST_FPS = 60.0
 _PAUSE_S = 60.0  # a longer one lies between recordings, and is not shown
 
 _TOGETHER = 2**23  # pixels
-_ONE_THREAD = 2**19  # pixels, up to which further threads of the encoder only take time from the network
 _TICK = Fraction(1, 1000)  # of WebM
-_ENCODER = {"crf": "36", "deadline": "realtime", "cpu-used": "8", "row-mt": "1"}
+_ENCODER = {
+    "deadline": "realtime",
+    "cpu-used": "-12",  # a negative speed is fixed; a positive one would follow the machine's load
+    "crf": "30",
+    "qmin": "12",  # keyframes would otherwise be needlessly large
+    "b": "50M",  # so high that the quality alone counts
+}
+_TO_CHROMA = np.array([[-0.148, -0.291, 0.439, 128], [0.439, -0.368, -0.071, 128], [0, 0, 0, 0]], np.float32)
+"""From RGB to U and V, by BT.601. OpenCV is fastest with a third row."""
 
 
 def shown_fps(fps: float | None) -> float:
@@ -70,10 +77,16 @@ def read_picture(path: Path, frame: int = 0) -> Image.Image | None:
     return None
 
 
-def _even(image: Bytes) -> Bytes:
-    """Return the image with its last row and column repeated if a side is odd: 4:2:0 video needs even sides."""
-    height, width = image.shape[:2]
-    return np.pad(image, ((0, height % 2), (0, width % 2), (0, 0)), mode="edge") if height % 2 or width % 2 else image
+def _to_yuv(picture: Bytes) -> av.VideoFrame:
+    """Return a copy of a picture [H,W,3] in YUV 4:2:0, twice as fast as FFmpeg. An odd side repeats its last pixels."""
+    height, width = picture.shape[:2]
+    if height % 2 or width % 2:
+        picture = np.asarray(cv2.copyMakeBorder(picture, 0, height % 2, 0, width % 2, cv2.BORDER_REPLICATE))
+    planes = np.asarray(cv2.cvtColor(picture, cv2.COLOR_RGB2YUV_I420), np.uint8)
+    # That takes the colour of one pixel in four, which would break thin outlines.
+    halved = cv2.resize(picture, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA)
+    planes[len(picture) :].reshape(2, *halved.shape[:2])[:] = cv2.split(cv2.transform(halved, _TO_CHROMA))[:2]
+    return av.VideoFrame.from_numpy_buffer(planes, format="yuv420p")
 
 
 class VideoWriter(ExitStack):
@@ -98,7 +111,7 @@ class VideoWriter(ExitStack):
 
     def append(self, picture: Bytes) -> None:
         """Append a picture, uint8 [H,W,3]; all must have one size."""
-        frame = av.VideoFrame.from_ndarray(_even(picture).copy(), format="rgb24")  # the caller may draw on it again
+        frame = _to_yuv(picture)
         if self._stamps:
             frame.pts = self._stamps[self.frames]
             frame.time_base = _TICK
@@ -117,13 +130,12 @@ class VideoWriter(ExitStack):
             ThreadPoolExecutor(1, "medvid-encoder") as thread,
         ):
             rate = Fraction(self.fps).limit_denominator(1001)
-            stream = container.add_stream("libvpx-vp9", rate=rate, options=dict(_ENCODER))
+            stream = container.add_stream("libvpx", rate=rate, options=dict(_ENCODER))
             codec = stream.codec_context
             codec.height = height
             codec.width = width
             codec.pix_fmt = "yuv420p"
-            if height * width <= _ONE_THREAD:
-                codec.thread_count = 1
+            codec.thread_count = 1  # further ones spin while they wait for each other
             if self._stamps:
                 codec.time_base = _TICK
             encoding = thread.submit(lambda: None)

@@ -15,13 +15,13 @@ from medvid import create_metric
 from medvid.evaluation.evaluator import Scorer
 from medvid.evaluation.scored import Scored
 from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.prediction.drawing import contour, draw
+from medvid.prediction.drawing import contour, draw, resize_frame
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import write_masks
 from medvid.reports.overlay import OverlayWriter, shown_frames, still_frames, write_overlays, write_predicted
 from medvid.reports.render.draw import fitted_size
-from medvid.reports.render.video import shown_fps
+from medvid.reports.render.video import VideoWriter, shown_fps
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.system.file_names import safe_names
 from medvid.system.progress import Progress
@@ -94,6 +94,14 @@ def test_draw_leaves_the_background_and_its_input_alone():
     assert {tuple(pixel) for pixel in drawn.tolist()} == {(0, 0, 0), (255, 255, 255)}
 
 
+def test_a_shrunk_frame_averages_fine_stripes():
+    stripes = np.zeros((241, 323, 3), np.uint8)
+    stripes[:, ::4] = 200
+    small = resize_frame(stripes, (50, 67))
+    assert small.shape == (50, 67, 3)
+    assert (small[:, :-1] == 50).all()
+
+
 def test_sizes():
     assert fitted_size(112, 112, 256) == (336, 336)
     assert fitted_size(300, 500, 256) == (300, 500)
@@ -118,6 +126,18 @@ def test_video_has_every_frame_and_even_sides(tmp_path):
     assert rate == Fraction(25)
     assert [int(frame.mean()) for frame in frames] == pytest.approx([30 * level for level in range(7)], abs=4)
     assert [file.name for file in path.parent.iterdir()] == ["a.webm"]
+
+
+@pytest.mark.parametrize("column", [32, 33])
+def test_a_thin_outline_keeps_its_colour_in_any_column(tmp_path, column):
+    picture = np.full((64, 64, 3), 100, np.uint8)
+    picture[:, :16] = picture[:, column] = (230, 159, 0)
+    with VideoWriter(tmp_path / "a.webm") as writer:
+        writer.append(picture)
+    (frame,), _ = decoded(tmp_path / "a.webm")
+    assert frame[30, 4].tolist() == pytest.approx([230, 159, 0], abs=5)
+    red, _, blue = frame[30, column].tolist()
+    assert red - blue == pytest.approx(230 / 2, abs=25)  # it shares its colour with a grey neighbour
 
 
 def test_failed_video_leaves_nothing(tmp_path):

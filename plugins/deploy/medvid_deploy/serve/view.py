@@ -10,7 +10,7 @@ from markupsafe import Markup
 from medvid.formatting import counted
 from medvid.media.text import read_shown
 from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.prediction.drawing import resize_image, with_prediction
+from medvid.prediction.drawing import resize_frame, with_prediction
 from medvid.prediction.order import has_segments
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline
@@ -112,7 +112,7 @@ def _draw_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float
                 if predicted.scored:
                     picture = np.asarray(marked(image, number, predicted.scored, others, size))
                 else:
-                    picture = resize_image(image, size)
+                    picture = resize_frame(image, size)
                 if masks:
                     mask = read_mask(predicted.masks[number])
                     picture = np.concatenate([with_prediction(picture, mask, len(masks.classes)), picture])
