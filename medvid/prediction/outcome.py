@@ -22,7 +22,6 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.agreement import Agreement, find_biases, warn_of_measurements
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.calibration import Decision
-from medvid.prediction.charts import Chart, make_forecast_chart, make_frame_chart
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.drawing import with_prediction
 from medvid.prediction.forecasts import Forecast, read_forecasts
@@ -31,6 +30,7 @@ from medvid.prediction.gate import Withheld
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.following import Track
 from medvid.prediction.measures import ask_plugins, measure_all
+from medvid.prediction.plotting.charts import Chart, make_forecast_chart, make_frame_chart
 from medvid.prediction.segments import Segment, Timeline, make_lesion_timeline
 from medvid.system.background import map_behind, while_wanted
 from medvid_core.data.cases import Array, Case
@@ -243,7 +243,7 @@ class Prediction:
     def _plot(
         self, lines: Sequence[str], stills: Mapping[int, bytes], answers: Mapping[str, Mapping[str, float]]
     ) -> Figure:
-        from medvid.prediction.plotting import plot_prediction  # Matplotlib is slow to import
+        from medvid.prediction.plotting.figure import plot_prediction  # Matplotlib is slow to import
 
         return plot_prediction(lines, stills, [*self.frame_charts, *self.forecast_charts], answers)
 

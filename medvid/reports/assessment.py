@@ -12,9 +12,9 @@ from markupsafe import Markup
 from PIL import Image
 
 from medvid.media.text import read_shown
-from medvid.prediction.charts import Chart, Line
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.drawing import resize_image
+from medvid.prediction.plotting.charts import Chart, Line
 from medvid.prediction.segments import FrameClock, Segment, Timeline
 from medvid.reports.card import DISPLAYED, make_assessment_card
 from medvid.reports.playback import Locate, render_playback, write_playback

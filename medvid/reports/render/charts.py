@@ -8,7 +8,7 @@ import numpy as np
 from markupsafe import Markup
 from numpy.typing import ArrayLike
 
-from medvid.prediction.charts import SPAN_COLOUR, Chart, Line
+from medvid.prediction.plotting.charts import SPAN_COLOUR, Chart, Line
 from medvid.reports.render.pages import render
 from medvid_core.arrays import Floats
 

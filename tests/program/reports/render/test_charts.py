@@ -4,8 +4,8 @@ from xml.etree import ElementTree
 import numpy as np
 import pytest
 
-from medvid.prediction.charts import Chart, Line, make_forecast_chart, make_frame_chart
 from medvid.prediction.forecasts import Forecast
+from medvid.prediction.plotting.charts import Chart, Line, make_forecast_chart, make_frame_chart
 from medvid.reports.render.charts import render_charts
 
 

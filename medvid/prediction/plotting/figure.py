@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from PIL import Image
 
-from medvid.prediction.charts import MOST_NAMES, SPAN_COLOUR, Chart
+from medvid.prediction.plotting.charts import MOST_NAMES, SPAN_COLOUR, Chart
 
 
 class PredictionFigure(Figure):

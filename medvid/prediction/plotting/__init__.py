@@ -1,0 +1,1 @@
+"""The charts of a prediction, and its figure for a notebook."""
