@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from scipy.optimize import minimize
+import scipy
 
 from medvid_core.arrays import Floats
 
@@ -64,7 +64,7 @@ def fit(courses: Sequence[Course]) -> MixedModel | None:
     if not (period and unit):
         return None
     lines = np.stack([real.astype(np.float64), times / period], -1)
-    found = minimize(
+    found = scipy.optimize.minimize(
         lambda logs: _solve(logs, lines, values / unit, real)[0],
         [-0.5, 0.0, -1.0, -1.0],
         method="L-BFGS-B",
