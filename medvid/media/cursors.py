@@ -22,6 +22,7 @@ import av.error
 
 from medvid.media.containers import STREAMS, decode, list_decoded, list_frames, open_file, stream_of, too_short
 from medvid.media.files import FileVersion
+from medvid.media.held import count_bytes
 from medvid.media.timing import UNKNOWN
 from medvid_core.errors import DataError
 
@@ -170,7 +171,7 @@ class Cursor:
     def _keep(self, frame: VideoFrame) -> None:
         self.following += 1
         self.recent.append(frame)
-        most = max(1, self._room // (2**12 + sum(plane.buffer_size for plane in frame.planes))) if self._room else 1
+        most = max(1, self._room // count_bytes(frame)) if self._room else 1
         while len(self.recent) > most:
             self.recent.popleft()
 

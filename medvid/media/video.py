@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import itertools
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
@@ -42,6 +43,7 @@ from medvid.media.cursors import close_all, cursor_at
 from medvid.media.damage import State
 from medvid.media.files import BLOCK, BLOCKS, FileVersion, check_range
 from medvid.media.frames import TINT
+from medvid.media.held import get_held_frames
 from medvid.media.timing import clocked, find_slowing, timing
 from medvid_core.data.cases import Array, Stamps
 from medvid_core.data.readers.info import CineInfo, places_of, stacked
@@ -204,14 +206,20 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
     file = FileVersion.require(path, "video")
     reformatter = VideoReformatter()
     shape: tuple[int, ...] | None = None
-    with named(path), cursor_at(file, max(0, wanted[0])) as cursor:
+    held = get_held_frames()
+    first_decoded = next((number for number in wanted if held.get(file, number) is None), sys.maxsize)
+    with named(path), cursor_at(file, max(0, first_decoded)) as cursor:
         if not cursor.listing.frames:
             raise _empty(path)
         check_range(path, wanted, cursor.listing.frames)
         stated = cursor.listing.size
         for number in wanted:
-            frame = cursor.frame(number)
-            picture, stored = upright(frame, reformatter), (frame.height, frame.width)
+            if (frame := held.get(file, number)) is None:
+                frame = cursor.frame(number)
+                held.offer(file, number, frame)
+            with held.converting:
+                picture = upright(frame, reformatter)
+            stored = (frame.height, frame.width)
             shape = shape or picture.shape
             if picture.shape != shape or (stored != stated and stored != _first_frame(file)[0]):
                 raise _resized(path, number)

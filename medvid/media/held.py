@@ -1,0 +1,71 @@
+"""Hold the decoded frames of a video that is about to be read several times.
+
+To predict masks, a video is divided into stretches, compared with the training videos, segmented, measured and drawn.
+Each step reads frames, often a few that lie far from a keyframe. The frames are held as the decoder gives them, which
+usually takes half the memory of RGB. Once the memory is used up, further frames are decoded whenever they are read.
+"""
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from av.video.frame import VideoFrame
+
+from medvid.media.files import FileVersion
+
+HELD_BYTES = 2**28
+"""The memory for frames. It holds 20 seconds of 640 x 480 pixels, or 3 seconds of full HD."""
+
+
+class HeldFrames:
+    """The frames that were read first, as many as fit into some bytes.
+
+    Attributes:
+        converting: a lock for converting a frame, since PyAV changes the frame's colour tags meanwhile.
+    """
+
+    def __init__(self, room: int) -> None:
+        self.converting = threading.Lock()
+        self._room = room
+        self._frames: dict[tuple[FileVersion, int], VideoFrame] = {}
+
+    def get(self, file: FileVersion, number: int) -> VideoFrame | None:
+        """Return a frame; None if it is not held."""
+        return self._frames.get((file, number))
+
+    def offer(self, file: FileVersion, number: int, frame: VideoFrame) -> None:
+        """Hold a frame, if there is room."""
+        if (needed := count_bytes(frame)) <= self._room:
+            self._room -= needed
+            self._frames[file, number] = frame
+
+    def release(self) -> None:
+        """Drop all frames and take no more, even from a thread that goes on reading."""
+        self._room = 0
+        self._frames.clear()
+
+
+_current: ContextVar[HeldFrames | None] = ContextVar("held_frames", default=None)
+
+
+@contextmanager
+def hold_frames() -> Iterator[None]:
+    """Hold the frames that the enclosed code and its background jobs read from video files."""
+    held = HeldFrames(HELD_BYTES)
+    token = _current.set(held)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+        held.release()
+
+
+def get_held_frames() -> HeldFrames:
+    """Return the frames of the enclosing `hold_frames`; outside of one, there is no room for any."""
+    return _current.get() or HeldFrames(0)
+
+
+def count_bytes(frame: VideoFrame) -> int:
+    """Return the memory of a decoded frame, with a page for what describes it."""
+    return 2**12 + sum(plane.buffer_size for plane in frame.planes)
