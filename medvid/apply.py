@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import cast
@@ -13,6 +13,7 @@ from medvid.cohort.notes import case_notes
 from medvid.faults import report_failed
 from medvid.formatting import counted
 from medvid.media.fan import find_crop
+from medvid.media.held import hold_frames
 from medvid.own.network import Network
 from medvid.prediction.blocks import TrackedBlocks
 from medvid.prediction.case_folders import MADE, CaseFolders
@@ -166,6 +167,10 @@ class _Job:
 
     def write(self, case: Case, folder: Path) -> None:
         """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
+        with hold_frames() if masks_of(self.predictor.info.outputs) else nullcontext():
+            self._fill_folder(case, folder)
+
+    def _fill_folder(self, case: Case, folder: Path) -> None:
         if assessment := case.assessment:
             with self._reporting():
                 write_assessment(assessment, folder, self.video)
@@ -230,16 +235,14 @@ def predict_into(
     folder: Path, predictor: Predictor, case: Case, windows: Windows, prompts: Prompts | None
 ) -> Predicted:
     """Predict on a prepared case. Its masks go into a folder as they come, and are not held in memory."""
-    files: Sequence[Path] = ()
-    taken = None
+    if (masks := masks_of(predictor.info.outputs)) is not None:
+        blocks = TrackedBlocks(predictor.masks(case, windows, prompts))
+        files, pixels = write_masks(blocks, folder / "masks", masks.classes, name_frames(case))
+        taken = TakenMasks(blocks, pixels, lambda frame: read_mask(files[frame]))
+        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, taken), masks=files)
     with Worker("medvid-unlike") as worker:  # its few frames may lie far from a keyframe
         unlike = worker.submit(lambda: unlike_training(predictor.info, case)).result if has_safe_readers(case) else None
-        if (masks := masks_of(predictor.info.outputs)) is not None:
-            blocks = TrackedBlocks(predictor.masks(case, windows, prompts))
-            files, pixels = write_masks(blocks, folder / "masks", masks.classes, name_frames(case))
-            taken = TakenMasks(blocks, pixels, lambda frame: read_mask(files[frame]))
-        found = predictor.conclude(case, windows, taken, unlike)
-    return Predicted(folder=folder, prediction=found, masks=files)
+        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, None, unlike), masks=())
 
 
 def _write_tables(predicted: Predicted, info: ModelInfo) -> None:

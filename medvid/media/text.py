@@ -14,13 +14,13 @@ from typing import NamedTuple
 import cv2
 import numpy as np
 from PIL import Image
-from scipy import ndimage
 
 from medvid.media.files import FileVersion
 from medvid_core.arrays import Array, Bools
 from medvid_core.box import Box
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import read_images
+from medvid_core.data.readers import each_image, read_images
+from medvid_core.data.readers.info import stacked
 from medvid_core.errors import DataError
 
 _SAMPLES = 5
@@ -53,7 +53,7 @@ class _Line:
 
     Attributes:
         box: where it is.
-        look: its pixels less their mean, by which frames that show it are told; None if it stays throughout.
+        look: its pixels [h,w,3] less their mean, by which frames that show it are told; None if it stays throughout.
     """
 
     box: Box
@@ -61,7 +61,7 @@ class _Line:
 
     def is_in(self, image: Array) -> bool:
         """Whether a frame [H,W,3] shows it."""
-        patch = self.box.cut(image.transpose(2, 0, 1))
+        patch = _cut(self.box, image)
         if self.look is None or self.look.shape != patch.shape:
             return True
         return bool(np.vdot(self.look, patch) >= _ALIKE * np.vdot(self.look, self.look))
@@ -87,10 +87,18 @@ class Text:
     def black_out(self, image: Array) -> Array:
         """Return a copy of a frame [H,W,3] without the lines that it shows."""
         shown = image.copy()
-        for line in self.lines:
-            if line.is_in(image):
-                line.box.cut(shown.transpose(2, 0, 1))[:] = 0
+        self.erase(shown)
         return shown
+
+    def erase(self, image: Array) -> None:
+        """Black out the lines that a frame [H,W,3] shows, in place."""
+        for line in [line for line in self.lines if line.is_in(image)]:  # all are sought first, since they may overlap
+            _cut(line.box, image)[:] = 0
+
+
+def _cut(box: Box, image: Array) -> Array:
+    """Return a view of a part of a frame [H,W,3]."""
+    return box.cut(image.transpose(2, 0, 1)).transpose(1, 2, 0)
 
 
 class _Hidden(NamedTuple):
@@ -116,7 +124,10 @@ def hide_text(case: Case) -> Case:
 def read_hidden(source: Source, frames: Sequence[int]) -> Array:
     """Read the frames of a video that `hide_text` has returned."""
     original, text = source.options
-    return np.array([text.black_out(image) for image in read_images(original, frames)], np.uint8)
+    images = stacked(each_image(original, frames), len(frames))  # a new array, whatever the reader keeps
+    for image in images:
+        text.erase(image)
+    return images
 
 
 @functools.lru_cache(maxsize=256)
@@ -130,17 +141,16 @@ def _find_in_video(source: Source, frames: int, first_file: FileVersion | None) 
 
 def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterator[_Line]:
     """Yield the lines of coloured, white and dark letters, given the extremes of each pixel over time [H,W,3]."""
-    coloured = functools.reduce(np.maximum, darkest.transpose(2, 0, 1))
-    white = functools.reduce(np.minimum, darkest.transpose(2, 0, 1))
-    dark = 255 - functools.reduce(np.minimum, brightest.transpose(2, 0, 1))
+    coloured = functools.reduce(cv2.max, cv2.split(darkest))
+    white = functools.reduce(cv2.min, cv2.split(darkest))
+    dark = ~functools.reduce(cv2.min, cv2.split(brightest))
     for picture in (coloured, dark) if np.array_equal(coloured, white) else (coloured, white, dark):
-        channels = (brightest if picture is dark else darkest).transpose(2, 0, 1)
         for halvings in range(max(1, (min(picture.shape) // _SMALLEST).bit_length())):
             reduced = np.asarray(Image.fromarray(picture).reduce(2**halvings))
             for small in _find_bright_lines(reduced, most_clutter):
                 box = Box(*(side * 2**halvings for side in small))
-                patch = box.cut(channels).astype(np.float32)
-                yield _Line(box, patch - patch.mean((1, 2), keepdims=True))
+                patch = _cut(box, brightest if picture is dark else darkest).astype(np.float32)
+                yield _Line(box, patch - patch.mean((0, 1)))
 
 
 def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
@@ -148,15 +158,17 @@ def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
     ink = cv2.morphologyEx(picture, cv2.MORPH_TOPHAT, np.ones((_STROKE, _STROKE), np.uint8))
     peak = cv2.dilate(ink, np.ones((2 * _STROKE + 1, 2 * _STROKE + 1), np.uint8))
     strokes = (ink > peak // 2) & (peak > _CONTRAST)
-    for rows, columns in ndimage.find_objects(ndimage.label(_join(strokes, _STROKE), np.ones((3, 3)))[0]):
-        height = rows.stop - rows.start
-        if not _LOWEST <= height <= _HIGHEST or columns.stop - columns.start < 1.5 * height:
+    groups = cv2.connectedComponentsWithStats(_join(strokes, _STROKE).view(np.uint8))[2][1:]
+    for start, first_row, width, height, _ in groups.tolist():
+        if not _LOWEST <= height <= _HIGHEST or width < 1.5 * height:
             continue
+        rows = slice(first_row, first_row + height)
+        columns = slice(start, start + width)
         if _is_word(picture, ink, strokes, rows, columns, most_clutter):
             contrast = np.median(ink[rows, columns][strokes[rows, columns]])
             is_inked = (ink[rows] > contrast / 2).sum(0, keepdims=True) >= height / 3
             is_inked[:, columns] = True
-            runs = ndimage.label(_join(is_inked, 2 * height + 1)[0])[0]
+            runs = cv2.connectedComponents(_join(is_inked, 2 * height + 1).view(np.uint8))[1][0]
             line = np.flatnonzero(runs == runs[columns.start])
             margin = height // 3 + 1
             top = max(0, rows.start - margin)

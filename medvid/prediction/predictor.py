@@ -19,6 +19,7 @@ from medvid.cohort.recordings import video_fingerprint
 from medvid.faults import report_failed
 from medvid.hub.published import warn_if_unfinished
 from medvid.media.formats import format_notes
+from medvid.media.held import hold_frames
 from medvid.own.models import adapt, bring_trained
 from medvid.own.network import Network
 from medvid.own.stepping import has_exact_steps
@@ -413,9 +414,10 @@ class Predictor:
         if (output := masks_of(self.info.outputs)) is None:
             return self.conclude(case, windows)
         classes, blocks = len(output.classes), TrackedBlocks(self.masks(case, windows, prompts))
-        masks, pixels, soft = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
-        found = self.conclude(case, windows, TakenMasks(blocks, pixels, masks.__getitem__))
-        return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
+        with hold_frames():
+            masks, pixels, soft = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
+            found = self.conclude(case, windows, TakenMasks(blocks, pixels, masks.__getitem__))
+            return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
 
     def choose_adaptations(self, case: Case, windows: Windows) -> list[Adaptation]:
         """Return how each video of a prepared case is adapted, as far as that is decided without predicting masks."""

@@ -24,7 +24,7 @@ from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.reading import get_reading
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import portions, read_images, read_stream
+from medvid_core.data.readers import each_image, portions, read_images, read_stream
 from medvid_core.models.info import ModelInfo
 
 FLOW = "the picture shows colour, such as Doppler flow, and the model knows only grey videos"
@@ -192,7 +192,7 @@ def _follow(source: Source, count: int, finds_flow: bool) -> Timeline:
 
 def _read_in_order(source: Source, count: int) -> Iterator[Array]:
     for frames in portions(source, range(count), _AT_ONCE):
-        yield from read_images(source, frames)
+        yield from (image for _, image in sorted(each_image(source, frames), key=lambda found: found[0]))
 
 
 def confine(adaptation: Adaptation, video: Case, stretch: range) -> Adaptation:
