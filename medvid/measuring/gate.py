@@ -247,7 +247,8 @@ def _make_survey(
     """Return a function that finds what lies around the cavity in a frame, with the evidence of its whole stretch."""
     if output is None:
         return _survey_nothing
-    sector = None if view_obstacle(case) else find_sector(case, read_mask(0).shape)
+    may_show_beat = case.frames >= FEWEST_FRAMES or named_frames(case)
+    sector = find_sector(case, read_mask(0).shape) if may_show_beat and not view_obstacle(case) else None
     stretches = itertools.starmap(range, itertools.pairwise([0, *cuts, case.frames]))
     surveys = [survey_cine(read_mask, frames, output, sector, case.shown_aspect) for frames in stretches]
     return lambda frame: surveys[bisect.bisect(cuts, frame)](frame)

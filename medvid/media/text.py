@@ -158,8 +158,7 @@ def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
     ink = cv2.morphologyEx(picture, cv2.MORPH_TOPHAT, np.ones((_STROKE, _STROKE), np.uint8))
     peak = cv2.dilate(ink, np.ones((2 * _STROKE + 1, 2 * _STROKE + 1), np.uint8))
     strokes = (ink > peak // 2) & (peak > _CONTRAST)
-    groups = cv2.connectedComponentsWithStats(_join(strokes, _STROKE).view(np.uint8))[2][1:]
-    for start, first_row, width, height, _ in groups.tolist():
+    for start, first_row, width, height in _list_boxes(_join(strokes, _STROKE)):
         if not _LOWEST <= height <= _HIGHEST or width < 1.5 * height:
             continue
         rows = slice(first_row, first_row + height)
@@ -174,6 +173,12 @@ def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
             top = max(0, rows.start - margin)
             left = max(0, int(line[0]) - 2 * margin)
             yield Box(top, left, rows.stop + margin - top, int(line[-1]) + 1 + 2 * margin - left)
+
+
+def _list_boxes(found: Bools) -> list[Sequence[int]]:
+    """Return left, top, width and height of each connected piece, also of one that lies within another."""
+    contours, links = cv2.findContours(found.view(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_SIMPLE)
+    return [cv2.boundingRect(contour) for place, contour in enumerate(contours) if links[0, place, 3] < 0]  # no holes
 
 
 def _join(found: Bools, gap: int) -> Bools:

@@ -142,7 +142,8 @@ def shows_flow(image: Array) -> bool:
     if not (is_strong := (saturation > 128) & (value > 100)).any():
         return False
     colours = middle / np.maximum(value, 1)[..., None]
-    is_foreign = np.abs(colours - np.median(colours[value > 30], axis=0)).max(-1) > 0.45
+    red, green, blue = cv2.split(np.abs(colours - np.median(colours[value > 30], axis=0)))
+    is_foreign = (red > 0.45) | (green > 0.45) | (blue > 0.45)
     return bool(cv2.erode((is_strong & is_foreign).view(np.uint8), np.ones((2, 2), np.uint8)).mean() > 0.003)
 
 
