@@ -9,7 +9,7 @@ import torch
 from scipy import ndimage
 from torchvision.transforms import v2
 
-from medvid.media import containers, cursors, fan, video
+from medvid.media import containers, cursors, fan, held, video
 from medvid_core.box import Box
 from medvid_core.data import transforms
 from medvid_core.data.cases import Source
@@ -75,6 +75,23 @@ def test_damage_is_found_with_any_number_of_threads(tmp_path, monkeypatch, threa
     with pytest.raises(DataError, match=r"damaged|cannot be decoded"):
         video.read(str(path), range(90))
     assert len(video.read(str(path), range(packet))) == packet  # though threads have read further
+
+
+@pytest.mark.parametrize("room", [90, 60])
+def test_held_frames_are_decoded_once_and_others_again(tmp_path, monkeypatch, decoded, room):
+    path = str(tmp_path / "a.mp4")
+    frames = write(tmp_path / "a.mp4")
+    with av.open(path) as file:
+        monkeypatch.setattr(held, "HELD_BYTES", room * held.count_bytes(next(file.decode(video=0))))
+    with held.hold_frames():
+        video.read(path, range(90))[:] = 0  # the caller owns what it has read
+        for wanted in ([55, 3], range(90)):
+            assert np.array_equal(video.read(path, wanted), frames[wanted])
+        assert len(decoded) == 90 + (90 - room)
+    decoded.clear()
+    video.release()
+    assert np.array_equal(video.read(path, [3]), frames[[3]])
+    assert decoded
 
 
 def test_a_frame_of_a_mask_video_is_the_same_among_any_others(tmp_path):

@@ -269,6 +269,10 @@ def find_pixel(frames: ScoredFrames) -> tuple[float, float]:
 
 def survey_sides(frames: ScoredFrames, place: int, output: OutputSpec) -> list[tuple[Array, Surroundings]]:
     """Return the classes [H,W] of a frame with their surroundings, in annotation and prediction."""
+    return remembered(frames, ("surroundings", place), lambda: _survey_sides(frames, place, output))
+
+
+def _survey_sides(frames: ScoredFrames, place: int, output: OutputSpec) -> list[tuple[Array, Surroundings]]:
     drawn = frames.mask_array[place]
     predicted = frames.predicted_array[place] * (drawn != UNLABELLED)
     sector = remembered(frames, "sector", lambda: _find_sector(frames))

@@ -60,7 +60,7 @@ class AtPhase(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the metric of every frame, and as ``beat`` [T,2] its phase and the area of the annotated ventricle."""
-        area = (frames.mask == self.number).flatten(1).sum(1).double()
+        area = torch.tensor([np.count_nonzero(mask == self.number) for mask in frames.mask_array], dtype=torch.float64)
         beat = torch.stack([torch.from_numpy(phases_of(frames)), area.masked_fill(area == 0, math.nan)], 1)
         columns = {**self._measure.per_frame(frames), self.name + _BEAT: beat}
         if (wall := self.wall) is not None:

@@ -20,11 +20,12 @@ from typing import Any
 
 import numpy as np
 import torch
-from scipy import ndimage, spatial
+from scipy import spatial
 from torch import Tensor
 
 from medvid.evaluation.best_threshold import with_classes
 from medvid.evaluation.gather import remembered
+from medvid.measuring.shapes import list_rim
 from medvid_core.arrays import Bools, Floats
 from medvid_core.data.cases import Case
 from medvid_core.metrics import Metric, ScoredFrames
@@ -42,15 +43,8 @@ def surface_distances(predicted: Bools, annotated: Bools, spacing: tuple[float, 
         annotated: the other.
         spacing: size of a pixel (row, column), in the unit of the distances.
     """
-    both = predicted | annotated
-    box = tuple(slice(hits[0], hits[-1] + 1) for hits in (np.flatnonzero(both.any(axis)) for axis in (1, 0)))
-    one, other = (_outline(mask[box]) * np.asarray(spacing, np.float64) for mask in (predicted, annotated))
+    one, other = (list_rim(mask) * np.asarray(spacing, np.float64) for mask in (predicted, annotated))
     return _to_nearest(one, other), _to_nearest(other, one)
-
-
-def _outline(mask: Bools) -> Floats:
-    """Return row and column of each pixel of the outline [P,2]."""
-    return np.argwhere(mask & ~ndimage.binary_erosion(mask)).astype(np.float64)
 
 
 def _to_nearest(points: Floats, others: Floats) -> Floats:
