@@ -42,7 +42,7 @@ CURSORS, FILES, PIXELS = 4, 2, 2**25
 """Most cursors that a thread keeps; most files that they read; and most pixels of one frame of each, together."""
 
 RECENT_BYTES = 2**26
-"""Memory for the last frames of a cursor, once windows have been seen to overlap."""
+"""Most memory for the last frames of a cursor, once windows have been seen to overlap."""
 
 
 class _LostError(Exception):
@@ -56,15 +56,15 @@ class Cursor:
         file: its signature.
         listing: of its frames.
         following: number of the frame that the decoder shows next.
-        recent: the frames just before that one: one, or with ``overlapping`` as many as fit into `RECENT_BYTES`.
+        recent: the frames just before that one: one, or twice as many as the ``overlap`` of the windows that are read.
     """
 
-    def __init__(self, file: FileVersion, overlapping: bool = False) -> None:
+    def __init__(self, file: FileVersion, overlap: int = 0) -> None:
         self.file = file
         self.listing = list_frames(file)
         self.following = 0
         self.recent: deque[VideoFrame] = deque()
-        self._room = RECENT_BYTES if overlapping else 0
+        self._overlap = overlap
         self._container: InputContainer | None = None
         self._decoder: Iterator[VideoFrame] = iter(())
         self._seeks, self._sought = True, False
@@ -171,7 +171,8 @@ class Cursor:
     def _keep(self, frame: VideoFrame) -> None:
         self.following += 1
         self.recent.append(frame)
-        most = max(1, self._room // count_bytes(frame)) if self._room else 1
+        room = RECENT_BYTES // count_bytes(frame) if self._overlap else 0
+        most = min(2 * self._overlap, room) if 0 < self._overlap <= room else 1  # a part of the overlap would not help
         while len(self.recent) > most:
             self.recent.popleft()
 
@@ -246,7 +247,7 @@ def cursor_at(file: FileVersion, first: int) -> Iterator[Cursor]:
         cursor = max((each for each in same if each.first <= first), key=lambda each: each.following, default=None)
         if cursor is not None:
             kept.cursors.remove(cursor)
-    cursor = cursor or Cursor(file, overlapping=bool(same))
+    cursor = cursor or Cursor(file, overlap=min((each.following - first for each in same), default=0))
     with _lock:
         while kept.cursors and _too_many([*kept.cursors, cursor]):
             kept.cursors.pop(0).close()

@@ -14,6 +14,7 @@ from PIL import Image
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.media import containers, cursors, frames, video
+from medvid.media.files import FileVersion
 from medvid.media.timing import UNKNOWN, timing
 from medvid.reports.render.draw import fitted_size
 from medvid.reports.render.video import OverlayWriter
@@ -290,6 +291,18 @@ def test_overlapping_windows_of_frames_too_large_to_keep(sound, decoded, monkeyp
     for first in range(0, 64, 8):
         video.read(sound("a.gif"), range(first, first + 16))
     assert len(decoded) <= 2 * 80
+
+
+@pytest.mark.parametrize(("looked_at", "kept"), [(4, 8), (70, 1)])
+def test_starting_again_does_not_fill_the_memory_for_overlaps(sound, decoded, monkeypatch, looked_at, kept):
+    """The beginning of a video is looked at before all of it is read."""
+    monkeypatch.setattr(cursors, "RECENT_BYTES", 60)
+    monkeypatch.setattr(cursors, "count_bytes", lambda frame: 1)
+    path = sound("h264.ts")
+    video.read(path, range(looked_at))
+    video.read(path, range(75))
+    with cursors.cursor_at(FileVersion.of(path), 75) as cursor:
+        assert len(cursor.recent) == kept
 
 
 def test_a_video_and_its_mask_video_in_turns(sound, decoded):
