@@ -87,9 +87,21 @@ def plot(draw: Callable[[Axes], None], alt: str, width: float = 4.6, height: flo
         return Markup()
     with _open_figure(width, height) as figure:
         draw(figure.add_subplot())
-        buffer = io.StringIO()
-        figure.savefig(buffer, format="svg", transparent=True)
-    return inline_svg(buffer.getvalue(), alt)
+        return inline_svg(_to_svg(figure), alt)
+
+
+def _to_svg(figure: Any) -> str:
+    """Lay a figure out, and draw it without a background. ``savefig`` would draw it twice, and measure texts anew."""
+    from matplotlib.backends.backend_svg import RendererSVG
+
+    figure.dpi = 72
+    for part in (figure, *figure.axes):
+        part.set_facecolor("none")
+    renderer = RendererSVG(*figure.bbox.size, buffer := io.StringIO())
+    figure.canvas.get_renderer = lambda: renderer
+    figure.draw(renderer)
+    renderer.finalize()
+    return buffer.getvalue()
 
 
 @contextmanager
