@@ -18,6 +18,7 @@ import numpy as np
 from PIL import ExifTags, Image, TiffImagePlugin
 
 from medvid.media.files import check_limits
+from medvid.media.held import get_held_frames
 from medvid_core import limits
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo
@@ -137,7 +138,7 @@ def probe(path: str) -> CineInfo:
 
 def read(path: str, frames: Sequence[int]) -> Array:
     """Read an image as a clip of one frame, uint8 [T,H,W,3]; see `read_image`."""
-    return _as_clip(read_image(path), len(frames))
+    return _as_clip(get_held_frames().read_image(path, read_image), len(frames))
 
 
 def read_raw(path: str, frames: Sequence[int]) -> Array:

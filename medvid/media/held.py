@@ -5,14 +5,19 @@ Each step reads frames, often a few that lie far from a keyframe. The frames are
 usually takes half the memory of RGB. Once the memory is used up, further frames are decoded whenever they are read.
 """
 
+from __future__ import annotations
+
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-
-from av.video.frame import VideoFrame
+from typing import TYPE_CHECKING
 
 from medvid.media.files import FileVersion
+from medvid_core.arrays import Array
+
+if TYPE_CHECKING:
+    from av.video.frame import VideoFrame
 
 HELD_BYTES = 2**28
 """The memory for frames. It holds 20 seconds of 640 x 480 pixels, or 3 seconds of full HD."""
@@ -29,6 +34,7 @@ class HeldFrames:
         self.converting = threading.Lock()
         self._room = room
         self._frames: dict[tuple[FileVersion, int], VideoFrame] = {}
+        self._images: dict[FileVersion, Array] = {}
 
     def get(self, file: FileVersion, number: int) -> VideoFrame | None:
         """Return a frame; None if it is not held."""
@@ -40,10 +46,25 @@ class HeldFrames:
             self._room -= needed
             self._frames[file, number] = frame
 
+    def read_image(self, path: str, decode: Callable[[str], Array]) -> Array:
+        """Return the pixels of an image file: held ones, which cannot be changed, or else those of ``decode``."""
+        if not self._room:
+            return decode(path)
+        file = FileVersion.of(path)
+        if (image := self._images.get(file)) is not None:
+            return image
+        image = decode(path)
+        if image.nbytes < self._room:
+            self._room -= image.nbytes
+            image.flags.writeable = False
+            self._images[file] = image
+        return image
+
     def release(self) -> None:
         """Drop all frames and take no more, even from a thread that goes on reading."""
         self._room = 0
         self._frames.clear()
+        self._images.clear()
 
 
 _current: ContextVar[HeldFrames | None] = ContextVar("held_frames", default=None)
@@ -51,7 +72,7 @@ _current: ContextVar[HeldFrames | None] = ContextVar("held_frames", default=None
 
 @contextmanager
 def hold_frames() -> Iterator[None]:
-    """Hold the frames that the enclosed code and its background jobs read from video files."""
+    """Hold the frames that the enclosed code and its background jobs read from videos and image files."""
     held = HeldFrames(HELD_BYTES)
     token = _current.set(held)
     try:

@@ -22,8 +22,9 @@ def check_setting(holds: bool, key: str, value: object, allowed: str) -> None:
 
 def require_choice(key: str, value: str, choices: Sequence[str]) -> None:
     """Refuse a value that is not among the choices, and suggest the closest."""
-    known = f"one of {', '.join(choices)}.{did_you_mean(value, choices)}"
-    check_setting(value in choices, key, value, known.rstrip("."))
+    if value not in choices:  # the search for the closest is slow
+        known = f"one of {', '.join(choices)}.{did_you_mean(value, choices)}"
+        check_setting(False, key, value, known.rstrip("."))
 
 
 MOST_PIXELS = 2**28

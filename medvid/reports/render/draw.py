@@ -96,5 +96,5 @@ def data_uri(content: bytes, kind: str) -> str:
 def as_webp(image: Image.Image) -> bytes:
     """Return an image as a WebP file: a fifth of a PNG's size."""
     buffer = io.BytesIO()
-    image.convert("RGB").save(buffer, "WEBP", quality=_STILL_QUALITY)
+    image.convert("RGB").save(buffer, "WEBP", quality=_STILL_QUALITY, method=2)  # twice as fast as the default
     return buffer.getvalue()

@@ -35,6 +35,7 @@ _STYLE = {
     "axes.titlesize": 12,
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
+    "axes.titley": 1.0,  # the search for a free place is slow, and nothing stands above the axes
     "axes.spines.top": False,
     "axes.spines.right": False,
     "axes.grid": True,

@@ -6,14 +6,16 @@ import av
 import numpy as np
 import pytest
 import torch
+from PIL import Image
 from scipy import ndimage
 from torchvision.transforms import v2
 
 from medvid.media import containers, cursors, fan, held, video
+from medvid.media import frames as frame_files
 from medvid_core.box import Box
 from medvid_core.data import transforms
 from medvid_core.data.cases import Source
-from medvid_core.data.readers import each_image, masks, read_masks
+from medvid_core.data.readers import each_image, masks, read_images, read_masks
 from medvid_core.errors import DataError
 
 
@@ -92,6 +94,21 @@ def test_held_frames_are_decoded_once_and_others_again(tmp_path, monkeypatch, de
     video.release()
     assert np.array_equal(video.read(path, [3]), frames[[3]])
     assert decoded
+
+
+def test_held_images_are_decoded_once_and_others_again(tmp_path, monkeypatch):
+    paths = tuple(str(tmp_path / f"{level}.png") for level in range(3))
+    for level, path in enumerate(paths):
+        Image.new("L", (5, 4), level).save(path)
+    decoded = []
+    read_image = frame_files.read_image
+    monkeypatch.setattr(frame_files, "read_image", lambda path: decoded.append(path) or read_image(path))
+    monkeypatch.setattr(held, "HELD_BYTES", 2 * 5 * 4 * 3 + 1)
+    source = Source(paths=paths, reader="frames")
+    with held.hold_frames():
+        read_images(source, range(3))[:] = 9  # the caller owns what it has read
+        assert read_images(source, range(3)).mean((1, 2, 3)).tolist() == [0, 1, 2]
+    assert decoded == [*paths, paths[2]]
 
 
 def test_a_frame_of_a_mask_video_is_the_same_among_any_others(tmp_path):
