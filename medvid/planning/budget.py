@@ -15,7 +15,7 @@ from medvid.planning.workload import FRAME_S, Workload
 from medvid.prediction.adapting.matching import TURNS
 from medvid_core.specs import Candidate, Settings
 
-START_S = 15.0
+START_S = 8.0
 """Seconds of one core for the imports and the report."""
 
 MOST_VALIDATIONS = 5

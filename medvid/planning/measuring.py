@@ -31,6 +31,9 @@ from medvid_core.specs import ModelSpec
 _SHARE, _LEAST_S = 1 / 20, 20.0
 """Measuring may take this share of the budget, or so many seconds if that is more."""
 
+_STEPS_SHARE = 1 / 40
+"""The steps of one rehearsal take no more of the budget: a short run loses more by waiting than by a rough timing."""
+
 _USUAL_PROBE_S = 0.0038
 """What `probe_load` finds for the host on the core for which costs are declared."""
 
@@ -113,7 +116,7 @@ def climb(
             return machine
         schedule, plan = rung
         is_chosen = _identify(schedule) == _identify(choose(machine)[0])
-        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), 8.0)
+        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), 8.0, _STEPS_SHARE * 60 * machine.minutes)
         try:
             costs = time_step(plan, schedule.data.typical, seconds)
             problem = "another process failed"

@@ -713,7 +713,7 @@ def test_the_budget_counts_the_checks_as_the_user_has_set_them():
 
 def test_more_time_is_never_advised_for_the_sake_of_random_weights():
     data = replace(MASKS, videos=36, patients=36, length=2, mean_length=2, labelled=2)
-    plan, _ = planned(data, model="medivista-sam", machine=replace(LAPTOP, minutes=0.2))
+    plan, _ = planned(data, model="medivista-sam", machine=replace(LAPTOP, minutes=0.2, planning_s=7.0))
     assert plan.weights == "sam-vit-base"
     assert "a small network" not in reason(plan, "network")
 

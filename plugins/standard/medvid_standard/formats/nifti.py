@@ -47,6 +47,7 @@ _HEADER, _GZIP_END = 352, 8
 """Bytes of the header of a NIfTI file, and of the checksum and size that a gzip file ends with."""
 
 _REMEMBERED_FILES = 4096
+_COMMENT = 6  # the code of such an extension of the header
 
 _MILLIMETRES = {"mm": 1.0, "meter": 1000.0, "micron": 0.001, "unknown": 1.0}
 _SECONDS = {"sec": 1.0, "msec": 1e-3, "usec": 1e-6, "unknown": 1.0}
@@ -399,8 +400,16 @@ class _HeaderFile(gzip.GzipFile):
         return super().read(size)
 
 
-def read_header(path: str) -> Any:
-    """Return nibabel's header of a file, with its extensions. A damaged file raises whatever nibabel does."""
+def read_texts(path: str) -> tuple[bytes, list[bytes]]:
+    """Return the description in a header, and the comments in its extensions."""
+    with report_damage("NIfTI", path):
+        header = _load(path)
+        extensions = _read_header(path).extensions if header.get_data_offset() != header.single_vox_offset else ()
+        comments = [bytes(each.get_content()) for each in extensions if each.get_code() == _COMMENT]
+        return header["descrip"].item(), comments
+
+
+def _read_header(path: str) -> Any:
     import nibabel
 
     with _HeaderFile(path) if path.lower().endswith(".gz") else open(path, "rb") as file:
@@ -420,7 +429,7 @@ def _load(path: str) -> Any:
 @functools.lru_cache(maxsize=_REMEMBERED_FILES)
 def _load_version(file: FileVersion) -> Any:
     """Return a header without its extensions. A cine's single slice becomes the third axis, wherever it was stored."""
-    header = read_header(file.path)
+    header = _read_header(file.path)
     header.extensions.clear()
     shape = header.get_data_shape()
     if len(shape) != 4 or shape[2] == 1 or 1 not in shape[:2]:

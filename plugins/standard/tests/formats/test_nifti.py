@@ -307,13 +307,14 @@ def test_functional_images_are_refused_with_the_reason():
 
 def test_a_header_is_read_once_for_each_version_of_its_file(tmp_path, monkeypatch):
     path, opened = tmp_path / "cine.nii.gz", []
-    read_header = nifti.read_header
-    monkeypatch.setattr(nifti, "read_header", lambda name: opened.append(name) or read_header(name))
+    read_header = nifti._read_header
+    monkeypatch.setattr(nifti, "_read_header", lambda name: opened.append(name) or read_header(name))
     for version, rows in enumerate((6, 40), 1):
         nibabel.save(nibabel.Nifti1Image(np.ones((8, rows, 3), np.uint8), np.eye(4)), path)
         assert nifti.probe(str(path)).frames == 3
         assert nifti.size(str(path)) == (rows, 8)
         assert nifti.layout(str(path)).shape == (8, rows, 3, 1)
         assert not nifti.is_deep(str(path))
+        assert nifti.read_texts(str(path)) == (b"", [])
         assert nifti.read(str(path), [0]).shape == (1, rows, 8, 3)
         assert len(opened) == version

@@ -23,8 +23,6 @@ NIFTI_MARK = b"model-labelled masks"
 ANNOTATE_MARK = "medvid-annotate"
 """The keyword of a PNG file's text that holds the checksum of its pixels as written."""
 
-_COMMENT = 6  # the code of such an extension of the header
-
 
 def checksum_frames(volume: Array, frames: int) -> list[bytes]:
     """Return a checksum for each frame of masks whose last axis is time."""
@@ -50,8 +48,7 @@ def _recall_unchanged(path: str, frames: int) -> tuple[int, ...]:
 
 def _find_unchanged(path: str, frames: int) -> tuple[int, ...]:
     """Return the frames that are as they were written; all of a marked file whose corrections cannot be told."""
-    header = nifti.read_header(path)
-    comments = (bytes(each.get_content()) for each in header.extensions if each.get_code() == _COMMENT)
+    description, comments = nifti.read_texts(path)
     written = next((text[len(NIFTI_MARK) :].split() for text in comments if text.startswith(NIFTI_MARK)), [])
     if len(written) == frames:
         import nibabel  # listing other data does not need it
@@ -60,7 +57,7 @@ def _find_unchanged(path: str, frames: int) -> tuple[int, ...]:
         with suppress(OSError, EOFError, ValueError, zlib.error):  # the reader of the masks reports damage
             found = checksum_frames(np.asarray(image.dataobj), frames)
             return tuple(frame for frame in range(frames) if found[frame] == written[frame])
-    return tuple(range(frames)) if written or header["descrip"] == NIFTI_MARK else ()
+    return tuple(range(frames)) if written or description == NIFTI_MARK else ()
 
 
 def is_propagated(path: str) -> bool:
