@@ -26,7 +26,7 @@ def largest_piece(mask: Bools) -> Bools:
     count, pieces = cv2.connectedComponents(inside.view(np.uint8))
     if count <= 2:  # the background is one of them
         return mask
-    labels = pieces[inside]
+    labels = pieces[inside].astype(int)
     areas = np.bincount(labels)
     largest = np.zeros(mask.shape, bool)
     box.cut(largest)[:] = pieces == labels[areas[labels].argmax()]  # of equal pieces, the one that begins highest

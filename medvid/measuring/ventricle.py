@@ -161,7 +161,7 @@ def find_landmarks(piece: Bools, spacing: tuple[float, float], around: Surroundi
     if known is not None and abs(up @ known) < math.cos(MOST_ASKEW) * np.hypot(*known):
         up = known / np.hypot(*known)  # the principal axis of a round cavity may point anywhere
     # Every landmark lies on the rim. The inner pixels count only if the shape must tell which end is the base.
-    points = (list_pixels(piece) if known is None else list_rim(piece)) * np.array(spacing, np.float64)
+    points = (list_pixels(piece) if known is None else list_rim(piece)).astype(np.float64) * spacing
     centred = points - centre
     height = centred @ up
     width = centred @ np.array([-up[1], up[0]])

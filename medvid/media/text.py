@@ -143,7 +143,7 @@ def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterat
     """Yield the lines of coloured, white and dark letters, given the extremes of each pixel over time [H,W,3]."""
     coloured = functools.reduce(cv2.max, cv2.split(darkest))
     white = functools.reduce(cv2.min, cv2.split(darkest))
-    dark = ~functools.reduce(cv2.min, cv2.split(brightest))
+    dark = cv2.bitwise_not(functools.reduce(cv2.min, cv2.split(brightest)))
     for picture in (coloured, dark) if np.array_equal(coloured, white) else (coloured, white, dark):
         for halvings in range(max(1, (min(picture.shape) // _SMALLEST).bit_length())):
             reduced = np.asarray(Image.fromarray(picture).reduce(2**halvings))

@@ -43,7 +43,7 @@ def surface_distances(predicted: Bools, annotated: Bools, spacing: tuple[float, 
         annotated: the other.
         spacing: size of a pixel (row, column), in the unit of the distances.
     """
-    one, other = (list_rim(mask) * np.asarray(spacing, np.float64) for mask in (predicted, annotated))
+    one, other = (list_rim(mask).astype(np.float64) * spacing for mask in (predicted, annotated))
     return _to_nearest(one, other), _to_nearest(other, one)
 
 
