@@ -82,8 +82,10 @@ def fit_parts(session: Session, cache: OutputCache) -> None:
     uncached = replace(session, scorer=replace(session.scorer, run_network=operator.call))
     unfinished = replace(uncached)  # a plugin may still add layers, which the abilities of the others must include
     for name in unfinished.abilities.late_layers:
-        network.get_submodule(name).after_training(unfinished)
-        cache.forget()
+        layer = network.get_submodule(name)
+        layer.after_training(unfinished)
+        if getattr(layer.after_training, "__func__", None) is not FittedLayer.after_training:  # that one only asks
+            cache.forget()
     left_out = session.abilities.collect_left_out_scores()
     for step in STEPS:
         if step.layer:

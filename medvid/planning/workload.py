@@ -32,7 +32,7 @@ PATCH_S, CACHED_S = 0.004, 0.004
 _BOOKKEEPING_S = 0.002
 """The seconds in which one core logs a step."""
 
-_RUN_SLOWDOWN = 1.1
+_RUN_SLOWDOWN = 1.05
 """A step of a run takes about this many times as long as one of a rehearsal, which neither logs nor loads."""
 
 FRAMES_PER_BATCH = 512

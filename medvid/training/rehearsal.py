@@ -347,7 +347,8 @@ def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> t
     loaded = start_loader(build_loader(dataset, batches, workers, pin=session.accelerator.device.type == "cuda"))
     for _ in range(1 + 4 * workers):  # until all workers have started, and what they made ahead is used up
         batch = next(loaded)
-    return batch, _time(lambda: list(itertools.islice(loaded, max(1, workers))), seconds / 4) / batches.clips_at_once
+    seconds /= 4 if workers else 10  # workers deliver in bursts
+    return batch, _time(lambda: list(itertools.islice(loaded, max(1, workers))), seconds) / batches.clips_at_once
 
 
 def _time_in_turns(

@@ -13,6 +13,7 @@ import medvid
 from medvid.cli.main import main
 from medvid.fitting import lesions, stage
 from medvid.fitting.calibration import calibrate
+from medvid.fitting.layers.base import FittedLayer
 from medvid.prediction.lesions.classes import find_lesion_classes
 from medvid.runs.cautions import NO_HEALTHY_FRAMES
 from medvid.training.request import list_data_settings
@@ -140,11 +141,13 @@ def test_validation_videos_set_a_level_for_faint_pieces_and_pass_the_network_onc
         return forward(network, video)
 
     monkeypatch.setattr(Bright, "forward", count_passes)
+    network = Bright()
+    network.waiting = FittedLayer()  # it asks for a fit, and changes nothing
     settings = [*FITTED, "split.val=0.6", "clip.adapt=false"]
     uncached = medvid.train(Bright(), tmp_path, [*settings, "train.cache_gb=0"], out=tmp_path / "uncached")
     assert list(passes.values()).count(3) == 18 * 4  # to validate, for the threshold, and for the level
     passes.clear()
-    run = medvid.train(Bright(), tmp_path, settings, out=tmp_path / "run")
+    run = medvid.train(network, tmp_path, settings, out=tmp_path / "run")
     assert list(passes.values()).count(1) == 18 * 4
     assert run.record["lesions"] == uncached.record["lesions"]
     assert 0.5 < run.record["lesions"]["level"] <= run.record["lesions"]["threshold"]

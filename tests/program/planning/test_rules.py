@@ -420,9 +420,9 @@ def test_an_odd_batch_grows_so_that_it_can_be_divided():
 
 def test_frames_are_scored_alone_within_a_tenth_of_the_budget():
     counts = [
-        planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1].evaluate.frames_alone for minutes in (0.2, 15)
+        planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1].evaluate.frames_alone for minutes in (0.2, 5, 15)
     ]
-    assert counts[0] == 0 < counts[1] < MASKS.test * MASKS.videos
+    assert counts[0] == 0 < counts[1] < MASKS.test * MASKS.videos <= counts[2]
     assert planned(MASKS, model="unet")[1].evaluate.frames_alone == 0
     assert planned(MASKS, "evaluate.frames_alone=0")[1].evaluate.frames_alone == 0
 
