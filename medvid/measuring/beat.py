@@ -270,7 +270,8 @@ def find_peaks(curve: Floats, least: float) -> Integers:
     levels = curve[starts]
     tops = 1 + np.flatnonzero(levels[1:-1] > np.maximum(levels[:-2], levels[2:]))
     prominences = np.array([min(_measure_descent(levels[top::-1]), _measure_descent(levels[top:])) for top in tops])
-    return middles[tops[prominences >= least]]
+    peaks: Integers = middles[tops[prominences >= least]]
+    return peaks
 
 
 def _measure_descent(curve: Floats) -> float:

@@ -379,7 +379,7 @@ def _volume(version: FileVersion) -> _Volume:
 def _values(file: str | gzip.GzipFile, header: Any, shape: tuple[int, ...]) -> _Volume:
     from nibabel.arrayproxy import ArrayProxy
 
-    proxy: Any = ArrayProxy(file, header)  # type: ignore[no-untyped-call]
+    proxy: Any = ArrayProxy(file, header)
     return _Volume(proxy.get_unscaled().reshape(shape, order="F"), float(proxy.slope), float(proxy.inter))
 
 
