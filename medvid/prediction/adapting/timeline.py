@@ -192,8 +192,15 @@ def _follow(source: Source, count: int, finds_flow: bool) -> Timeline:
 
 
 def _read_in_order(source: Source, count: int) -> Iterator[Array]:
+    """Yield each frame as soon as it is due: several large ones at once would take fresh memory every time."""
+    early: dict[int, Array] = {}
+    due = 0
     for frames in portions(source, range(count), _AT_ONCE):
-        yield from (image for _, image in sorted(each_image(source, frames), key=lambda found: found[0]))
+        for places, image in each_image(source, frames):
+            early |= {frames[place]: image for place in places}
+            while due in early:
+                yield early.pop(due)
+                due += 1
 
 
 def confine(adaptation: Adaptation, video: Case, stretch: range) -> Adaptation:
