@@ -72,6 +72,13 @@ def test_nifti_masks_lie_on_their_cine(model, slices, tmp_path):
     assert "area (mm²)" in (folder / "areas.svg").read_text("utf-8")
 
 
+def test_a_still_has_one_area_and_no_chart_over_time(model, tmp_path):
+    Image.fromarray(BEAT[0]).save(tmp_path / "still.png")
+    (folder,) = predict(model, tmp_path / "still.png", tmp_path / "out", video=False)
+    assert not (folder / "areas.svg").exists()
+    assert f"<dd>{np.count_nonzero(BEAT[0]):,} pixels</dd>" in (tmp_path / "out/predictions.html").read_text("utf-8")
+
+
 @pytest.fixture
 def clip(tmp_path):
     (tmp_path / "clip").mkdir()
