@@ -22,21 +22,18 @@ def contour(mask: Bytes) -> Bools:
 
     Where two foreground classes touch, it lies in the one with the higher number. Unlabelled pixels (255) have none.
     """
-    edge = np.zeros(mask.shape, bool)
-    for axis in (0, 1):
-        line, lifted = np.swapaxes(mask, 0, axis), np.swapaxes(edge, 0, axis)
-        lifted[1:] |= line[1:] > line[:-1]
-        lifted[:-1] |= line[:-1] > line[1:]
-    known: Bools = edge & (mask != UNLABELLED)
+    least_around = cv2.erode(mask, cv2.getStructuringElement(cv2.MORPH_CROSS, (3, 3)))
+    known: Bools = (mask > least_around) & (mask != UNLABELLED)
     return known
 
 
-def _fill(image: Bytes, inside: Bools, colour: Bytes) -> None:
-    """Tint the pixels of an image [H,W,3] that are ``inside`` [H,W], in place."""
-    if inside.any():
-        box = _find_box(inside.view(np.uint8))
-        table = np.rint((1 - FILL) * np.arange(256) + FILL * colour[:, None]).astype(np.uint8)
-        cv2.copyTo(cv2.LUT(image[box], table.T[None]), inside[box].view(np.uint8), image[box])
+def _paint_classes(image: Bytes, classes: Bytes, palette: Bytes) -> None:
+    """Tint and outline the classes [H,W] in an image [H,W,3], in place."""
+    table = np.zeros((1, 256, 3), np.uint8)
+    table[0, : len(palette)] = palette
+    colours = cv2.LUT(cv2.cvtColor(classes, cv2.COLOR_GRAY2RGB), table)
+    cv2.copyTo(cv2.addWeighted(image, 1 - FILL, colours, FILL, 0), classes, image)
+    cv2.copyTo(colours, contour(classes).view(np.uint8), image)
 
 
 def _find_box(mask: Bytes) -> tuple[slice, slice]:
@@ -67,14 +64,11 @@ def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) ->
         uint8 [H,W,3].
     """
     out = image.copy()
-    box = _find_box(predicted.astype(np.uint8, copy=False))
-    classes = predicted[box]
-    for number in range(1, int(classes.max(initial=0)) + 1):
-        _fill(out[box], classes == number, palette[number])
-    edge = _places(contour(classes))
-    out[box][edge] = palette[classes[edge]]
+    classes = predicted.astype(np.uint8, copy=False)
+    box = _find_box(classes)
+    _paint_classes(out[box], classes[box], palette)
     if truth is not None:
-        rows, columns = _places(contour(truth))
+        rows, columns = _places(contour(truth.astype(np.uint8, copy=False)))
         white = (columns + 2 * rows) // _DASH % 2 == 0  # stripes: a line through them is dashed in nearly any direction
         out[rows, columns] = 255 * white[:, None]
     return out
