@@ -30,7 +30,8 @@ class _Axis(NamedTuple):
     def place(self, values: ArrayLike) -> Floats:
         """Return the pixels at which values lie."""
         share = (np.asarray(values, float) - self.low) / (self.high - self.low)
-        return np.round(self.start + (self.end - self.start) * (share + _MARGIN) / (1 + 2 * _MARGIN), 1)
+        pixels: Floats = np.round(self.start + (self.end - self.start) * (share + _MARGIN) / (1 + 2 * _MARGIN), 1)
+        return pixels
 
     def list_ticks(self, most: int, least_step: float = 0) -> dict[str, float]:
         """Return the pixel of each of some round numbers, by its label."""
