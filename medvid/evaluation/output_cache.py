@@ -5,7 +5,7 @@ follows the network differs between these passes, and so the cache sits at the n
 content of its batch. No result therefore depends on what the cache holds.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -29,12 +29,15 @@ class OutputCache:
     Args:
         network: see `follow`.
         folder: None if nothing is kept.
-        room: the bytes that this process may write.
+        take_room: takes the room for a file of so many bytes, and returns whether there is any.
     """
 
-    def __init__(self, network: nn.Module, folder: Path | None = None, room: int = 0) -> None:
+    def __init__(
+        self, network: nn.Module, folder: Path | None = None, take_room: Callable[[int], bool] = lambda size: True
+    ) -> None:
         self.folder = folder
-        self.room = room
+        self._take_room = take_room
+        self._is_full = False
         self._frame_version = 0
         self._clip_version = 0
         self.follow(network)
@@ -51,7 +54,7 @@ class OutputCache:
         with suppress(OSError, SafetensorError):  # it is new, or another process is still writing it
             return _decode(path.read_bytes())
         outputs = model(batch)
-        if self.room > 0 and isinstance(outputs, Mapping) and all(map(torch.is_tensor, outputs.values())):
+        if not self._is_full and isinstance(outputs, Mapping) and all(map(torch.is_tensor, outputs.values())):
             self._write(path, _encode(outputs))
         return outputs
 
@@ -78,12 +81,13 @@ class OutputCache:
         return self.folder / hash_of([version, repr(others), hash_tensors(tensors.items())])
 
     def _write(self, path: Path, content: bytes) -> None:
-        self.room -= len(content)
         try:
-            with suppress(FileExistsError), path.open("xb") as file:
-                file.write(content)
+            self._is_full = not self._take_room(len(content))
+            if not self._is_full:
+                with suppress(FileExistsError), path.open("xb") as file:
+                    file.write(content)
         except OSError:  # the disk is full, which must only cost time
-            self.room = 0
+            self._is_full = True
 
 
 def _count_hooks(model: nn.Module) -> int:

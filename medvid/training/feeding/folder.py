@@ -71,15 +71,17 @@ def open_output_cache(config: RunConfig, network: nn.Module, accelerator: Accele
     It keeps nothing for a GPU, which is quick at computing again, and would stand still while its batches are compared.
     """
 
-    def open_folder(held: ExitStack) -> tuple[Path | None, int]:
+    def open_budget(held: ExitStack) -> Budget | None:
         if accelerator.device.type == "cpu" and config.train.cache_gb != 0:
             with suppress(OSError):  # without a disk, the network computes again
-                return _make_folder(config, held)
-        return None, 0
+                folder, size = _make_folder(config, held)
+                budget = Budget(folder / "outputs", size // 2)  # at first, the decoded frames lie on the same disk
+                budget.create()
+                return budget
+        return None
 
-    with _open_once_per_host(open_folder, accelerator) as (folder, size):
-        room = size // 2  # at first, the decoded frames lie on the same disk
-        yield OutputCache(network, folder, room // accelerator.num_processes)
+    with _open_once_per_host(open_budget, accelerator) as budget:
+        yield OutputCache(network, budget.folder, budget.take) if budget else OutputCache(network)
 
 
 @contextmanager

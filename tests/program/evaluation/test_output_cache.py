@@ -1,11 +1,15 @@
 """The cache of a network's outputs gives what the network would, and calls it as seldom as that allows."""
 
 import copy
+import shutil
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from medvid.evaluation.output_cache import OutputCache
+from medvid.training.feeding.budget import RESERVE
+from medvid.training.feeding.folder import open_output_cache
 
 
 class Counted(torch.nn.Module):
@@ -29,7 +33,7 @@ def make_batch(frames=1, **entries):
 
 @pytest.fixture
 def cache(tmp_path):
-    return OutputCache(Counted(), tmp_path, room=10**6)
+    return OutputCache(Counted(), tmp_path)
 
 
 def test_another_process_finds_the_same_outputs_in_the_same_layout(cache):
@@ -74,13 +78,26 @@ def test_a_changed_network_computes_again(cache, keeps_single_frames, frames, ca
     assert len(cache.network.calls) == calls
 
 
-def test_a_full_or_damaged_cache_only_costs_time(cache):
-    cache.room = 1
+def test_the_reserve_of_the_disk_stays_free_for_checkpoints(tmp_path, monkeypatch):
+    disk = SimpleNamespace(free=10 * RESERVE)
+    monkeypatch.setattr(shutil, "disk_usage", lambda folder: disk)
+    alone = SimpleNamespace(device=torch.device("cpu"), process_index=0, num_processes=1, gather_objects=lambda x: [x])
+    config = SimpleNamespace(cache=str(tmp_path), train=SimpleNamespace(cache_gb=None))
+    with open_output_cache(config, Counted(), alone) as cache:
+        cache.run(cache.network, make_batch(1))
+        disk.free = RESERVE  # decoded frames have taken the rest
+        for frames in (1, 2, 2):
+            cache.run(cache.network, make_batch(frames))
+    assert len(cache.network.calls) == 3
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_full_or_damaged_cache_only_costs_time(tmp_path):
+    cache = OutputCache(Counted(), tmp_path, take_room=lambda size: not any(tmp_path.iterdir()))
     wanted = cache.run(cache.network, make_batch())["mask"]
     cache.run(cache.network, make_batch(2))
     (file,) = cache.folder.iterdir()
     file.write_bytes(file.read_bytes()[:-4])
     assert cache.run(cache.network, make_batch())["mask"].equal(wanted)
-    cache.folder /= "removed"
-    cache.room = 10**6
+    cache = OutputCache(Counted(), tmp_path / "removed")
     assert cache.run(cache.network, make_batch())["mask"].equal(wanted)
