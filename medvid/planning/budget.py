@@ -191,7 +191,8 @@ class Schedule(Workload):
         """The seconds to score one video with each frame shown alone."""
         if self.data.level != "clip":
             scoring_s = self._scoring_s(1 / self.data.videos)
-            if self.frames == 1 and self.machine.device == "cpu":  # the test has cached the network's outputs
+            has_cache = self.machine.device == "cpu" and self.fixed.get("train.cache_gb") != 0
+            if self.frames == 1 and has_cache:  # the test has left the network's outputs there
                 return scoring_s - self._mean_windows["test"] * self._costs["forward_s"] / self.machine.processes
             return scoring_s + self._encoder_s + FRAME_S * self.data.mean_length
         network = self._costs["forward_s"] / self.frames + self._costs["encoding_s"]

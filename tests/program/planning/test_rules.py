@@ -423,6 +423,7 @@ def test_frames_are_scored_alone_within_a_tenth_of_the_budget():
         planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1].evaluate.frames_alone for minutes in (0.2, 5, 15)
     ]
     assert counts[0] == 0 < counts[1] < MASKS.test * MASKS.videos <= counts[2]
+    assert planned(MASKS, "train.cache_gb=0")[1].evaluate.frames_alone < MASKS.test * MASKS.videos
     assert planned(MASKS, model="unet")[1].evaluate.frames_alone == 0
     assert planned(MASKS, "evaluate.frames_alone=0")[1].evaluate.frames_alone == 0
 
