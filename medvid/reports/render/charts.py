@@ -84,7 +84,7 @@ def _lay_out(chart: Chart, width: int) -> _Panel:
     height = max(_HEIGHT, _LEGEND_ROW * len(_list_names(chart)))
     x = _fit_axis([line.x for line in chart.lines], 0, width)
     y = _fit_axis([line.y for line in chart.lines if line.y is not None], height, 0)
-    has_whole_numbers = np.asarray(chart.lines[0].x).dtype.kind == "i"
+    has_whole_numbers = all(np.asarray(line.x).dtype.kind == "i" for line in chart.lines[:1])
     spans = dict.fromkeys(tuple(x.place(span).clip(0, width)) for own in chart.spans.values() for span in own)
     return _Panel(
         chart=chart,

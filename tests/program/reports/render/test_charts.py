@@ -60,3 +60,7 @@ def test_the_legend_names_all_marks_and_names_stay_text():
     assert {"end diastole (1)", "end systole (4)", "doubtful", "the picture changes"} < set(texts)
     assert {"size", "measured", "forecast", "90 % interval"} < set(texts)
     assert any(text.startswith("</text><script>$x$ & ") for text in texts)
+
+
+def test_a_chart_without_lines_keeps_its_axes():
+    assert ">knee angle</text>" in render_charts([Chart("frame", "knee angle", [])], "The measurements over time")
