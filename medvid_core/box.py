@@ -21,3 +21,7 @@ class Box(NamedTuple):
     def cut[X: (Tensor, Array)](self, x: X) -> X:
         """Return this part of pictures [...,H,W], a tensor or an array."""
         return x[..., self.top : self.top + self.height, self.left : self.left + self.width]
+
+    def cut_image(self, image: Array) -> Array:
+        """Return a view of this part of an image [H,W,3]."""
+        return image[self.top : self.top + self.height, self.left : self.left + self.width]

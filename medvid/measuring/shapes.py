@@ -6,7 +6,8 @@ import numpy as np
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.box import Box
 
-_CROSS = cv2.getStructuringElement(cv2.MORPH_CROSS, (3, 3))
+CROSS = cv2.getStructuringElement(cv2.MORPH_CROSS, (3, 3))
+"""A pixel with its four neighbours."""
 
 
 def find_box(mask: Bools, margin: int = 0) -> Box:
@@ -45,7 +46,7 @@ def fill_holes(mask: Bools) -> Bools:
 
 def grow(mask: Bools, steps: int) -> Bools:
     """Return a mask with the pixels that lie within so many steps along rows and columns."""
-    return cv2.dilate(mask.view(np.uint8), _CROSS, iterations=steps).view(bool)
+    return cv2.dilate(mask.view(np.uint8), CROSS, iterations=steps).view(bool)
 
 
 def list_pixels(mask: Bools) -> Integers:
@@ -57,7 +58,7 @@ def list_rim(mask: Bools) -> Integers:
     """Return those of `list_pixels` that border on the background or on the edge of the frame."""
     box = find_box(mask, margin=1)
     inside = box.cut(mask)
-    core = cv2.erode(inside.view(np.uint8), _CROSS, borderType=cv2.BORDER_CONSTANT, borderValue=(0,)).view(bool)
+    core = cv2.erode(inside.view(np.uint8), CROSS, borderType=cv2.BORDER_CONSTANT, borderValue=(0,)).view(bool)
     return list_pixels(inside & ~core) + box[:2]
 
 

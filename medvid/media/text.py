@@ -61,7 +61,7 @@ class _Line:
 
     def is_in(self, image: Array) -> bool:
         """Whether a frame [H,W,3] shows it."""
-        patch = _cut(self.box, image)
+        patch = self.box.cut_image(image)
         if self.look is None or self.look.shape != patch.shape:
             return True
         return bool(np.vdot(self.look, patch) >= _ALIKE * np.vdot(self.look, self.look))
@@ -93,12 +93,7 @@ class Text:
     def erase(self, image: Array) -> None:
         """Black out the lines that a frame [H,W,3] shows, in place."""
         for line in [line for line in self.lines if line.is_in(image)]:  # all are sought first, since they may overlap
-            _cut(line.box, image)[:] = 0
-
-
-def _cut(box: Box, image: Array) -> Array:
-    """Return a view of a part of a frame [H,W,3]."""
-    return box.cut(image.transpose(2, 0, 1)).transpose(1, 2, 0)
+            line.box.cut_image(image)[:] = 0
 
 
 class _Hidden(NamedTuple):
@@ -149,7 +144,7 @@ def _find_lines(darkest: Array, brightest: Array, most_clutter: float) -> Iterat
             reduced = np.asarray(Image.fromarray(picture).reduce(2**halvings))
             for small in _find_bright_lines(reduced, most_clutter):
                 box = Box(*(side * 2**halvings for side in small))
-                patch = _cut(box, brightest if picture is dark else darkest).astype(np.float32)
+                patch = box.cut_image(brightest if picture is dark else darkest).astype(np.float32)
                 yield _Line(box, patch - patch.mean((0, 1)))
 
 

@@ -5,8 +5,9 @@ import numpy as np
 import numpy.typing as npt
 from PIL import Image
 
+from medvid.measuring.shapes import CROSS, find_box, list_pixels
 from medvid.prediction.colours import palette
-from medvid_core.arrays import Bools, Integers
+from medvid_core.arrays import Bools
 from medvid_core.data.cases import UNLABELLED
 
 Bytes = npt.NDArray[np.uint8]
@@ -22,7 +23,7 @@ def contour(mask: Bytes) -> Bools:
 
     Where two foreground classes touch, it lies in the one with the higher number. Unlabelled pixels (255) have none.
     """
-    least_around = cv2.erode(mask, cv2.getStructuringElement(cv2.MORPH_CROSS, (3, 3)))
+    least_around = cv2.erode(mask, CROSS)
     known: Bools = (mask > least_around) & (mask != UNLABELLED)
     return known
 
@@ -34,17 +35,6 @@ def _paint_classes(image: Bytes, classes: Bytes, palette: Bytes) -> None:
     colours = cv2.LUT(cv2.cvtColor(classes, cv2.COLOR_GRAY2RGB), table)
     cv2.copyTo(cv2.addWeighted(image, 1 - FILL, colours, FILL, 0), classes, image)
     cv2.copyTo(colours, contour(classes).view(np.uint8), image)
-
-
-def _find_box(mask: Bytes) -> tuple[slice, slice]:
-    """Return the rows and columns that hold all but the background of a mask [H,W], and a pixel around that."""
-    left, top, width, height = cv2.boundingRect(mask)
-    return slice(max(0, top - 1), top + height + 1), slice(max(0, left - 1), left + width + 1)
-
-
-def _places(chosen: Bools) -> tuple[Integers, Integers]:
-    """Return rows and columns of the true pixels of [H,W], faster than ``np.nonzero`` in two dimensions."""
-    return np.divmod(np.flatnonzero(chosen), chosen.shape[1])
 
 
 def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) -> Bytes:
@@ -65,10 +55,10 @@ def draw(image: Bytes, predicted: Bytes, truth: Bytes | None, palette: Bytes) ->
     """
     out = image.copy()
     classes = predicted.astype(np.uint8, copy=False)
-    box = _find_box(classes)
-    _paint_classes(out[box], classes[box], palette)
+    box = find_box(classes > 0, margin=1)
+    _paint_classes(box.cut_image(out), box.cut(classes), palette)
     if truth is not None:
-        rows, columns = _places(contour(truth.astype(np.uint8, copy=False)))
+        rows, columns = list_pixels(contour(truth.astype(np.uint8, copy=False))).T
         white = (columns + 2 * rows) // _DASH % 2 == 0  # stripes: a line through them is dashed in nearly any direction
         out[rows, columns] = 255 * white[:, None]
     return out

@@ -83,7 +83,7 @@ def _read_frames(video: Case, wanted: set[int], fan_crop: str, black_out: bool) 
     parts = portions(source, sorted(wanted))
     frames = (frame for numbers in parts for frame in read_images(source, numbers))
     if box := find_crop(video, ClipConfig(fan_crop=fan_crop)):
-        frames = (frame[box.top : box.top + box.height, box.left : box.left + box.width] for frame in frames)
+        frames = (box.cut_image(frame) for frame in frames)
     return frames
 
 

@@ -69,7 +69,7 @@ def _cell(image: Bytes, box: Box, name: str, aspect: float) -> Image.Image:
     """A frame uint8 [H,W,3] below the name of its case, with the crop framed and the rest darkened."""
     bottom, right = box.top + box.height, box.left + box.width
     marked = image // 3
-    marked[box.top : bottom, box.left : right] = image[box.top : bottom, box.left : right]
+    box.cut_image(marked)[:] = box.cut_image(image)
     height, width = image.shape[:2]
     scale = min(_CELL[0] / (aspect * width), (_CELL[1] - _LABEL) / height)
     across = aspect * scale

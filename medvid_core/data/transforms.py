@@ -72,7 +72,7 @@ def resize_each(
     source_size = (0, 0)
     for places, picture in pictures:
         source_size = (picture.shape[0], picture.shape[1])
-        part = picture if box is None else box.cut(picture.transpose(2, 0, 1)).transpose(1, 2, 0)
+        part = picture if box is None else box.cut_image(picture)
         resized = _resize_as_decoded(part[None], size).numpy()[0]
         for place in places:
             video.numpy()[place] = resized

@@ -76,9 +76,8 @@ def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearan
         box = crop or Box(0, 0, *image.shape[:2])
         extent = np.array([box.width, box.height])
         reduced = np.rint(extent * min(1, _SIDE / extent.max())).clip(1).astype(int)
-        part = image[box.top : box.top + box.height, box.left : box.left + box.width]
         method = cv2.INTER_AREA if extent.max() > 2 * _SIDE else cv2.INTER_LINEAR
-        small.append(cv2.resize(part, reduced.tolist(), interpolation=method))
+        small.append(cv2.resize(box.cut_image(image), reduced.tolist(), interpolation=method))
     levels = [sum(cv2.mean(each)) for each in small]
     # While a video fades in, its lettering would seem to move. While the probe is lifted, the picture seems small.
     least = 0.6 * sorted(levels)[9 * len(levels) // 10]
