@@ -108,7 +108,8 @@ def _encode(outputs: Mapping[str, Tensor]) -> bytes:
     for name, output in outputs.items():
         tensors[name] = output.clone(memory_format=torch.contiguous_format)
         tensors[_STRIDES + name] = torch.tensor(torch.empty_like(output).stride(), dtype=torch.int64)
-    return safetensors.torch.save(tensors)
+    content: bytes = safetensors.torch.save(tensors)
+    return content
 
 
 def _decode(content: bytes) -> dict[str, Tensor]:
