@@ -692,9 +692,9 @@ def test_real_cines(unet, tmp_path):
 
 
 def test_results_hold_the_estimate_the_doubt_and_the_notes(data, out, monkeypatch):
-    def conclude_doubted(self, case, windows, masks, unlike, conclude=Predictor.conclude):
+    def conclude_doubted(self, case, windows, masks, conclude=Predictor.conclude):
         masks.blocks.quality = Quality(0.41, "the outlines jump")
-        return replace(conclude(self, case, windows, masks, unlike), notes=("The video was mirrored.",))
+        return replace(conclude(self, case, windows, masks), notes=("The video was mirrored.",))
 
     monkeypatch.setattr(Predictor, "conclude", conclude_doubted)
     cine(data / "a.dcm", ViewName="A4C")
