@@ -13,7 +13,7 @@ from typing import Any
 from medvid.own.code import hash_code
 from medvid.own.conventions import unwrap_partial
 from medvid.own.derivation import Change, get_change
-from medvid_core.errors import ConfigError, PluginError
+from medvid_core.errors import ConfigError, PluginError, quoted
 from medvid_core.plugins import normalise, registry
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Spec, TaskSpec, resolve
 
@@ -152,7 +152,7 @@ def get_object(kind: str, name: str) -> Any:
                 f"The model {name.rpartition('/')[2]!r} was made by medvid.derive, and medvid's files hold no code. "
                 "Pass what derive returns again in Python, as model=ours; for other weights, use create_model(ours, "
                 "weights=FILE). The commands need a plugin with the same name and change: medvid-run plugins new "
-                f"{key[1]} --from MODEL writes one."
+                f"{quoted(key[1])} --from MODEL writes one."
             )
         instead = " An evaluation can do without it: set metrics=auto." if kind == "metric" else ""
         raise PluginError(

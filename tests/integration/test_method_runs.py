@@ -186,7 +186,7 @@ def test_a_derived_model_that_stops_early_says_both(tmp_path):
     assert method["epochs"] == [epochs]
     assert epochs < 100
     assert method["differences"][0] == "the network is changed: vivim-plain instead of vivim"
-    summary = f"paper for {epochs} epochs, with {len(method['differences'])} differences"
+    summary = f"paper on a changed vivim for {epochs} epochs, with {len(method['differences'])} differences"
     assert summary in (run.path / "report.html").read_text("utf-8")
 
 
