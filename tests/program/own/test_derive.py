@@ -81,8 +81,10 @@ def test_it_inherits_all_but_the_claims_of_the_paper():
 
 
 def test_other_layers_and_later_random_numbers_are_those_of_the_base_model():
-    theirs, next_of_theirs = create("vivim").state_dict(), torch.rand(1)
-    ours, next_of_ours = create(derive()).state_dict(), torch.rand(1)
+    theirs = create("vivim").state_dict()
+    next_of_theirs = torch.rand(1)
+    ours = create(derive()).state_dict()
+    next_of_ours = torch.rand(1)
     kept = [name for name in theirs if ".mamba." not in name]
     assert all(torch.equal(ours[name], theirs[name]) for name in kept)
     assert next_of_ours == next_of_theirs
@@ -341,10 +343,12 @@ def test_names_and_bases_that_cannot_be_used_are_refused():
 
 @pytest.mark.slow
 def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_path):
-    ours, still = derive(), QUICK | {"train.max_steps": 0}
+    ours = derive()
+    still = QUICK | {"train.max_steps": 0}
     theirs = medvid.train("vivim", None, QUICK, out=tmp_path / "theirs")
     first = medvid.train(ours, None, QUICK | {"train.trainable": "decoder"}, weights=theirs, out=tmp_path / "first")
-    network, kept = medvid.load_model(first, ours), MIXER.replace("mamba", "norm1.weight")
+    network = medvid.load_model(first, ours)
+    kept = MIXER.replace("mamba", "norm1.weight")
     assert torch.equal(network.get_parameter(kept), medvid.load_model(theirs).get_parameter(kept))
     assert (first.record["model"]["name"], first.record["model"]["variant"][:15]) == ("python/Ours", "a changed vivim")
     second = medvid.train(ours, None, still, weights=first, out=tmp_path / "second")

@@ -306,7 +306,8 @@ def test_functional_images_are_refused_with_the_reason():
 
 
 def test_a_header_is_read_once_for_each_version_of_its_file(tmp_path, monkeypatch):
-    path, opened = tmp_path / "cine.nii.gz", []
+    path = tmp_path / "cine.nii.gz"
+    opened = []
     read_header = nifti._read_header
     monkeypatch.setattr(nifti, "_read_header", lambda name: opened.append(name) or read_header(name))
     for version, rows in enumerate((6, 40), 1):
