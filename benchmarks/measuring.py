@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TextIO
 
 if TYPE_CHECKING:
     import torch
@@ -38,10 +38,11 @@ def seconds(run: Callable[[], Any], device: torch.device) -> float:
     return clock() - before
 
 
-def measured(*words: object) -> dict[str, float]:
-    """Run a program; return its CPU time, wall time and peak memory."""
+def measured(*words: object, output: TextIO | None = None) -> dict[str, float]:
+    """Run a program; return its CPU time, wall time and peak memory. What it prints goes to ``output``, or is shown."""
     say(" ".join(map(str, words)))
-    began, child = time.perf_counter(), subprocess.Popen(list(map(str, words)), stdout=sys.stderr)
+    began = time.perf_counter()
+    child = subprocess.Popen(list(map(str, words)), stdout=output or sys.stderr)
     _, status, used = os.wait4(child.pid, 0)
     if status:
         sys.exit(f"{words[0]} failed.")

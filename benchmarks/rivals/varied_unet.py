@@ -1,7 +1,7 @@
 """The simple rival for data from elsewhere: a U-Net on a pretrained ResNet-18, frame by frame, with wide augmentation.
 
-The data are a folder with a ``manifest.csv`` of frame folders and mask folders, or a list of the CAMUS patients that
-lie beside it. Dice is the mean over the classes that a case has.
+The data are a folder with a ``manifest.csv`` of frame folders and mask folders, a folder of CAMUS patients, or a list
+of the patients that lie beside it. Dice is the mean over the classes that a case has.
 """
 
 import argparse
@@ -28,19 +28,25 @@ def read_frames(path: Path, mode: str) -> np.ndarray:
     return np.asarray(nibabel.load(path).dataobj).T[..., None]
 
 
-def read_cases(data: Path, mode: str) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield frames [T,C,SIDE,SIDE] between 0 and 1, and masks [T,H,W] at their own size."""
-    if data.is_dir():
+def read_videos(data: Path, mode: str) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+    """Yield frames [T,H,W,C] and masks [T,H,W] of class numbers."""
+    if (data / "manifest.csv").is_file():
         rows = csv.DictReader((data / "manifest.csv").read_text("utf-8").splitlines())
         pairs = [(data / row["file"], data / row["mask"]) for row in rows]
     else:
-        patients = (data.with_name(name) for name in data.read_text("utf-8").split())
+        patients = sorted(data.iterdir()) if data.is_dir() else map(data.with_name, data.read_text("utf-8").split())
         videos = (video for patient in patients for video in sorted(patient.glob("*_half_sequence.nii.gz")))
         pairs = [(video, video.with_name(video.name.replace(".nii", "_gt.nii"))) for video in videos]
     for video, annotation in pairs:
-        frames, masks = torch.tensor(read_frames(video, mode)), read_frames(annotation, "L")[..., 0]
-        frames = F.interpolate(frames.permute(0, 3, 1, 2) / 255, SIDE, mode="bilinear", antialias=True)
-        yield frames, torch.tensor(np.where(masks == 255, 1, masks)).long()
+        masks = read_frames(annotation, "L")[..., 0]
+        yield read_frames(video, mode), np.where(masks == 255, 1, masks)
+
+
+def read_cases(data: Path, mode: str) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield frames [T,C,SIDE,SIDE] between 0 and 1, and masks [T,H,W] at their own size."""
+    for pictures, masks in read_videos(data, mode):
+        frames = torch.tensor(pictures).permute(0, 3, 1, 2) / 255
+        yield F.interpolate(frames, SIDE, mode="bilinear", antialias=True), torch.tensor(masks).long()
 
 
 class Network(nn.Module):
@@ -105,14 +111,18 @@ def train(cases: list[tuple[Tensor, Tensor]], seconds: float) -> Network:
     return network.eval()
 
 
-@torch.inference_mode()
-def score(network: Network, frames: Tensor, masks: Tensor) -> Iterator[Tensor]:
+def score(predicted: Tensor, masks: Tensor, classes: int) -> Iterator[Tensor]:
     """Yield the Dice of each class over the frames that show it, or NaN if none does."""
-    predicted = network(frames, masks.shape[1:]).argmax(1)
-    for label in range(1, network.classes):
+    for label in range(1, classes):
         found, true = predicted == label, masks == label
         dice = 2 * (found & true).sum((1, 2)) / (found.sum((1, 2)) + true.sum((1, 2)))
         yield dice[true.flatten(1).any(1)].mean()
+
+
+def print_dice(data: Path, dice: list[list[Tensor]]) -> None:
+    """Print the mean over the cases, which have a Dice for each class."""
+    mean = np.nanmean(np.nanmean(dice, 1))
+    print(f"{data.name}: Dice {mean:.3f}; by class {np.nanmean(dice, 0).round(3)}", flush=True)
 
 
 def main() -> None:
@@ -126,9 +136,12 @@ def main() -> None:
     torch.manual_seed(0)
     network = train(list(read_cases(arguments.training, mode)), arguments.seconds)
     for data in arguments.tests:
-        dice = [list(score(network, *case)) for case in read_cases(data, mode)]
-        mean, by_class = np.nanmean(np.nanmean(dice, 1)), np.nanmean(dice, 0).round(3)
-        print(f"{data.name}: Dice {mean:.3f}; by class {by_class}", flush=True)
+        dice = []
+        for frames, masks in read_cases(data, mode):
+            with torch.inference_mode():
+                predicted = network(frames, masks.shape[1:]).argmax(1)
+            dice.append(list(score(predicted, masks, network.classes)))
+        print_dice(data, dice)
 
 
 if __name__ == "__main__":
