@@ -12,7 +12,7 @@ from medvid.training.optimizer import build_optimizer
 
 
 @pytest.mark.parametrize("size", [1e-8, 1.0, 1e8])
-@pytest.mark.parametrize("shape", [(16, 16), (16, 144), (64, 16)])
+@pytest.mark.parametrize("shape", [(16, 16), (16, 144)])
 def test_singular_vectors_stay_and_singular_values_come_near_one(shape, size):
     torch.manual_seed(0)
     left, _, right = torch.linalg.svd(torch.randn(shape), full_matrices=False)
@@ -26,6 +26,22 @@ def test_directions_without_a_gradient_get_no_update():
     assert not orthogonalise(torch.zeros(16, 32)).any()
     values = torch.linalg.svdvals(orthogonalise(torch.randn(256, 1) @ torch.randn(1, 2304)))
     assert values[1] < 0.01 < 0.65 < values[0] < 1.25
+
+
+@pytest.mark.parametrize("shape", [(200, 300), (300, 200)])
+def test_each_block_along_the_shorter_side_gets_an_orthogonal_update(shape):
+    torch.manual_seed(0)
+    layer = nn.Linear(*shape, bias=False)
+    before = layer.weight.detach().clone()
+    optimizer = build_optimizer(OptimizerConfig(name="muon", lr=1.0, weight_decay=0), layer)
+    gradient = torch.randn_like(before)
+    layer.weight.grad = gradient.clone()
+    optimizer.step()
+    update = before - layer.weight.detach()
+    assert torch.cosine_similarity(update.flatten(), gradient.flatten(), 0) > 0.9
+    for block in (update if len(update) == 200 else update.T).tensor_split(3):
+        values = torch.linalg.svdvals(block) / (0.2 * 300**0.5)
+        assert 0.65 < values.min() <= values.max() < 1.25
 
 
 def take_step(network, name, scaler=None, factor=1.0):
