@@ -32,12 +32,14 @@ class SpecialCandidate(Candidate):
         downloads: a reference to ``(settings) -> Weights`` or None, for a further file that `Candidate.inspect` uses.
             It is fetched before the plan is made. With a parameter ``lacking``, that function gets the errors of
             failed downloads, by name.
+        lr_minutes: its ``optimizer.lr`` suits so many minutes of one core, or more. Less time gets a higher rate.
     """
 
     select: str = ""
     selected_by: tuple[str, ...] = ()
     schedule: str = ""
     downloads: str = ""
+    lr_minutes: float = 0.0
 
     @property
     def is_specialised(self) -> bool:

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from medvid.formatting import counted
 from medvid.planning import rules
-from medvid.planning.authors import HANDFUL
+from medvid.planning.authors import HANDFUL, SpecialCandidate
 from medvid.planning.budget import Schedule
 from medvid.planning.layout import ALL_WINDOWS
-from medvid.planning.options import Option, choose_from_videos, omit_fixed, stops_early
+from medvid.planning.options import LENGTHS, Option, choose_from_videos, omit_fixed, stops_early
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import find_foreign_settings, find_given_backbone
 from medvid.settings.plan import Plan
@@ -20,6 +20,9 @@ from medvid_core.specs import Candidate, LossSpec, Settings, resolve
 
 _LEFT_TO_METHODS = ("augmentation", "classes", "numbers", "lesions")
 """The topics on which a plan chooses nothing for a published method."""
+
+_MOST_LR_FACTOR = 2.5
+"""With a higher learning rate, even the shortest runs learn less."""
 
 _LESIONS = Choice(
     "lesions",
@@ -65,7 +68,27 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         made = [named, *(choice for choice in made if choice.topic not in _LEFT_TO_METHODS)]
     weights = candidate.weights if request.chooses_weights else ""
     remark = _ANOMALY_LABELS.get(data.anomaly_labels, "") + outlook
-    return Plan((_describe_network(request, schedule, remark), *chosen.own, *made), weights)
+    network = _describe_network(request, schedule, remark)
+    return Plan((*_raise_learning_rate(request, schedule, network), *chosen.own, *made), weights)
+
+
+def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choice) -> list[Choice]:
+    """Return the choice of the network and, for a short budget, a higher learning rate than that choice has.
+
+    The best rate falls with the square root of the time. It does not follow the steps, so that the rows of a comparison
+    share it. Other weights, another optimiser and a length that the user has set keep the usual rate.
+    """
+    candidate = schedule.candidate
+    usual_minutes = candidate.lr_minutes if isinstance(candidate, SpecialCandidate) else 0.0
+    factor = min(_MOST_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
+    is_changed = request.given.keys() & {"optimizer.name", *LENGTHS} or find_given_backbone(request)
+    settings = dict(network.settings)
+    usual = settings.pop("optimizer.lr", None)
+    if factor <= 1 or usual is None or is_changed or find_foreign_settings(request, candidate):
+        return [network]
+    raised = float(f"{factor * usual:.2g}")
+    reason = f"a learning rate of {raised:g} instead of {usual:g}, since the run is short"
+    return [replace(network, settings=settings), Choice("optimiser", reason, {"optimizer.lr": raised})]
 
 
 def _describe_network(request: PlanRequest, schedule: Schedule, remark: str) -> Choice:

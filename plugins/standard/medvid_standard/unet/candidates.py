@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from medvid.planning.authors import FEW_PATIENTS
+from medvid.planning.authors import FEW_PATIENTS, SpecialCandidate
 from medvid_core.specs import Candidate, Settings
 from medvid_standard.pretrained import RESNET18, RESNET50
 
@@ -49,7 +49,7 @@ USUAL = Candidate(
     output_stride=2,
     allows_patches=True,
 )
-SMALL = Candidate(
+SMALL = SpecialCandidate(
     summary="ResNet-18 pretrained on ImageNet, without its last stage",
     weights="resnet18",
     settings={**USUAL.settings, "model.coarsest": 16, "optimizer.name": "muon"},
@@ -59,6 +59,7 @@ SMALL = Candidate(
     cost=6.0,
     memory=0.7,
     least_steps=550,
+    lr_minutes=6,
     output_stride=2,
     allows_patches=True,
 )
