@@ -2,7 +2,7 @@
 
 The end of a run passes the same videos many times: to validate, to fit each part, to score, and to draw. All that
 follows the network differs between these passes, and so the cache sits at the network. An entry is found by the whole
-content of its batch. No result therefore depends on what the cache holds.
+content of its batch, but not by the weights: whoever changes the network must call `OutputCache.forget`.
 """
 
 from collections.abc import Callable, Iterator, Mapping

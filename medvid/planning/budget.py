@@ -11,7 +11,7 @@ from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, JUDGING_SHARE
 from medvid.planning.machine import SCALING
 from medvid.planning.rules import is_for_detail
 from medvid.planning.survey import Survey
-from medvid.planning.workload import FRAME_S, Workload
+from medvid.planning.workload import FRAME_S, FURTHER_METRICS_S, Workload
 from medvid.prediction.adapting.matching import TURNS
 from medvid_core.specs import Candidate, Settings
 
@@ -48,12 +48,12 @@ _DECODER_FRAME_S = 4e-5
 
 _ALLOWANCES = {
     "decoder": (0.04, 50, 400),
-    "validations": (0.05, 1, MOST_VALIDATIONS),
+    "validations": (0.03, 1, MOST_VALIDATIONS),
     "augment.variants": (0.5, 0, 8),
     "train.temporal_steps": (0.07, 300, 1500),
     "train.temporal_clips": (0.035, 6, 96),
     "evaluate.frames_alone": (ALONE, 0, 1_000_000),
-    "evaluate.changed_cases": (0.06, 0, 24),
+    "evaluate.changed_cases": (0.04, 0, 24),
 }
 """For each kind of work beside training: its share of the budget, and the least and the most times that it is done."""
 
@@ -131,7 +131,9 @@ class Schedule(Workload):
         return {"train": has_probe, "val": self.validations + has_probe, "test": 2.5}
 
     def _estimate_scoring_s(self, part: str) -> float:
-        return self._scoring_s(self.scorings[part] * self.read_shares[part], part)
+        share = self.read_shares[part]
+        further_s = self._estimate_metrics_s(share, FURTHER_METRICS_S) if part == "test" else 0.0
+        return self._scoring_s(self.scorings[part] * share, part) + further_s
 
     def estimate_reading_s(self, part: str) -> float:
         """Return the seconds to prepare, encode and score a part: the work that grows with the data."""
@@ -323,9 +325,7 @@ class Schedule(Workload):
             "run_s": round(60 * self.minutes),
             "steps": self.steps,
             "step_s": self.step_s,
-            "ending_s": round(
-                self.stage.seconds + self.decoder.seconds + report_s + self._scoring_s(2.5 * self.read_shares["test"])
-            ),
+            "ending_s": round(self.stage.seconds + self.decoder.seconds + report_s + self._estimate_scoring_s("test")),
             "around_s": round(self.machine.planning_s + report_s),
             "warm_up_s": 0 if self.machine.device == "cpu" else round(2 * (START_S + self._decoding_s)),
         }

@@ -131,7 +131,7 @@ def climb(
         measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
         timing = Timing(network=network, batch=batch, declared=schedule.declared_costs, measured=measured)
         spent_s = min(allowed_s, agree({"spent_s": read_clock()})["spent_s"] - compiling_s)
-        planning_s = 5 * round((before_s + spent_s) / 5)
+        planning_s = round_coarsely(before_s + spent_s)
         machine = replace(machine, timings=(*machine.timings, timing), planning_s=planning_s)
 
 

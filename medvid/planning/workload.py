@@ -14,8 +14,11 @@ from medvid.planning.survey import MOST_PREPARED
 FORWARD = 0.33
 """Share of a training step's cost that is the forward pass."""
 
-FRAME_S, DECODE_S, AUGMENT_S, SCORE_S = 0.002, 0.02, 0.03, 0.3
-"""Seconds of one core: to open a frame; and per million pixels to decode, to augment, and to score masks."""
+FRAME_S, DECODE_S, AUGMENT_S = 0.002, 0.02, 0.03
+"""Seconds of one core: to open a frame; and per million pixels to decode, and to augment."""
+
+SCORE_S, FURTHER_METRICS_S = 0.1, 0.3
+"""Seconds of one core per million pixels: to score masks; and for the slow metrics, which only the test gets."""
 
 KEY_FRAME = 30
 """The number of frames that are decoded to seek a random place in a compressed video."""
@@ -277,10 +280,15 @@ class Workload(Layout):
     def _scoring_s(self, share: float, part: str = "test") -> float:
         """Return the seconds to score a share of all videos once, as those of a part are scored."""
         window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
-        video_s = self._mean_windows[part] * window_s
-        if self.data.level == "pixel":
-            video_s += SCORE_S * self.data.labelled * math.prod(self.data.size) / 1e6 * self.machine.slowness
-        return share * self.data.videos * video_s / self.machine.processes
+        windows_s = share * self.data.videos * self._mean_windows[part] * window_s / self.machine.processes
+        return windows_s + self._estimate_metrics_s(share, SCORE_S)
+
+    def _estimate_metrics_s(self, share: float, megapixel_s: float) -> float:
+        """Return the seconds for the metrics of a share of all videos. Only those of masks take any time."""
+        if self.data.level != "pixel":
+            return 0.0
+        megapixels = share * self.data.videos * self.data.labelled * math.prod(self.data.size) / 1e6
+        return megapixels * megapixel_s * self.machine.slowness / self.machine.processes
 
     @property
     def encoding_s(self) -> float:

@@ -62,8 +62,8 @@ ENDLESS = 10**6
 _COPIES = {"sgd": 1, "madgrad": 3}
 """The size of an optimiser's state, in copies of the weights; Adam keeps two."""
 
-_ENCODED_PIXELS = {"cpu": 100_000, "gpu": 1_000_000}
-"""A frozen encoder is timed on as many frames as have about so many pixels."""
+_TIMED_PIXELS = {"cpu": 100_000, "gpu": 1_000_000}
+"""A frozen encoder and the forward pass are timed on about so many pixels at once. Fewer take longer each."""
 
 _SECONDS_FOR_WORKERS = 5.0
 """A shorter rehearsal loads its clips itself, because starting workers would take longer than all the rest."""
@@ -278,10 +278,20 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
         return expand_batch(moved, dataset.clips.spec, plain.config.padding) if dataset.compact else moved
 
     yield from _time_steps(step, load, seconds, lockstep)
-    windows = to_device(collate([for_scoring.read(cases[0], *plain.window(cases[0]))]), device)
-    with torch.no_grad():
-        session.network.eval()(windows)
-        yield "forward_s", _time(lambda: session.network(windows), seconds / 15, device)
+    yield "forward_s", _time_forward(session, for_scoring, seconds / 10)
+
+
+@torch.no_grad()
+def _time_forward(session: Session, clips: ClipPlan, seconds: float) -> float:
+    """Return the seconds that the network takes for a window, in a batch such as scoring makes."""
+    case = session.training_cases[0]
+    device = session.accelerator.device
+    pixels = clips.config.frames * math.prod(clips.config.size)
+    most = math.ceil(_TIMED_PIXELS["cpu" if device.type == "cpu" else "gpu"] / pixels)
+    count = min(most, len(session.scorer.windows.group_starts(case.frames)[0]))
+    windows = to_device(collate([clips.read(case, *session.scorer.clips.window(case))] * count), device)
+    session.network.eval()(windows)
+    return _time(lambda: session.network(windows), seconds, device) / count
 
 
 def _time_steps(
@@ -323,7 +333,7 @@ def _succeeds(work: Callable[[], object]) -> bool:
 def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> Iterator[tuple[str, float]]:
     """Yield the seconds that a frozen encoder takes for a frame. Afterwards, the plans only repeat its answer."""
     features = vars(plans[0].features)
-    frames = math.ceil(_ENCODED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
+    frames = math.ceil(_TIMED_PIXELS["cpu" if video.is_cpu else "gpu"] / math.prod(video.shape[-2:]))
     encode, video = features["encode"], video[:, : features["window"] if features["window"] > 1 else frames]
     answer: Tensor = encode(video)
 

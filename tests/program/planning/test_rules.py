@@ -418,12 +418,46 @@ def test_an_odd_batch_grows_so_that_it_can_be_divided():
     assert (plan.weights, config.train.batch_size, config.train.accumulate) == ("resnet50", 12, 3)
 
 
+@pytest.mark.parametrize("model", ["vivim", "unet"])
+@pytest.mark.parametrize(("minutes", "cores", "rate"), [(0.5, 1, 0.005), (1.5, 1, 0.004), (6, 1, 0.002), (2, 8, 0.002)])
+def test_a_short_budget_gets_a_higher_learning_rate(model, minutes, cores, rate):
+    few_frames = replace(MASKS, length=2, mean_length=2, labelled=2)
+    plan, config = planned(few_frames, model=model, machine=replace(LAPTOP, cores=cores, minutes=minutes))
+    assert config.optimizer.lr == rate
+    assert sum("optimizer.lr" in choice.settings for choice in plan.choices) == 1
+    assert any("since the run is short" in choice.reason for choice in plan.choices) == (rate > 0.002)
+
+
+@pytest.mark.parametrize(
+    ("word", "rate"),
+    [
+        ("optimizer.lr=0.1", 0.1),
+        ("optimizer.name=adamw", 0.002),
+        ("train.epochs=50", 0.002),
+        ("model.encoder=resnet34", 0.002),
+        ("clip.size=[160,160]", 0.004),
+    ],
+)
+def test_the_higher_learning_rate_is_only_for_the_recipe_that_it_was_tried_with(word, rate):
+    few_frames = replace(MASKS, length=2, mean_length=2, labelled=2)
+    assert planned(few_frames, word, machine=replace(LAPTOP, cores=1, minutes=1.5))[1].optimizer.lr == rate
+
+
+def test_only_the_test_is_charged_for_the_slow_metrics_and_only_once():
+    free = Candidate(summary="a network without cost", cost=0.0, frames=1)
+    machine = replace(LAPTOP, cores=1)
+    schedule = Schedule(data=MASKS, machine=machine, candidate=free, fixed={}, val=0.2, size=(96, 96))
+    one_pass_s = schedule.estimate_reading_s("val") / schedule.validations
+    megapixels = 60 * 60 * 256 * 256 / 1e6
+    assert schedule.estimate_reading_s("test") == pytest.approx(2.5 * one_pass_s + 0.3 * megapixels)
+
+
 def test_frames_are_scored_alone_within_a_tenth_of_the_budget():
     counts = [
-        planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1].evaluate.frames_alone for minutes in (0.2, 5, 15)
+        planned(MASKS, machine=replace(LAPTOP, minutes=minutes))[1].evaluate.frames_alone for minutes in (0.1, 5, 15)
     ]
     assert counts[0] == 0 < counts[1] < MASKS.test * MASKS.videos <= counts[2]
-    assert planned(MASKS, "train.cache_gb=0")[1].evaluate.frames_alone < MASKS.test * MASKS.videos
+    assert planned(MASKS, "train.cache_gb=0")[1].evaluate.frames_alone < counts[2]
     assert planned(MASKS, model="unet")[1].evaluate.frames_alone == 0
     assert planned(MASKS, "evaluate.frames_alone=0")[1].evaluate.frames_alone == 0
 
