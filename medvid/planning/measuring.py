@@ -34,6 +34,9 @@ _SHARE, _LEAST_S = 1 / 20, 20.0
 _STEPS_SHARE = 1 / 40
 """The steps of one rehearsal take no more of the budget: a short run loses more by waiting than by a rough timing."""
 
+_MOST_STEPS_S = {"cpu": 3.0, "gpu": 8.0}
+"""Nor do they take more seconds than these. A GPU's pace shows only once its loading workers have started."""
+
 _USUAL_PROBE_S = 0.0038
 """What `probe_load` finds for the host on the core for which costs are declared."""
 
@@ -106,6 +109,7 @@ def climb(
         agree: combines the costs that the processes have measured.
     """
     allowed_s, before_s = max(_LEAST_S, _SHARE * 60 * machine.minutes), 0.0 if machine.timings else machine.planning_s
+    most_s = min(_MOST_STEPS_S["cpu" if machine.device == "cpu" else "gpu"], _STEPS_SHARE * 60 * machine.minutes)
     compiling_s = 0.0  # only the first run on a machine compiles, so no plan pays for that
     while True:
         rung = _find_next_rung(machine, choose)
@@ -116,7 +120,7 @@ def climb(
             return machine
         schedule, plan = rung
         is_chosen = _identify(schedule) == _identify(choose(machine)[0])
-        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), 8.0, _STEPS_SHARE * 60 * machine.minutes)
+        seconds = min(spare_s / 2, allowed_s / (5 if is_chosen else 14), most_s)
         try:
             costs = time_step(plan, schedule.data.typical, seconds)
             problem = "another process failed"

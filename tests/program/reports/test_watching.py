@@ -206,7 +206,8 @@ def test_drawing_keeps_to_its_share(monkeypatch, cost_s):
     while (steps := steps + 1) < 900:
         queue.advance()
         assert len(drawn) == 1 or sum(drawn) < 0.03 * steps
-    assert sum(drawn) > 0.02 * steps
+        assert drawn or steps < 20
+    assert 0.004 * steps < sum(drawn) < 0.007 * steps
 
 
 @pytest.mark.slow
