@@ -122,7 +122,9 @@ def limit_threads(from_python: bool = True) -> None:
     visible = os.process_cpu_count() or 1
     physical = max(1, visible * (psutil.cpu_count(logical=False) or logical) // logical)
     granted = max(1, int(Share.here().cores))
-    if not (os.environ.get("OMP_NUM_THREADS") or os.environ.get("MKL_NUM_THREADS")):
+    chosen = os.environ.get("OMP_NUM_THREADS", "")  # OpenCV ignores it, and its idle threads spin
+    of_opencv = min(granted, max(1, int(chosen))) if chosen.isdecimal() else granted
+    if not (chosen or os.environ.get("MKL_NUM_THREADS")):
         if (torch := sys.modules.get("torch")) and torch.get_num_threads() > granted:
             # PyTorch does not say whether its count was chosen, but its default lies in this range
             may_be_default = physical <= torch.get_num_threads() <= logical
@@ -130,9 +132,9 @@ def limit_threads(from_python: bool = True) -> None:
                 torch.set_num_threads(granted)
         if granted < physical:
             os.environ["OMP_NUM_THREADS"] = str(granted)
-    if granted < visible and "OPENCV_FOR_THREADS_NUM" not in os.environ:
-        os.environ["OPENCV_FOR_THREADS_NUM"] = str(granted)
+    if of_opencv < visible and "OPENCV_FOR_THREADS_NUM" not in os.environ:
+        os.environ["OPENCV_FOR_THREADS_NUM"] = str(of_opencv)
         if (cv2 := sys.modules.get("cv2")) and cv2.getNumThreads() == cv2.getNumberOfCPUs():
-            cv2.setNumThreads(granted)
+            cv2.setNumThreads(of_opencv)
     if granted < visible and "numba" not in sys.modules:  # it refuses a later change; our kernels follow PyTorch
         os.environ.setdefault("NUMBA_NUM_THREADS", str(granted))

@@ -44,6 +44,10 @@ def test_nothing_changes_without_a_limit():
     assert environment == {}
 
 
+def test_opencv_follows_the_threads_that_the_user_gives_pytorch():
+    assert limit(64, (1, 64), {"OMP_NUM_THREADS": "1"}) == (1, 1)
+
+
 def test_the_choices_of_the_user_win():
     assert limit(2, (6, 5), {}) == (6, 5)
     environment = dict.fromkeys(VARIABLES, "64")
