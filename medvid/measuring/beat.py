@@ -12,6 +12,7 @@ from scipy import ndimage
 from medvid.measuring.reasons import Reason
 from medvid.measuring.shapes import fill_holes, find_box, largest_piece, list_rim
 from medvid.measuring.ventricle import (
+    DISCS,
     UNKNOWN,
     Surroundings,
     average_discs,
@@ -127,10 +128,13 @@ def find_beat(
         cuts: the frames with which a further stretch begins.
         survey: returns what lies around the cavity in a frame.
     """
-    outlines = [outline(mask, pixel, survey(frame)) for frame, mask in enumerate(masks)]
+    outlines = [
+        (np.full(DISCS + 1, np.nan), doubt) if doubt else outline(mask, pixel, survey(frame))
+        for frame, (mask, doubt) in enumerate(itertools.zip_longest(masks, doubts))
+    ]
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])
-    faults = [doubt or fault for (_, fault), doubt in itertools.zip_longest(outlines, doubts)]
+    faults = [fault for _, fault in outlines]
     interval, found = (seconds or 0) / max(1, len(volumes) - 1), []
     for start, stop in itertools.pairwise([0, *cuts, len(volumes)]):
         beats, seen, obstacle = _list_beats(volumes[start:stop], faults[start:stop], interval)

@@ -245,10 +245,10 @@ def _make_survey(
     case: Case, read_mask: Callable[[int], Array], output: OutputSpec | None, cuts: Sequence[int]
 ) -> Callable[[int], Surroundings]:
     """Return a function that finds what lies around the cavity in a frame, with the evidence of its whole stretch."""
-    if output is None:
-        return _survey_nothing
     may_show_beat = case.frames >= FEWEST_FRAMES or named_frames(case)
-    sector = find_sector(case, read_mask(0).shape) if may_show_beat and not view_obstacle(case) else None
+    if output is None or not may_show_beat or view_obstacle(case):
+        return _survey_nothing
+    sector = find_sector(case, read_mask(0).shape)
     stretches = itertools.starmap(range, itertools.pairwise([0, *cuts, case.frames]))
     surveys = [survey_cine(read_mask, frames, output, sector, case.shown_aspect) for frames in stretches]
     return lambda frame: surveys[bisect.bisect(cuts, frame)](frame)

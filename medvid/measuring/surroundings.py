@@ -2,7 +2,7 @@
 
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
 import cv2
@@ -39,14 +39,33 @@ class _Clues:
     """What one frame says about the base. Lengths are relative to the square root of the cavity's area.
 
     Attributes:
-        scores: how much speaks for each of `_DIRECTIONS`.
-        opening: where the outline meets the atrium, or else lacks a wall, from the cavity's centre, [N,2].
-        sector_edge: see `Surroundings`.
+        points: the outline, from the cavity's centre, [N,2].
+        at_atrium: which of them meet the atrium, [N].
+        is_open: which of them lack a wall that others have, [N].
+        side: that square root, in pixels.
+        covariance: of the cavity's area, [2,2].
+        sector: None if the frame shows none.
     """
 
-    scores: Floats
-    opening: Floats
-    sector_edge: Bools | None
+    points: Floats
+    at_atrium: Bools
+    is_open: Bools
+    side: float
+    covariance: Floats
+    sector: Sector | None
+
+    def score_directions(self) -> Floats:
+        """Return how much speaks for each of `_DIRECTIONS`."""
+        heights = _DIRECTIONS @ self.points.T
+        depths = heights.max(1, keepdims=True) - heights
+        is_at_end = depths < 0.2
+        clues = np.array([is_at_end & self.at_atrium, depths < 0.04, is_at_end & self.is_open])
+        atrium, straightness, gap = np.minimum(clues.sum(2) / self.side, 1)
+        length = np.log(((_DIRECTIONS @ self.covariance) * _DIRECTIONS).sum(1)) / 2
+        away_from_probe = _DIRECTIONS @ self.sector.direction if self.sector else 0
+        # A wall often drops out, so a gap weighs least: it tells the two ends apart, but cannot turn the axis sideways.
+        scores: Floats = 8 * atrium + 6 * length + 3 * straightness + 2 * away_from_probe + 1.5 * gap
+        return scores - np.mean(scores)
 
 
 @dataclass(frozen=True)
@@ -101,30 +120,38 @@ def survey_cine(
     mitral plane, and only if it faces that way. ``aspect`` is the width of a pixel over its height.
     """
     pixel = np.array([1.0, aspect])
-
-    @functools.lru_cache(2 * _VOTERS)
-    def read_clues(frame: int) -> _Clues | None:
-        return _find_clues(read_mask(frame), output, sector, pixel)
+    labels = [find_class(output, name) for name in ("lv", "myo", "la")]
 
     @functools.cache
-    def collect_scores() -> list[Floats]:
+    def poll_voters() -> dict[int, _Clues]:
         voters = frames[:: math.ceil(len(frames) / _VOTERS)]
-        return [clues.scores for clues in map(read_clues, voters) if clues]
+        return {frame: clues for frame in voters if (clues := _find_clues(read_mask(frame), labels, sector, pixel))}
+
+    @functools.cache
+    def elect_axis() -> Floats:
+        return _choose_axis(poll_voters().values())
 
     def survey(frame: int) -> Surroundings:
-        clues = read_clues(frame)
+        clues = poll_voters().get(frame) or _find_clues(read_mask(frame), labels, sector, pixel)
         if clues is None:
             return UNKNOWN
-        axis = _DIRECTIONS[np.median(collect_scores() or [clues.scores], axis=0).argmax()]
-        plane = _fit_plane(clues.opening, axis)
-        return Surroundings(axis / pixel, None if plane is None else plane / pixel, clues.sector_edge)
+        axis = elect_axis() if poll_voters() else _choose_axis([clues])
+        plane = _fit_plane(clues.points[clues.at_atrium if clues.at_atrium.any() else clues.is_open], axis)
+        edge = clues.sector.edge if clues.sector else None
+        return Surroundings(axis / pixel, None if plane is None else plane / pixel, edge)
 
     return survey
 
 
-def _find_clues(classes: Array, output: OutputSpec, sector: Sector | None, pixel: Floats) -> _Clues | None:
-    """Return what the classes [H,W] of a frame say about the base; None without a cavity."""
-    cavity = largest_piece(classes == find_class(output, "lv"))
+def _choose_axis(voters: Iterable[_Clues]) -> Floats:
+    axis: Floats = _DIRECTIONS[np.median([clues.score_directions() for clues in voters], axis=0).argmax()]
+    return axis
+
+
+def _find_clues(classes: Array, labels: Sequence[int | None], sector: Sector | None, pixel: Floats) -> _Clues | None:
+    """Return what classes [H,W] say about the base, given the labels of cavity, wall and atrium; None if empty."""
+    of_cavity, of_wall, of_atrium = labels
+    cavity = largest_piece(classes == of_cavity)
     if not cavity.any():
         return None
     box = find_box(cavity, _REACH)
@@ -133,27 +160,16 @@ def _find_clues(classes: Array, output: OutputSpec, sector: Sector | None, pixel
     rows, columns = rim.T
     area = np.count_nonzero(cavity)
     side = math.sqrt(area)
-    at_wall = grow(box.cut(classes) == find_class(output, "myo"), _REACH - 1)[rows, columns]
+    at_wall = grow(box.cut(classes) == of_wall, _REACH - 1)[rows, columns]
     is_open = ~at_wall & at_wall.any()
-    is_atrium = classes == find_class(output, "la")
+    is_atrium = classes == of_atrium
     at_atrium = grow(box.cut(is_atrium), _REACH)[rows, columns]
     at_atrium &= at_atrium.sum() > _NARROWEST_VALVE * side and np.count_nonzero(is_atrium) > 0.1 * area  # no mere speck
     sector = sector if sector and sector.area >= 1.5 * area else None  # a lone bright shape is no sector
 
     centre, covariance = measure_spread(cavity, (pixel[0], pixel[1]))
     points = (rim * pixel - centre) / (side * math.sqrt(pixel.prod()))
-    heights = _DIRECTIONS @ points.T
-    depths = heights.max(1, keepdims=True) - heights
-    is_at_end = depths < 0.2
-    clues = np.array([is_at_end & at_atrium, depths < 0.04, is_at_end & is_open])
-    atrium, straightness, gap = np.minimum(clues.sum(2) / side, 1)
-    covariance += np.diag(pixel**2) / 12
-    length = np.log(((_DIRECTIONS @ covariance) * _DIRECTIONS).sum(1)) / 2
-    away_from_probe = _DIRECTIONS @ sector.direction if sector else 0
-    # A wall often drops out, so a gap weighs least: it tells the two ends apart, but cannot turn the axis sideways.
-    scores = 8 * atrium + 6 * length + 3 * straightness + 2 * away_from_probe + 1.5 * gap
-    opening = points[at_atrium if at_atrium.any() else is_open]
-    return _Clues(scores - scores.mean(), opening, sector.edge if sector else None)
+    return _Clues(points, at_atrium, is_open, side, covariance + np.diag(pixel**2) / 12, sector)
 
 
 def _fit_plane(opening: Floats, axis: Floats) -> Floats | None:

@@ -1,5 +1,6 @@
 """New pixels for a video: moved, cut to an outline, made grey, and changed in brightness, as its frames are read."""
 
+import functools
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -47,11 +48,9 @@ class Warp:
         if self.to_grey:
             frame = cv2.cvtColor(frame, cv2.COLOR_RGB2GRAY)
         if self.tone:
-            levels = 255 * self.tone[0] * np.linspace(0, 1, 256) ** self.tone[1]
-            frame = cv2.LUT(frame, np.rint(levels).clip(0, 255).astype(np.uint8))
+            frame = cv2.LUT(frame, _tabulate_tone(*self.tone))
         if self.outline:
-            inside = cv2.fillConvexPoly(np.zeros(frame.shape[:2], np.uint8), np.rint(self.outline).astype(int), (1,))
-            frame = cv2.bitwise_and(frame, frame, mask=inside)
+            frame = cv2.copyTo(frame, _fill_outline(self.outline, frame.shape[:2]))
         frame = self.move(frame)
         frame = cv2.cvtColor(frame, cv2.COLOR_GRAY2RGB) if self.to_grey else frame
         return np.asarray(resize_frames(frame[None], self.size)[0]).transpose(1, 2, 0)
@@ -88,6 +87,16 @@ class Warp:
             for output, frames in case.points.items()
         }
         return replace(case, streams=streams, points=points, regions=())
+
+
+@functools.lru_cache(1)
+def _tabulate_tone(factor: float, exponent: float) -> Array:
+    return np.rint(255 * factor * np.linspace(0, 1, 256) ** exponent).clip(0, 255).astype(np.uint8)
+
+
+@functools.lru_cache(1)
+def _fill_outline(outline: tuple[Point, ...], size: tuple[int, int]) -> Array:
+    return cv2.fillConvexPoly(np.zeros(size, np.uint8), np.rint(outline).astype(int), (1,))
 
 
 def read_moved_masks(source: Source, frames: Sequence[int]) -> Array:
