@@ -8,19 +8,24 @@ usually takes half the memory of RGB. Once the memory is used up, further frames
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
 from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
+from medvid_core.data.cases import Source
+from medvid_core.data.readers import each_image, portions
 
 if TYPE_CHECKING:
     from av.video.frame import VideoFrame
 
 HELD_BYTES = 2**28
 """The memory for frames. It holds 20 seconds of 640 x 480 pixels, or 3 seconds of full HD."""
+
+FRAMES_AT_ONCE = 8
+"""The number of frames that are asked of a reader together."""
 
 
 class HeldFrames:
@@ -50,15 +55,17 @@ class HeldFrames:
         """Return the pixels of an image file: held ones, which cannot be changed, or else those of ``decode``."""
         if not self._room:
             return decode(path)
-        file = FileVersion.of(path)
-        if (image := self._images.get(file)) is not None:
-            return image
-        image = decode(path)
+        if (image := self._images.get(FileVersion.of(path))) is None:
+            image = decode(path)
+            self.offer_image(path, image)
+        return image
+
+    def offer_image(self, path: str, image: Array) -> None:
+        """Hold the pixels of an image file, if there is room."""
         if image.nbytes < self._room:
             self._room -= image.nbytes
             image.flags.writeable = False
-            self._images[file] = image
-        return image
+            self._images[FileVersion.of(path)] = image
 
     def release(self) -> None:
         """Drop all frames and take no more, even from a thread that goes on reading."""
@@ -85,6 +92,18 @@ def hold_frames() -> Iterator[None]:
 def get_held_frames() -> HeldFrames:
     """Return the frames of the enclosing `hold_frames`; outside of one, there is no room for any."""
     return _current.get() or HeldFrames(0)
+
+
+def read_in_order(source: Source, frames: Sequence[int]) -> Iterator[Array]:
+    """Yield each frame as soon as it is due: several large ones at once would take fresh memory every time."""
+    for some in portions(source, frames, FRAMES_AT_ONCE):
+        early: dict[int, Array] = {}
+        due = 0
+        for places, image in each_image(source, some):
+            early |= dict.fromkeys(places, image)
+            while due in early:
+                yield early.pop(due)
+                due += 1
 
 
 def count_bytes(frame: VideoFrame) -> int:

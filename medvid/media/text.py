@@ -6,6 +6,7 @@ module, so it changes no answer.
 """
 
 import functools
+import statistics
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -16,11 +17,11 @@ import numpy as np
 from PIL import Image
 
 from medvid.media.files import FileVersion
+from medvid.media.held import read_in_order
 from medvid_core.arrays import Array, Bools
 from medvid_core.box import Box
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import each_image, read_images
-from medvid_core.data.readers.info import stacked
+from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 
 _SAMPLES = 5
@@ -87,13 +88,10 @@ class Text:
     def black_out(self, image: Array) -> Array:
         """Return a copy of a frame [H,W,3] without the lines that it shows."""
         shown = image.copy()
-        self.erase(shown)
+        for line in self.lines:
+            if line.is_in(image):
+                line.box.cut_image(shown)[:] = 0
         return shown
-
-    def erase(self, image: Array) -> None:
-        """Black out the lines that a frame [H,W,3] shows, in place."""
-        for line in [line for line in self.lines if line.is_in(image)]:  # all are sought first, since they may overlap
-            line.box.cut_image(image)[:] = 0
 
 
 class _Hidden(NamedTuple):
@@ -101,15 +99,20 @@ class _Hidden(NamedTuple):
     text: Text
 
 
+def iterate_shown(case: Case, frames: Sequence[int]) -> Iterator[Array]:
+    """Yield frames [H,W,3] of a case's video for a picture, with its text blacked out. DataError: one is unreadable."""
+    return map(_find_text(case).black_out, read_in_order(case.streams["video"], frames))
+
+
 def read_shown(case: Case, frames: Sequence[int]) -> Array:
-    """Read frames of a case's video for a picture: as `read_images` does, but with its text blacked out."""
-    return read_images(hide_text(case).streams["video"], frames)
+    """Return the frames of `iterate_shown` together, [T,H,W,3]."""
+    return np.stack(list(iterate_shown(case, frames)))
 
 
 def hide_text(case: Case) -> Case:
     """Return a case whose video is read with its text blacked out; the same case if it shows none."""
     source = case.streams["video"]
-    text = _find_in_video(source, case.frames, FileVersion.of(source.paths[0]) if source.paths else None)
+    text = _find_text(case)
     if not text.lines:
         return case
     hidden = replace(source, reader=f"{__name__}:read_hidden", options=_Hidden(source, text))
@@ -119,10 +122,12 @@ def hide_text(case: Case) -> Case:
 def read_hidden(source: Source, frames: Sequence[int]) -> Array:
     """Read the frames of a video that `hide_text` has returned."""
     original, text = source.options
-    images = stacked(each_image(original, frames), len(frames))  # a new array, whatever the reader keeps
-    for image in images:
-        text.erase(image)
-    return images
+    return np.stack([text.black_out(image) for image in read_in_order(original, frames)])
+
+
+def _find_text(case: Case) -> Text:
+    source = case.streams["video"]
+    return _find_in_video(source, case.frames, FileVersion.of(source.paths[0]) if source.paths else None)
 
 
 @functools.lru_cache(maxsize=256)
@@ -173,7 +178,8 @@ def _find_bright_lines(picture: Array, most_clutter: float) -> Iterator[Box]:
 def _list_boxes(found: Bools) -> list[Sequence[int]]:
     """Return left, top, width and height of each connected piece, also of one that lies within another."""
     contours, links = cv2.findContours(found.view(np.uint8), cv2.RETR_CCOMP, cv2.CHAIN_APPROX_SIMPLE)
-    return [cv2.boundingRect(contour) for place, contour in enumerate(contours) if links[0, place, 3] < 0]  # no holes
+    outer = np.flatnonzero(links[0, :, 3] < 0).tolist() if contours else []  # the others surround holes
+    return [cv2.boundingRect(contours[place]) for place in outer]
 
 
 def _join(found: Bools, gap: int) -> Bools:
@@ -184,9 +190,10 @@ def _join(found: Bools, gap: int) -> Bools:
 def _is_word(picture: Array, ink: Array, strokes: Bools, rows: slice, columns: slice, most_clutter: float) -> bool:
     """Whether a group of strokes looks like letters. ``ink`` is how far each pixel stands out from its ground."""
     own = strokes[rows, columns]
-    crossings = np.median((own[:, 1:] > own[:, :-1]).sum(1) + own[:, 0])
-    upright_share = (own.mean(0) >= 0.5).mean()
-    if crossings < max(3, 0.7 * own.shape[1] / own.shape[0]) or upright_share < 0.05:  # as in an ECG
+    if np.count_nonzero(2 * own.sum(0) >= len(own)) / own.shape[1] < 0.05:  # few strokes are upright, as in an ECG
+        return False
+    crossings = statistics.median(((own[:, 1:] > own[:, :-1]).sum(1) + own[:, 0]).tolist())
+    if crossings < max(3, 0.7 * own.shape[1] / own.shape[0]):
         return False
     above = ink[max(0, rows.start - 3) : rows.start, columns]
     below = ink[rows.stop : rows.stop + 3, columns]

@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, PngImagePlugin
 
+from medvid.media.held import get_held_frames
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.case_folders import MADE
 from medvid.prediction.colours import palette
@@ -25,6 +26,10 @@ TABLE, LIST = "prediction.csv", "predictions.csv"
 
 def read_mask(path: Path) -> Array:
     """Return the class of each pixel, uint8 [H,W], from a file that `save_mask` wrote."""
+    return get_held_frames().read_image(str(path), _decode_mask)
+
+
+def _decode_mask(path: str) -> Array:
     with Image.open(path) as image:
         return np.asarray(image)
 
@@ -76,6 +81,7 @@ def write_masks(
         written = []
         for frame, mask in while_wanted(block.masks()):
             save_mask(mask, file := folder / f"{names[frame]}.png", classes)
+            get_held_frames().offer_image(str(file), mask)
             checksums[names[frame]] = zlib.crc32(np.ascontiguousarray(mask).data)
             written.append((file, count_values(mask, max(2, len(classes)))))
         return written

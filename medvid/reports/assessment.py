@@ -11,7 +11,7 @@ import numpy as np
 from markupsafe import Markup
 from PIL import Image
 
-from medvid.media.text import read_shown
+from medvid.media.text import iterate_shown
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.drawing import resize_image
 from medvid.prediction.plotting.charts import Chart, Line
@@ -21,7 +21,7 @@ from medvid.reports.playback import Locate, render_playback, write_playback
 from medvid.reports.render.charts import render_charts
 from medvid.reports.render.draw import fitted_size
 from medvid.reports.render.pages import render
-from medvid.reports.render.video import VideoWriter, read_together, shown_times
+from medvid.reports.render.video import VideoWriter, shown_times
 from medvid_core.data.cases import Assessment, Case
 from medvid_core.data.readers import image_size
 from medvid_core.io.files import write_text
@@ -145,13 +145,12 @@ def _write_video(
     fps = (len(frames) - 1) / (times_s[-1] - times_s[0]) if len(frames) > 1 else None
     drawn = [place for place, own in enumerate(lines) if own and own[0][0] == next(iter(colours))]
     with VideoWriter(folder / _VIDEO, fps, times_s=times_s) as writer:
-        for places in read_together(range(len(frames)), source):
-            for place, image in zip(places, read_shown(case, [frames[each] for each in places]), strict=True):
-                picture = resize_image(image, size).copy()
-                for name, points in lines[place]:
-                    path = (np.multiply(points, scale) - 0.5).round().astype(np.int32)
-                    cv2.polylines(picture, [path], False, colours[name].tolist(), 2, cv2.LINE_AA)
-                writer.append(picture)
-                if place == (drawn[len(drawn) // 2] if drawn else 0):
-                    Image.fromarray(picture).save(folder / _POSTER, quality=85)
+        for place, image in enumerate(iterate_shown(case, frames)):
+            picture = resize_image(image, size)
+            for name, points in lines[place]:
+                path = (np.multiply(points, scale) - 0.5).round().astype(np.int32)
+                cv2.polylines(picture, [path], False, colours[name].tolist(), 2, cv2.LINE_AA)
+            writer.append(picture)
+            if place == (drawn[len(drawn) // 2] if drawn else 0):
+                Image.fromarray(picture).save(folder / _POSTER, quality=85)
     return [stamp / 1000 for stamp in shown_times(times_s, fps)]

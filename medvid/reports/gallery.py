@@ -14,7 +14,16 @@ from medvid.formatting import counted
 from medvid.reports.assessment import CURVES, render_assessment
 from medvid.reports.biplane import write_biplane
 from medvid.reports.card import Card
-from medvid.reports.playback import PLAIN_POSTER, POSTER, TIMELINE, VIDEO, Player, make_player, render_playback
+from medvid.reports.playback import (
+    FULL_PICTURE,
+    PLAIN_POSTER,
+    POSTER,
+    TIMELINE,
+    VIDEO,
+    Player,
+    make_player,
+    render_playback,
+)
 from medvid.reports.render.draw import data_uri
 from medvid.reports.render.pages import render
 from medvid_core.io.files import write_text
@@ -31,7 +40,12 @@ _CURVES = {
     "course.svg": "The earlier values and the forecast",
     CURVES: "The measurements over time",
 }
-_LINKS = {"segments.csv": "table of segments", "frames.csv": "values of each frame", VIDEO: "video in full size"}
+_LINKS = {
+    "segments.csv": "table of segments",
+    "frames.csv": "values of each frame",
+    VIDEO: "video in full size",
+    FULL_PICTURE: "picture in full size",
+}
 
 
 @dataclass(frozen=True)

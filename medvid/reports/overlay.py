@@ -12,15 +12,17 @@ from PIL import Image
 from medvid.evaluation.scored import Scored
 from medvid.measuring.beat import beat_obstacle, duration, named_frames
 from medvid.measuring.vocabulary import term
-from medvid.media.text import read_shown
+from medvid.media.held import FRAMES_AT_ONCE, hold_frames
+from medvid.media.text import iterate_shown
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.colours import foreground
-from medvid.prediction.drawing import Bytes, draw_resized, resize_frame, resize_image
+from medvid.prediction.drawing import Bytes, resize_image, with_prediction
 from medvid.prediction.order import has_segments, read_orders
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline, make_timelines
 from medvid.prediction.writing import read_mask
 from medvid.reports.playback import (
+    FULL_PICTURE,
     PLAIN_POSTER,
     PLAIN_VIDEO,
     POSTER,
@@ -32,17 +34,16 @@ from medvid.reports.playback import (
     write_playback,
 )
 from medvid.reports.ranking import best_and_worst
-from medvid.reports.render.captions import lines, write_captioned
-from medvid.reports.render.draw import LARGEST, Still, fitted_size, strip
-from medvid.reports.render.previews import choose_preview_frames
-from medvid.reports.render.video import OverlayWriter, VideoWriter, read_picture, read_together
+from medvid.reports.render.captions import draw_captioned, lines, still
+from medvid.reports.render.draw import LARGEST, STILL_LONGEST, STILL_SIDE, STILLS, Still, fitted_size, strip
+from medvid.reports.render.previews import TIME_LAPSE_FPS, choose_preview_frames
+from medvid.reports.render.video import VideoWriter
 from medvid.reports.studies import leading
 from medvid.system.file_names import safe_names
-from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import image_size
-from medvid_core.errors import MedvidError, trouble
+from medvid_core.data.readers import image_size, portions
+from medvid_core.errors import DataError, MedvidError, trouble
 from medvid_core.io.json import write_json
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
@@ -50,14 +51,14 @@ from medvid_core.tasks import masks_of, task_of
 
 FRAMES = 64
 """Maximum number of frames per video in the report, which keeps it small."""
-STILLS = 5
 LONGEST = 512
 """Longer side of a video in the report, in pixels."""
 _LONG_VIDEO = 1000
 """Beyond this many frames, ``predict`` draws on every frame only what no timeline or caption can show."""
 _TIME_LAPSE, _REPORT_TIME_LAPSE = 500, 90  # frames
 _TIMELINE_VIDEO_SIDE = 256  # pixels: four such videos fit into a report
-_STILL_SIDE, _STILL_LONGEST = 200, 320  # pixels
+_SHORTEST = 256  # pixels
+_QUALITY = 85  # of JPEG
 _PNG_LEVEL = 3  # over twice as fast as the default, for files that are a tenth larger
 
 
@@ -104,14 +105,27 @@ def frames_of(blocks: Iterable[FrameBlock], case: Case, wanted: range) -> Iterat
     for block in blocks:
         if block.frames[0] >= wanted.stop:
             return
-        kept = [place for place, number in enumerate(block.frames) if number in wanted]
-        for places in read_together(kept, case.streams["video"]):
-            numbers = [block.frames[place] for place in places]
-            predicted = block.classes(places)
-            images = read_shown(case, numbers)
-            truth, labelled = read_case_masks(case, numbers, block.source_size)
-            for i, number in enumerate(numbers):
-                yield ShownFrame(number, images[i], predicted[i], truth[i] if labelled[i] else None)
+        kept = {number: place for place, number in enumerate(block.frames) if number in wanted}
+        masks = (block.classes([place])[0] for place in kept.values())
+        yield from _join_frames(case, list(kept), masks, block.source_size)
+
+
+def _join_frames(
+    case: Case, numbers: Sequence[int], masks: Iterable[Bytes], size: tuple[int, int]
+) -> Iterator[ShownFrame]:
+    """Yield frames of this height and width, with these predicted masks and the annotated ones."""
+    truths = _read_truths(case, numbers, size)
+    for number, image, mask, truth in zip(numbers, iterate_shown(case, numbers), masks, truths, strict=True):
+        if image.shape[:2] != size:
+            raise DataError(f"{case.case_id}: frame {number} is {image.shape[:2]}, those before are {size}.")
+        yield ShownFrame(number, image, mask, truth)
+
+
+def _read_truths(case: Case, numbers: Sequence[int], size: tuple[int, int]) -> Iterator[Bytes | None]:
+    for some in portions(case.streams["video"], numbers, FRAMES_AT_ONCE):
+        labelled = [number for number in some if case.is_labelled(number)]
+        truths = dict(zip(labelled, read_case_masks(case, labelled, size)[0], strict=True))
+        yield from map(truths.get, some)
 
 
 def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
@@ -127,12 +141,11 @@ def name_phases(case: Case, classes: Sequence[str]) -> dict[int, str]:
     return dict(zip(ends, ("end diastole", "end systole"), strict=False))
 
 
-def draw_still(frame: ShownFrame, colours: Array, aspect: float, phase: str = "", side: int = _STILL_LONGEST) -> Still:
+def draw_still(frame: ShownFrame, classes: int, aspect: float, phase: str = "", side: int = STILL_LONGEST) -> Still:
     """Return a small copy of a frame with and without its masks, labelled with its ``phase`` or else its number."""
     height, width = frame.image.shape[:2]
-    size = fitted_size(height, width, _STILL_SIDE, side, aspect)
-    image = resize_image(frame.image, size)
-    drawn = draw_resized(image, frame.predicted, frame.truth, colours, size)
+    image = resize_image(frame.image, fitted_size(height, width, STILL_SIDE, side, aspect))
+    drawn = with_prediction(image, frame.predicted, classes, frame.truth)
     label = (phase or f"frame {frame.number}") + ("" if frame.truth is not None else ", not annotated")
     return Still(label, image, drawn)
 
@@ -145,21 +158,22 @@ def _write_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, names: 
     stills = []
     drawn_pixels = {}
     video = Path(f"{stem}.webm")
-    still = Path(f"{stem}.png")
-    times_s = case.times_s[shown.start : shown.stop]
+    picture = Path(f"{stem}.png")
     aspect = case.shown_aspect
-    with OverlayWriter(video, len(names), case.fps, longest=LONGEST, times_s=times_s, aspect=aspect) as writer:
+    size = fitted_size(*image_size(case.streams["video"]), _SHORTEST, LONGEST, aspect)
+    with _make_writer(video, case, shown) as writer:
         for frame in frames_of(blocks, case, shown):
-            writer.write(frame.image, frame.predicted, frame.truth)
+            writer.append(with_prediction(resize_image(frame.image, size), frame.predicted, len(names), frame.truth))
             if frame.number in picks:
-                stills.append(draw_still(frame, writer.palette, aspect, phases.get(frame.number, "")))
+                stills.append(draw_still(frame, len(names), aspect, phases.get(frame.number, "")))
                 drawn_pixels[frame.number] = -1 if frame.truth is None else int(np.count_nonzero(frame.truth))
-    strip(stills).save(still, compress_level=_PNG_LEVEL)
+    strip(stills).save(picture, compress_level=_PNG_LEVEL)
     poster = next(iter(phases), max(drawn_pixels, key=drawn_pixels.__getitem__))
-    entry = _entry(case, video, still, shown, writer.fps)
+    entry = _entry(case, video, picture, shown, writer.fps)
     return {**entry, "shows": "masks", "poster": poster - shown.start, "phase": phases.get(poster, "")}
 
 
+@hold_frames()
 def _write_captions(
     case: Case, scored: ScoredCase, stem: Path, outputs: Sequence[OutputSpec], timelines: Sequence[Timeline] = ()
 ) -> dict[str, Any]:
@@ -169,20 +183,29 @@ def _write_captions(
     """
     case = leading(case, scored)
     shown = choose_preview_frames(case, timelines, _REPORT_TIME_LAPSE) if timelines else shown_frames(case)
-    video, still, playback = (stem.with_name(f"{stem.name}.{ending}") for ending in ("webm", "png", "json"))
-    picture, fps = write_captioned(video, case, scored, outputs, shown, _TIMELINE_VIDEO_SIDE if timelines else LONGEST)
-    Image.fromarray(picture).save(still, compress_level=_PNG_LEVEL)
-    entry = {**_entry(case, video, still, shown, fps), "shows": "captions"}
+    video, picture, playback = (stem.with_name(f"{stem.name}.{ending}") for ending in ("webm", "png", "json"))
+    with _make_writer(video, case, shown) as writer:
+        for drawn in draw_captioned(case, scored, outputs, shown, _TIMELINE_VIDEO_SIDE if timelines else LONGEST):
+            writer.append(drawn)
+    still(case, scored, outputs, shown).save(picture, compress_level=_PNG_LEVEL)
+    entry = {**_entry(case, video, picture, shown, writer.fps), "shows": "captions"}
     if timelines:
         write_playback(playback, case, timelines, describe_video(video, case, scored, shown))
         entry |= {"poster": len(shown) // 2, "timeline": playback.name}
     return entry
 
 
-def _entry(case: Case, video: Path, still: Path, shown: Sequence[int], fps: float) -> dict[str, Any]:
+def _make_writer(path: Path, case: Case, shown: Sequence[int]) -> VideoWriter:
+    """Return the writer of some frames of a case. Unless they are a range, they make a time-lapse."""
+    if isinstance(shown, range):
+        return VideoWriter(path, case.fps, times_s=case.times_s[shown.start : shown.stop : shown.step])
+    return VideoWriter(path, TIME_LAPSE_FPS)
+
+
+def _entry(case: Case, video: Path, picture: Path, shown: Sequence[int], fps: float) -> dict[str, Any]:
     return {
         "video": video.name,
-        "still": still.name,
+        "still": picture.name,
         "frames": case.frames,
         "first_frame": shown[0],
         "frames_shown": len(shown),
@@ -238,6 +261,7 @@ def write_predicted(predicted: Predicted) -> None:
     """Write `VIDEO` and `POSTER`: predicted masks, and annotated ones if there are any; without masks, captions.
 
     Segments get their timeline. For a long video of classes, `VIDEO` is a time-lapse, or a plain copy replaces it.
+    A still gets only pictures.
 
     Raises:
         DataError: a frame or mask cannot be read.
@@ -249,9 +273,8 @@ def write_predicted(predicted: Predicted) -> None:
         case = leading(case, scored)
     is_long = needs_no_drawing and case.frames > _LONG_VIDEO
     if is_long and scored and timelines and (video := copy_recording(folder / RECORDING, case, scored)):
-        image = read_shown(case, [case.frames // 2])[0]
-        size = fitted_size(image.shape[0], image.shape[1], 1, LONGEST, case.shown_aspect)
-        _write_poster(Image.fromarray(resize_image(image, size)), folder / POSTER)
+        (image,) = iterate_shown(case, [case.frames // 2])
+        _write_poster(image, folder / POSTER, case.shown_aspect)
         write_playback(folder / TIMELINE, case, timelines, video)
         return
     shown = choose_preview_frames(case, timelines, _TIME_LAPSE) if is_long else range(case.frames)
@@ -265,8 +288,8 @@ def write_predicted(predicted: Predicted) -> None:
         more = [f"positive at {first[0].rule}: {positive}"] if first else []
         more += predicted.prediction.withheld.describe()
         more += ["time-lapse"] * is_long
-        write_captioned(folder / VIDEO, case, scored, predicted.outputs, shown, LONGEST if is_long else LARGEST, more)
-        _write_poster(read_picture(folder / VIDEO), folder / POSTER)
+        pictures = draw_captioned(case, scored, predicted.outputs, shown, LONGEST if is_long else LARGEST, more)
+        _write_drawn(folder, case, shown, pictures, poster=shown[0])
     if timelines:
         write_playback(folder / TIMELINE, case, timelines, describe_video(folder / VIDEO, case, scored, shown))
 
@@ -275,34 +298,42 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
     """Write the video with and without its masks. The frame with the largest masks is the poster."""
     folder = predicted.folder
     case = predicted.case
+    shown = range(case.frames)
+    source_size = image_size(case.streams["video"])
+    size = fitted_size(*source_size, _SHORTEST, LARGEST, case.shown_aspect)
+    plain_size = fitted_size(*source_size, 1, LONGEST, case.shown_aspect)
     counts = predicted.prediction.pixels
-    aspect = case.shown_aspect
-    plain_size = fitted_size(*image_size(case.streams["video"]), 1, LONGEST, aspect)
-    posters = {}
-    most_pixels = -1
-    with (
-        OverlayWriter(
-            folder / VIDEO, len(masks.classes), case.fps, longest=LARGEST, times_s=case.times_s, aspect=aspect
-        ) as writer,
-        VideoWriter(folder / PLAIN_VIDEO, case.fps, times_s=case.times_s) as plain_writer,
-    ):
-        for numbers in read_together(range(case.frames), case.streams["video"]):
-            images = read_shown(case, numbers)
-            truth, labelled = read_case_masks(case, numbers, images.shape[1:3])
-            for place, number in enumerate(numbers):
-                is_empty = counts is not None and not counts[number, 1:].any()
-                mask = np.zeros(images.shape[1:3], np.uint8) if is_empty else read_mask(predicted.masks[number])
-                drawn = writer.write(images[place], mask, truth[place] if labelled[place] else None)
-                plain = resize_frame(images[place], plain_size)
-                plain_writer.append(plain)
-                if (pixels := int(np.count_nonzero(mask))) > most_pixels:
-                    posters = {POSTER: drawn, PLAIN_POSTER: plain}
-                    most_pixels = pixels
-    for name, picture in posters.items():
-        _write_poster(Image.fromarray(picture), folder / name)
+    poster = 0 if counts is None else int(counts[:, 1:].sum(1).argmax())
+
+    def read(frame: int) -> Bytes:
+        is_empty = counts is not None and not counts[frame, 1:].any()
+        return np.zeros(source_size, np.uint8) if is_empty else read_mask(predicted.masks[frame])
+
+    def draw(frame: ShownFrame) -> Bytes:
+        plain = resize_image(frame.image, plain_size)
+        if case.frames > 1:
+            plain_writer.append(plain)
+        if frame.number == poster:
+            _write_poster(plain, folder / PLAIN_POSTER)
+        return with_prediction(resize_image(frame.image, size), frame.predicted, len(masks.classes), frame.truth)
+
+    with _make_writer(folder / PLAIN_VIDEO, case, shown) as plain_writer:
+        frames = _join_frames(case, shown, map(read, shown), source_size)
+        _write_drawn(folder, case, shown, map(draw, frames), poster)
 
 
-def _write_poster(picture: Image.Image | None, path: Path) -> None:
-    if picture is not None:
-        picture.thumbnail((LONGEST, LONGEST))
-        picture.save(path, quality=85)
+def _write_drawn(folder: Path, case: Case, shown: Sequence[int], pictures: Iterable[Bytes], poster: int) -> None:
+    """Write the pictures of some frames as `VIDEO`, or that of a still as `FULL_PICTURE`; and one as `POSTER`."""
+    with _make_writer(folder / VIDEO, case, shown) as writer:
+        for number, picture in zip(shown, pictures, strict=True):
+            if case.frames > 1:
+                writer.append(picture)
+            elif max(picture.shape[:2]) > LONGEST:
+                Image.fromarray(picture).save(folder / FULL_PICTURE, quality=_QUALITY)
+            if number == poster:
+                _write_poster(picture, folder / POSTER)
+
+
+def _write_poster(picture: Bytes, path: Path, aspect: float = 1.0) -> None:
+    size = fitted_size(picture.shape[0], picture.shape[1], 1, LONGEST, aspect)
+    Image.fromarray(resize_image(picture, size)).save(path, quality=_QUALITY)

@@ -147,7 +147,6 @@ class _Painter:
             raise DataError("The data have lost some of the cases that were scored.")
         assert scorer.masks is not None
         self.classes = scorer.masks.classes
-        colours = palette(len(self.classes))
         for case in cases:
             if case.case_id not in self.frames:
                 self.frames[case.case_id] = choose_frame(case, scorer.prompts(case))
@@ -155,9 +154,9 @@ class _Painter:
             frame = next(frames_of(scorer.segment(predictor.model, case), case, range(wanted, wanted + 1)))
             assert frame.truth is not None
             truth = replace(frame, predicted=np.where(frame.truth == UNLABELLED, 0, frame.truth), truth=None)
-            still = draw_still(truth, colours, case.shown_aspect)
+            still = draw_still(truth, len(self.classes), case.shown_aspect)
             self.originals.setdefault(case.case_id, (still.image, still.overlay))
-            yield case.case_id, draw_still(frame, colours, case.shown_aspect).overlay
+            yield case.case_id, draw_still(frame, len(self.classes), case.shown_aspect).overlay
 
 
 def choose_frame(case: Case, prompts: Prompts | None) -> int:

@@ -11,20 +11,21 @@ sets outline a wall beyond it.
 import itertools
 import weakref
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import cv2
 import numpy as np
 
+from medvid.media.held import read_in_order
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.form import read_form
 from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.reading import get_reading
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import each_image, portions, read_images, read_stream
+from medvid_core.data.readers import read_images, read_stream
 from medvid_core.models.info import ModelInfo
 
 FLOW = "the picture shows colour, such as Doppler flow, and the model knows only grey videos"
@@ -45,8 +46,8 @@ _FREEZE, _DRIFT = 10.0, 1.6
 _BLACK, _NOISE = 8, 2
 """A frame is empty if no grey value exceeds the first, or if all lie within the second of each other."""
 
-_SIDE, _AT_ONCE = 32, 8
-"""The side of the small frames, and the number of frames that are asked of a reader together."""
+_SIDE = 32
+"""The side of the small frames."""
 
 
 class _Glance(NamedTuple):
@@ -141,9 +142,11 @@ def shows_flow(image: Array) -> bool:
     _, saturation, value = cv2.split(cv2.cvtColor(middle, cv2.COLOR_RGB2HSV))
     if not (is_strong := (saturation > 128) & (value > 100)).any():
         return False
-    colours = middle / np.maximum(value, 1)[..., None]
-    red, green, blue = cv2.split(np.abs(colours - np.median(colours[value > 30], axis=0)))
-    is_foreign = (red > 0.45) | (green > 0.45) | (blue > 0.45)
+    is_foreign = np.zeros_like(is_strong)
+    for channel in cv2.split(middle):
+        shares = channel / np.maximum(value, 1)
+        lit = np.sort(shares[value > 30])  # several times as fast as NumPy's median
+        is_foreign |= np.abs(shares - (lit[(len(lit) - 1) // 2] + lit[len(lit) // 2]) / 2) > 0.45
     return bool(cv2.erode((is_strong & is_foreign).view(np.uint8), np.ones((2, 2), np.uint8)).mean() > 0.003)
 
 
@@ -183,24 +186,12 @@ def find_timeline(info: ModelInfo, video: Case) -> Timeline:
 def _follow(source: Source, count: int, finds_flow: bool) -> Timeline:
     finder, cuts, moves = CutFinder(), [0], False
     is_empty, has_flow = np.zeros((2, count), bool)
-    for frame, image in enumerate(_read_in_order(source, count)):
+    for frame, image in enumerate(read_in_order(source, range(count))):
         cuts += filter(None, [finder.add(image)])
         moves |= finder.has_moved
         is_empty[frame], has_flow[frame] = finder.is_empty, finds_flow and shows_flow(image)
     stretches = list(itertools.starmap(range, itertools.pairwise([*cuts, *finder.finish(), count])))
     return Timeline(stretches, is_empty, has_flow, moves)
-
-
-def _read_in_order(source: Source, count: int) -> Iterator[Array]:
-    """Yield each frame as soon as it is due: several large ones at once would take fresh memory every time."""
-    early: dict[int, Array] = {}
-    due = 0
-    for frames in portions(source, range(count), _AT_ONCE):
-        for places, image in each_image(source, frames):
-            early |= {frames[place]: image for place in places}
-            while due in early:
-                yield early.pop(due)
-                due += 1
 
 
 def confine(adaptation: Adaptation, video: Case, stretch: range) -> Adaptation:

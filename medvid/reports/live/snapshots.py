@@ -137,7 +137,7 @@ class ValidationPictures:
             words.append(f"{metric_name(metric)} {number(as_float(row[metric]), 2)}")
         if scorer.masks is not None:
             shown = next(frames_of([self.blocks[case.case_id]], case, range(case.frames)))
-            image = draw_still(shown, palette(len(scorer.masks.classes)), case.shown_aspect, side=_SIDE).overlay
+            image = draw_still(shown, len(scorer.masks.classes), case.shown_aspect, side=_SIDE).overlay
         else:
             assert row.scored is not None
             case = leading(case, row.scored)

@@ -18,6 +18,11 @@ _BLACK, _WHITE = (0, 0, 0), (255, 255, 255)
 LARGEST = 2048
 """Longer side of a whole video that is written, in pixels: the encoder takes about 120 bytes for each pixel."""
 
+STILLS = 5
+STILL_SIDE = 200
+STILL_LONGEST = 320
+"""The number of frames in a strip, and in pixels their least shorter and greatest longer side."""
+
 
 def fitted_size(
     height: int, width: int, shortest: int, longest: int | None = None, aspect: float = 1.0

@@ -18,12 +18,7 @@ import numpy as np
 from av.error import FFmpegError
 from PIL import Image
 
-from medvid.prediction.colours import palette
-from medvid.prediction.drawing import Bytes, draw_resized
-from medvid.reports.render.draw import fitted_size
-from medvid_core.data.cases import Source
-from medvid_core.data.readers import image_size, portions
-from medvid_core.errors import DataError
+from medvid.prediction.drawing import Bytes
 from medvid_core.io.files import atomic_write, remove_abandoned
 
 DEFAULT_FPS = 12.0
@@ -31,11 +26,12 @@ LOWEST_FPS = 5.0
 HIGHEST_FPS = 60.0
 _PAUSE_S = 60.0  # a longer one lies between recordings, and is not shown
 
-_TOGETHER = 2**23  # pixels
 _TICK = Fraction(1, 1000)  # of WebM
 _ENCODER = {
     "deadline": "realtime",
-    "cpu-used": "-12",  # a negative speed is fixed; a positive one would follow the machine's load
+    "cpu-used": "-16",  # a negative speed is fixed; a positive one would follow the machine's load
+    "profile": "2",  # the simpler filters
+    "static-thresh": "200",  # a block that has hardly changed is not searched for motion
     "crf": "30",
     "qmin": "12",  # keyframes would otherwise be needlessly large
     "b": "50M",  # so high that the quality alone counts
@@ -58,16 +54,6 @@ def shown_times(times_s: Sequence[float], fps: float | None) -> list[int]:
     steps = np.where(steps < _PAUSE_S, steps * (fps or shown) / shown, 1 / shown)
     stamps = np.append(0, np.cumsum(np.maximum(1000 * steps, 1)))
     return [int(stamp + 0.5) for stamp in stamps] if len(times_s) else []
-
-
-def read_together[Numbers: (range, Sequence[int])](frames: Numbers, source: Source | None = None) -> Iterator[Numbers]:
-    """Yield frames in groups that are read together, so that large videos fit into memory."""
-    count = 8
-    if source is not None:
-        count = len(next(portions(source, range(count))))
-        if source.reader == "video":  # its decoder goes on where it was, so small groups cost nothing
-            count = max(1, min(count, _TOGETHER // math.prod(image_size(source))))
-    return (frames[first : first + count] for first in range(0, len(frames), count))
 
 
 def read_picture(path: Path, frame: int = 0) -> Image.Image | None:
@@ -148,46 +134,3 @@ class VideoWriter(ExitStack):
             yield encode
             encode(None)  # flushes the encoder
             encoding.result()
-
-
-class OverlayWriter(VideoWriter):
-    """Writes a video of predicted masks over frames.
-
-    Args:
-        path: the file to write, ending in ``.webm``.
-        classes: number of classes of the output.
-        fps: frames per second of the clip; None if unknown.
-        shortest: smaller frames are enlarged until the shorter side has this many pixels.
-        longest: larger frames are reduced until the longer side has this many pixels; None: never.
-        times_s: see `VideoWriter`.
-        aspect: width over height of a pixel of the frames.
-    """
-
-    def __init__(
-        self,
-        path: Path,
-        classes: int,
-        fps: float | None = None,
-        shortest: int = 256,
-        longest: int | None = None,
-        *,
-        times_s: Sequence[float] = (),
-        aspect: float = 1.0,
-    ) -> None:
-        super().__init__(path, fps, times_s=times_s)
-        self.palette = palette(classes)
-        self.shortest = shortest
-        self.longest = longest
-        self.aspect = aspect
-        self._source_size: tuple[int, int] | None = None
-
-    def write(self, image: Bytes, predicted: Bytes, truth: Bytes | None = None) -> Bytes:
-        """Append a frame as `draw` draws it, and return that. DataError: the frames differ in size."""
-        source = (image.shape[0], image.shape[1])
-        if self._source_size not in (None, source):
-            raise DataError(f"{self.path}: frame {self.frames} is {source}, those before are {self._source_size}.")
-        self._source_size = source
-        size = fitted_size(*source, self.shortest, self.longest, self.aspect)
-        drawn = draw_resized(image, predicted, truth, self.palette, size)
-        self.append(drawn)
-        return drawn

@@ -30,6 +30,7 @@ from starlette.requests import Request
 import medvid
 import medvid_core
 from medvid.cli.main import main
+from medvid.media.text import iterate_shown
 from medvid.prediction.colours import palette
 from medvid.testing.parity import load_module
 from medvid_core import Task
@@ -145,7 +146,7 @@ def test_no_clip_stays_open(answer, held, tmp_path, monkeypatch, name):
 
 
 def test_nor_after_an_error_in_its_reader(answer, held, monkeypatch):
-    monkeypatch.setattr("medvid_deploy.serve.view.read_together", lambda *_: [[99]])
+    monkeypatch.setattr("medvid_deploy.serve.view.iterate_shown", lambda case, _: iterate_shown(case, [99]))
     with pytest.raises(DataError):
         answer(finder(), Clip("clip.nii", as_nifti(cine())))
     assert held == [[]]

@@ -17,7 +17,7 @@ from medvid.media import containers, cursors, frames, video
 from medvid.media.files import FileVersion
 from medvid.media.timing import UNKNOWN, timing
 from medvid.reports.render.draw import fitted_size
-from medvid.reports.render.video import OverlayWriter
+from medvid.reports.render.video import VideoWriter
 from medvid_core import limits
 from medvid_core.data.cases import Index, Source
 from medvid_core.data.readers import portions
@@ -151,9 +151,9 @@ def test_oblong_pixels_turn_with_the_picture(tmp_path, turned):
 
 def test_an_overlay_has_the_times_and_the_shape_of_its_video(tmp_path):
     times, path = np.divide(UNEVEN_MS, 1000).tolist(), tmp_path / "a.webm"
-    with OverlayWriter(path, 1, 8 / 0.95, shortest=16, times_s=times, aspect=2) as writer:
+    with VideoWriter(path, 8 / 0.95, times_s=times) as writer:
         for _ in times:
-            writer.write(np.zeros((16, 16, 3), np.uint8), np.zeros((16, 16), np.uint8))
+            writer.append(np.zeros((*fitted_size(16, 16, 16, aspect=2), 3), np.uint8))
     assert video.size(str(path)) == (16, 32)
     assert video.probe(str(path)).times_s == pytest.approx(times)
     assert fitted_size(576, 720, 256, 512, 64 / 45) == (288, 512)

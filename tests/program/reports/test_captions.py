@@ -12,11 +12,12 @@ from medvid.prediction.colours import palette
 from medvid.reports.html import read_report
 from medvid.reports.overlay import write_overlays
 from medvid.reports.render.captionbox import Captions, cut, wrapped
-from medvid.reports.render.captions import Panel, lines, still, tracks, write_captioned
+from medvid.reports.render.captions import draw_captioned, lines, still, tracks
 from medvid.reports.render.draw import font
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.system.progress import Progress
 from medvid_core.config.settings import ClipConfig
+from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.specs import ClipSpec
@@ -88,11 +89,16 @@ def test_bands_show_prediction_over_truth():
     assert tuple(below[260].tolist()) == (0, 0, 0)  # unknown
 
 
-def test_a_cursor_goes_with_the_frame_and_nothing_else_moves():
+def make_grey_clip(folder, size, frames):
+    Image.new("RGB", size[::-1], (60, 60, 60)).save(folder / "grey.png")
+    source = Source(reader="frames", paths=(str(folder / "grey.png"),) * frames)
+    return Case(case_id="grey", group_id="grey", frames=frames, streams={"video": source})
+
+
+def test_a_cursor_goes_with_the_frame_and_nothing_else_moves(tmp_path):
     found = case(0, [0.1, 0.5, 0.2, 0.9], frames=[0, 0, 1, 1])
-    panel = Panel(found, [output("anomaly", ("stall",))], (90, 260))
-    image = np.full((30, 80, 3), 60, np.uint8)
-    first, last = panel.draw(image, 0).astype(int), panel.draw(image, 3).astype(int)
+    clip = make_grey_clip(tmp_path, (90, 260), 4)
+    first, last = draw_captioned(clip, found, [output("anomaly", ("stall",))], [0, 3], 260)
     assert first.shape[1] == 260
     assert (first[-90:] == 60).all()  # the picture comes last
     moved = np.unique(np.nonzero((first != last).any(2))[1])
@@ -124,23 +130,20 @@ def test_many_classes_have_a_legend_of_several_rows():
 
 
 @pytest.mark.parametrize("size", [(1000, 12), (12, 1000), (40, 40)])
-def test_narrow_videos_have_room_for_words(size):
+def test_narrow_videos_have_room_for_words(tmp_path, size):
     found, spec = case(0, [0.3, 0.7], 0), [output("classification")]
-    panel = Panel(found, spec, size)
-    drawn = panel.draw(np.zeros((*size, 3), np.uint8), 0)
+    clip = make_grey_clip(tmp_path, size, 2)
+    (drawn,) = draw_captioned(clip, found, spec, [0], max(size))
     assert drawn.shape[1] >= 256
-    assert still([np.zeros((*size, 3), np.uint8)] * 2, [0, 1], found, spec).width >= 256
+    assert still(clip, found, spec, [0, 1]).width >= 256
 
 
 @pytest.mark.usefixtures("readers")
-def test_captioned_video(tmp_path):
+def test_captioned_frames_and_their_still():
     clip, found = make_case(frames=9), case(0, np.linspace(0, 1, 9), frames=np.arange(9) > 5)
-    picture, fps = write_captioned(tmp_path / "a.webm", clip, found, [output("anomaly", ("stall",))], range(9))
-    frames, rate = decoded(tmp_path / "a.webm")
-    assert len(frames) == 9
-    assert rate == fps == 20
-    assert picture.shape[1] == 5 * 287 + 4 * 4  # five frames, seven times as large as they are
-    assert picture.dtype == np.uint8
+    outputs = [output("anomaly", ("stall",))]
+    assert len(list(draw_captioned(clip, found, outputs, range(9), 512))) == 9
+    assert still(clip, found, outputs, range(9)).width == 5 * 287 + 4 * 4  # five frames, seven times as large
 
 
 @pytest.mark.usefixtures("readers")

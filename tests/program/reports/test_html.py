@@ -10,8 +10,9 @@ import pytest
 from PIL import Image
 
 from medvid.formatting import duration, number
+from medvid.prediction.drawing import resize_image
 from medvid.reports.html import read_report
-from medvid.reports.render.video import OverlayWriter
+from medvid.reports.render.video import VideoWriter
 from medvid.reports.rundata import read_run
 from medvid.runs.flaws import MODEL_LABELLED_NOTE
 from medvid_core.errors import DataError
@@ -73,10 +74,10 @@ def add_overlay(run_files, case_id="case-7", kind="best", noise=False, name="one
     folder = run_files.directory / "overlays"
     folder.mkdir(exist_ok=True)
     rng = np.random.default_rng(len(run_files.overlays))
-    with OverlayWriter(folder / f"{name}.webm", 3, 20, shortest=64 if not noise else 512) as writer:
+    with VideoWriter(folder / f"{name}.webm", 20) as writer:
         for _ in range(3 if not noise else 64):
             image = rng.integers(0, 255, (64, 64, 3), np.uint8)
-            writer.write(image, np.zeros((64, 64), np.uint8))
+            writer.append(resize_image(image, (512, 512)) if noise else image)
     Image.fromarray(rng.integers(0, 255, (60, 200, 3), np.uint8)).save(folder / f"{name}.png")
     shown = {"frames": 90, "frames_shown": 3, "first_frame": 0, "fps": None, "fps_shown": 12.0}
     entry = {"case_id": case_id, "kind": kind, "value": 0.95, "metric": "dice"}

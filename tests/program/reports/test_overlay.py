@@ -15,11 +15,11 @@ from medvid import create_metric
 from medvid.evaluation.evaluator import Scorer
 from medvid.evaluation.scored import Scored
 from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.prediction.drawing import contour, draw, resize_frame
+from medvid.prediction.drawing import contour, resize_image, with_prediction
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import write_masks
-from medvid.reports.overlay import OverlayWriter, shown_frames, still_frames, write_overlays, write_predicted
+from medvid.reports.overlay import shown_frames, still_frames, write_overlays, write_predicted
 from medvid.reports.render.draw import fitted_size
 from medvid.reports.render.video import VideoWriter, shown_fps
 from medvid.settings.evaluation import EvaluateConfig
@@ -83,21 +83,21 @@ def test_draw_leaves_the_background_and_its_input_alone():
     image = np.full((20, 20, 3), 100, np.uint8)
     predicted, truth = np.zeros((20, 20), np.uint8), np.full((20, 20), 255, np.uint8)
     predicted[5:15, 5:15] = 1
-    out = draw(image, predicted, truth, palette(1))
+    out = with_prediction(image, predicted, 1, truth)
     assert (image == 100).all()
     assert (out[predicted == 0] == 100).all()
     assert (out[predicted == 1] != 100).any(-1).all()
     assert (out[5, 5:15] == palette(1)[1]).all()
     truth[:] = 0
     truth[3:17, 3:17] = 1
-    drawn = draw(image, predicted, truth, palette(1))[3, 3:17]
+    drawn = with_prediction(image, predicted, 1, truth)[3, 3:17]
     assert {tuple(pixel) for pixel in drawn.tolist()} == {(0, 0, 0), (255, 255, 255)}
 
 
 def test_a_shrunk_frame_averages_fine_stripes():
     stripes = np.zeros((241, 323, 3), np.uint8)
     stripes[:, ::4] = 200
-    small = resize_frame(stripes, (50, 67))
+    small = resize_image(stripes, (50, 67))
     assert small.shape == (50, 67, 3)
     assert (small[:, :-1] == 50).all()
 
@@ -115,10 +115,9 @@ def test_sizes():
 def test_video_has_every_frame_and_even_sides(tmp_path):
     path = tmp_path / "new" / "a.webm"
     image = np.zeros((31, 45, 3), np.uint8)
-    mask = np.ones((31, 45), np.uint8)
-    with OverlayWriter(path, 1, fps=25, shortest=31) as writer:
+    with VideoWriter(path, fps=25) as writer:
         for level in range(7):
-            writer.write(image + np.uint8(30 * level), 0 * mask, None)
+            writer.append(image + np.uint8(30 * level))
         assert not path.exists()
     frames, rate = decoded(path)
     assert len(frames) == writer.frames == 7
@@ -140,15 +139,32 @@ def test_a_thin_outline_keeps_its_colour_in_any_column(tmp_path, column):
     assert red - blue == pytest.approx(230 / 2, abs=25)  # it shares its colour with a grey neighbour
 
 
-def test_failed_video_leaves_nothing(tmp_path):
-    def write():
-        with OverlayWriter(tmp_path / "a.webm", 1) as writer:
-            writer.write(np.zeros((32, 32, 3), np.uint8), np.zeros((32, 32), np.uint8))
-            writer.write(np.zeros((32, 34, 3), np.uint8), np.zeros((32, 34), np.uint8))
+def predict_frames(folder, sizes):
+    """Return empty masks for a folder of frames with these widths and heights."""
+    paths = tuple(str(folder / f"{number}.png") for number in range(len(sizes)))
+    for path, size in zip(paths, sizes, strict=True):
+        Image.new("RGB", size).save(path)
+    case = replace(make_case(frames=len(sizes)), streams={"video": Source(reader="frames", paths=paths)}, labelled=())
+    prediction = Prediction(case=case, outputs=[ONE], pixels=np.zeros((len(sizes), 2), int))
+    (folder / "out").mkdir()
+    return Predicted(folder=folder / "out", prediction=prediction)
 
-    with pytest.raises(DataError, match=r"frame 1 is \(32, 34\), those before are \(32, 32\)"):
-        write()
-    assert not list(tmp_path.iterdir())
+
+def test_failed_video_leaves_nothing(tmp_path):
+    with pytest.raises(DataError, match=r"frame 8 is \(32, 34\), those before are \(32, 32\)"):
+        write_predicted(predict_frames(tmp_path, [(32, 32)] * 8 + [(34, 32)]))
+    assert {file.suffix for file in (tmp_path / "out").iterdir()} <= {".jpg"}
+
+
+@pytest.mark.parametrize(("size", "further"), [((400, 300), {}), ((1024, 600), {"full.jpg": (1024, 600)})])
+def test_a_still_gets_pictures_in_place_of_videos(tmp_path, size, further):
+    write_predicted(predict_frames(tmp_path, [size]))
+    written = {}
+    for file in (tmp_path / "out").iterdir():
+        with Image.open(file) as picture:
+            written[file.name] = picture.size
+    poster = (min(size[0], 512), 300)
+    assert written == {"overlay.jpg": poster, "plain.jpg": poster, **further}
 
 
 @pytest.mark.parametrize(

@@ -10,14 +10,13 @@ from pydicom.dataset import Dataset
 from pydicom.encaps import encapsulate
 from pydicom.tag import Tag
 
-from medvid.media.text import read_shown
+from medvid.media.text import iterate_shown
 from medvid.prediction.colours import foreground, palette
 from medvid.prediction.drawing import resize_image, with_prediction
 from medvid.prediction.results import Predicted
 from medvid.prediction.writing import read_mask
 from medvid.reports.render.captions import captions_for, marked, stacked, tracks
 from medvid.reports.render.draw import fitted_size, font
-from medvid.reports.render.video import read_together
 from medvid_clinic.results.cines import Cine, is_dicom
 from medvid_clinic.results.objects import Maker, begin, derived, item, source_image
 from medvid_core.data.cases import Case
@@ -88,12 +87,11 @@ def _pictures(cine: Cine, video: Case, predicted: Predicted) -> Iterator[Image.I
         words += map(str, predicted.prediction.decisions)
     captions = captions_for(words, tracks(scored, others) if scored else [], square)
     legend = _legend(masks.classes if masks else (), captions.width)
-    for numbers in read_together(range(video.frames), video.streams["video"]):
-        for number, image in zip(numbers, read_shown(video, numbers), strict=True):
-            picture = resize_image(np.asarray(marked(image, number, scored, others, size)) if scored else image, square)
-            if masks:
-                picture = with_prediction(picture, read_mask(predicted.masks[number]), len(masks.classes))
-            yield stacked(stacked(captions.at(number), legend), Image.fromarray(picture))
+    for number, image in enumerate(iterate_shown(video, range(video.frames))):
+        picture = resize_image(np.asarray(marked(image, number, scored, others, size)) if scored else image, square)
+        if masks:
+            picture = with_prediction(picture, read_mask(predicted.masks[number]), len(masks.classes))
+        yield stacked(stacked(captions.at(number), legend), Image.fromarray(picture))
 
 
 def _legend(classes: tuple[str, ...], width: int) -> Image.Image:

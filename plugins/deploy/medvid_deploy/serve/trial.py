@@ -5,7 +5,7 @@ import tempfile
 import threading
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 
 from medvid.apply import check_positions, predict_into
 from medvid.media.formats import format_notes
+from medvid.media.held import hold_frames
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.results import Predicted
@@ -131,7 +132,8 @@ class Trial:
 
     @contextmanager
     def _scratch(self) -> Iterator[Path]:
-        with tempfile.TemporaryDirectory(dir=self.folder) as folder:
+        holding = hold_frames() if masks_of(self.info.outputs) else nullcontext()
+        with tempfile.TemporaryDirectory(dir=self.folder) as folder, holding:
             try:
                 yield Path(folder)
             except Exception as error:

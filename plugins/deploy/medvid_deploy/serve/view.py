@@ -8,9 +8,9 @@ import numpy as np
 from markupsafe import Markup
 
 from medvid.formatting import counted
-from medvid.media.text import read_shown
+from medvid.media.text import iterate_shown
 from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.prediction.drawing import resize_frame, with_prediction
+from medvid.prediction.drawing import resize_image, with_prediction
 from medvid.prediction.order import has_segments
 from medvid.prediction.results import Predicted
 from medvid.prediction.segments import Timeline
@@ -22,7 +22,7 @@ from medvid.reports.render.draw import data_uri, fitted_size
 from medvid.reports.render.pages import render
 from medvid.reports.render.previews import draw_segment_pictures, time_frames
 from medvid.reports.render.timeline import choose_cards, render_cards, render_timeline
-from medvid.reports.render.video import VideoWriter, read_together, shown_fps, shown_times
+from medvid.reports.render.video import VideoWriter, shown_fps, shown_times
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.specs import OutputSpec
@@ -107,16 +107,15 @@ def _draw_video(predicted: Predicted, size: tuple[int, int]) -> tuple[str, float
         shown = np.linspace(0, case.frames - 1, _MOST_PICTURES).round().astype(int).tolist()
         times_s = tuple(times_s[number] if times_s else number / (case.fps or shown_fps(None)) for number in shown)
     with VideoWriter(predicted.folder / "page.webm", case.fps, times_s=times_s) as writer:
-        for numbers in read_together(shown, case.streams["video"]):
-            for number, image in zip(numbers, read_shown(case, numbers), strict=True):
-                if predicted.scored:
-                    picture = np.asarray(marked(image, number, predicted.scored, others, size))
-                else:
-                    picture = resize_frame(image, size)
-                if masks:
-                    mask = read_mask(predicted.masks[number])
-                    picture = np.concatenate([with_prediction(picture, mask, len(masks.classes)), picture])
-                writer.append(picture)
+        for number, image in zip(shown, iterate_shown(case, shown), strict=True):
+            if predicted.scored:
+                picture = np.asarray(marked(image, number, predicted.scored, others, size))
+            else:
+                picture = resize_image(image, size)
+            if masks:
+                mask = read_mask(predicted.masks[number])
+                picture = np.concatenate([with_prediction(picture, mask, len(masks.classes)), picture])
+            writer.append(picture)
     return data_uri(writer.path.read_bytes(), "video/webm"), writer.fps
 
 

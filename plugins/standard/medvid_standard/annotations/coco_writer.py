@@ -10,11 +10,12 @@ from pycocotools import mask as rle
 
 from medvid.prediction.colours import foreground
 from medvid.prediction.results import Predicted, Request
+from medvid.prediction.writing import read_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_standard.annotations.coco import MODEL_LABELLED
-from medvid_standard.annotations.writing import image_name, mask_classes, masks_in, write_frames
+from medvid_standard.annotations.writing import image_name, mask_classes, write_frames
 
 FILE, FRAMES = "coco.json", "coco-frames.zip"
 
@@ -27,7 +28,7 @@ class CocoWriter:
 
     def write(self, predicted: Predicted) -> None:
         """Write the masks of a case and, if annotation tools cannot open its video, its frames."""
-        write_masks(predicted.folder / FILE, predicted.case, masks_in(predicted), self.classes)
+        write_masks(predicted.folder / FILE, predicted.case, map(read_mask, predicted.masks), self.classes)
         write_frames(predicted.folder / FRAMES, predicted.case)
 
     def finish(self) -> None:

@@ -12,13 +12,14 @@ from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
 from medvid.prediction.colours import foreground, palette, to_hex
 from medvid.prediction.results import Predicted, Request
+from medvid.prediction.writing import read_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.io.files import write_text
 from medvid_standard.annotations.cvat_xml import MODEL_GROUP, NO_OBJECT, mask_attributes
 from medvid_standard.annotations.shapes import Mask
-from medvid_standard.annotations.writing import image_name, mask_classes, masks_in, write_frames
+from medvid_standard.annotations.writing import image_name, mask_classes, write_frames
 
 FILE, FRAMES, LABELS = "cvat.xml", "cvat-frames.zip", "_cvat-labels.json"
 
@@ -38,7 +39,7 @@ class CvatWriter:
 
     def write(self, predicted: Predicted) -> None:
         """Write the masks of a case and, if CVAT cannot open its video, its frames."""
-        write_masks(predicted.folder / FILE, predicted.case, masks_in(predicted), self.classes)
+        write_masks(predicted.folder / FILE, predicted.case, map(read_mask, predicted.masks), self.classes)
         write_frames(predicted.folder / FRAMES, predicted.case)
 
     def finish(self) -> None:

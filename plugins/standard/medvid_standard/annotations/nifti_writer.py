@@ -6,9 +6,10 @@ import nibabel
 import numpy as np
 
 from medvid.prediction.results import Predicted, Request
+from medvid.prediction.writing import read_mask
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, few
-from medvid_standard.annotations.writing import mask_classes, masks_in
+from medvid_standard.annotations.writing import mask_classes
 from medvid_standard.datasets.masks.written_masks import NIFTI_MARK, checksum_frames
 from medvid_standard.formats.nifti import SLICE_READER
 
@@ -34,7 +35,7 @@ class NiftiWriter:
         shape, to_slice = list(cine.shape), np.eye(4)
         if source.reader == SLICE_READER:
             shape[2], to_slice[2, 3] = 1, source.options[0]
-        masks = type(cine)(np.stack(list(masks_in(predicted))).T.reshape(shape), None)
+        masks = type(cine)(np.stack(list(map(read_mask, predicted.masks))).T.reshape(shape), None)
         for name in ("pixdim", "xyzt_units", "toffset"):
             masks.header[name] = cine.header[name]
         for read, write in ((cine.get_qform, masks.set_qform), (cine.get_sform, masks.set_sform)):

@@ -4,18 +4,19 @@ Slicer opens no video files, and loads DICOM cines in several ways. So the frame
 same geometry that says nothing about the patient.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from urllib.parse import quote
 
-from medvid.media.text import read_shown
+from medvid.media.text import iterate_shown
 from medvid.prediction.colours import foreground, palette
 from medvid.prediction.results import Predicted, Request
+from medvid.prediction.writing import read_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import image_size, portions
+from medvid_core.data.readers import image_size
 from medvid_standard.annotations.seg_nrrd import VIDEO_TAG, file_stem
-from medvid_standard.annotations.writing import mask_classes, masks_in
+from medvid_standard.annotations.writing import mask_classes
 from medvid_standard.formats import nrrd, nrrd_storage
 from medvid_standard.formats.nrrd_segments import MODEL_TAG, OFFSET, PARAMETERS, REFERENCE, checksum
 
@@ -29,7 +30,7 @@ class SegNrrdWriter:
     def write(self, predicted: Predicted) -> None:
         """Write the masks and the frames of a case."""
         case, name = predicted.case, file_stem(predicted.case.case_id)
-        write_masks(predicted.folder / f"{name}.seg.nrrd", case, lambda: masks_in(predicted), self.classes)
+        write_masks(predicted.folder / f"{name}.seg.nrrd", case, lambda: map(read_mask, predicted.masks), self.classes)
         write_video(predicted.folder / f"{name}.nrrd", case)
 
     def finish(self) -> None:
@@ -76,13 +77,8 @@ def write_masks(path: Path, case: Case, masks: Callable[[], Iterable[Array]], cl
 
 def write_video(path: Path, case: Case) -> None:
     """Write the frames as a volume: in grey if they all are, since most of Slicer's tools need that."""
-    source = case.streams["video"]
-
-    def frames() -> Iterator[Array]:
-        for some in portions(source, range(case.frames), 16):
-            yield from read_shown(case, some)
-
-    is_grey = all((frame[..., :2] == frame[..., 1:]).all() for frame in frames())
-    shape = (case.frames, *image_size(source), *(() if is_grey else (3,)))
-    pictures = (frame[..., 0] if is_grey else frame for frame in frames())
+    frames = range(case.frames)
+    is_grey = all((frame[..., :2] == frame[..., 1:]).all() for frame in iterate_shown(case, frames))
+    shape = (case.frames, *image_size(case.streams["video"]), *(() if is_grey else (3,)))
+    pictures = (frame[..., 0] if is_grey else frame for frame in iterate_shown(case, frames))
     nrrd_storage.write(path, pictures, shape, case.spacing or (1, 1), {nrrd.FPS: str(case.fps)} if case.fps else {})

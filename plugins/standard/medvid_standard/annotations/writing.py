@@ -2,17 +2,14 @@
 
 import io
 import zipfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
 from PIL import Image
 
-from medvid.media.text import read_shown
-from medvid.prediction.results import Predicted, Request
-from medvid_core.arrays import Array
+from medvid.media.text import iterate_shown
+from medvid.prediction.results import Request
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import portions
 from medvid_core.errors import ConfigError
 from medvid_core.tasks import masks_of
 
@@ -35,13 +32,6 @@ def mask_classes(request: Request, format_name: str) -> Sequence[str]:
     return output.classes
 
 
-def masks_in(predicted: Predicted) -> Iterator[Array]:
-    """Yield the class of each pixel [H,W], frame by frame."""
-    for path in predicted.masks:
-        with Image.open(path) as image:
-            yield np.asarray(image)
-
-
 def image_name(case: Case, frame: int) -> str:
     """Return what a CVAT task of this video calls a frame."""
     source = case.streams["video"]
@@ -56,7 +46,6 @@ def write_frames(path: Path, case: Case) -> None:
     if source.reader in ("video", "frames"):
         return
     with zipfile.ZipFile(path, "w") as archive:
-        for frames in portions(source, range(case.frames), 16):
-            for frame, pixels in zip(frames, read_shown(case, frames), strict=True):
-                Image.fromarray(pixels).save(png := io.BytesIO(), "PNG", compress_level=1)
-                archive.writestr(zipfile.ZipInfo(image_name(case, frame)), png.getvalue())
+        for frame, pixels in enumerate(iterate_shown(case, range(case.frames))):
+            Image.fromarray(pixels).save(png := io.BytesIO(), "PNG", compress_level=1)
+            archive.writestr(zipfile.ZipInfo(image_name(case, frame)), png.getvalue())

@@ -4,9 +4,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import cv2
 import numpy as np
+from PIL import Image
 
-from medvid.prediction.drawing import resize_image
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size, read_images
@@ -61,9 +62,16 @@ def read_joined(source: Source, frames: Sequence[int]) -> Array:
         places = np.flatnonzero((wanted >= first) & (wanted < first + part.frames))
         if len(places):
             images = read_images(_source(source, number), (wanted[places] - first).tolist())
-            found[places] = [resize_image(image, (height, width)) for image in images]
+            found[places] = [_fit(image, height, width) for image in images]
         first += part.frames
     return found
+
+
+def _fit(image: Array, height: int, width: int) -> Array:
+    """Resize a frame bilinearly. Pillow shrinks it, since OpenCV would skip pixels."""
+    if image.shape[0] <= height and image.shape[1] <= width:
+        return cv2.resize(image, (width, height))
+    return np.asarray(Image.fromarray(image).resize((width, height), Image.Resampling.BILINEAR))
 
 
 def _source(source: Source, number: int) -> Source:

@@ -15,8 +15,7 @@ from PIL import Image
 from medvid.cohort.contents import read_in_parallel
 from medvid.formatting import counted, printable
 from medvid.media.text import read_shown
-from medvid.prediction.colours import palette
-from medvid.prediction.drawing import draw, resize_image, resize_mask
+from medvid.prediction.drawing import resize_image, with_prediction
 from medvid.prediction.order import has_segments
 from medvid.prediction.segments import make_timelines
 from medvid.reports.render.draw import as_webp, data_uri, fitted_size
@@ -207,8 +206,8 @@ def _draw(seen: Seen, outputs: Sequence[OutputSpec]) -> str:
         size = fitted_size(height, width, 1, _WIDTH, case.shown_aspect)
         image = resize_image(image, size)
         if masks is not None and "mask" in case.streams:
-            mask = resize_mask(read_case_masks(case, [frame], (height, width))[0][0], size)
-            image = draw(image, np.where(mask == UNLABELLED, 0, mask), None, palette(len(masks.classes)))
+            mask = read_case_masks(case, [frame], (height, width))[0][0]
+            image = with_prediction(image, np.where(mask == UNLABELLED, 0, mask), len(masks.classes))
     except DataError:  # the caption has the problem
         return ""
     return data_uri(as_webp(Image.fromarray(image)), "image/webp")

@@ -16,15 +16,15 @@ from PIL import Image
 from torch import Tensor
 from torchvision.transforms.v2 import functional as changes
 
-from medvid.media.text import read_shown
+from medvid.media.text import iterate_shown
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.drawing import Bytes, resize_image
 from medvid.prediction.stages.restoring import restore_block
 from medvid.reports.render.captionbox import Captions
 from medvid.reports.render.captions import captions_for, stacked, with_words
-from medvid.reports.render.draw import LARGEST, Still, fitted_size, strip
-from medvid.reports.render.video import VideoWriter, read_together
+from medvid.reports.render.draw import LARGEST, STILL_LONGEST, STILL_SIDE, Still, fitted_size, strip
+from medvid.reports.render.video import VideoWriter
 from medvid_core.data.cases import Case
 from medvid_core.data.geometry import to_source
 from medvid_core.tasks import Track
@@ -38,7 +38,7 @@ _OPACITY = 0.8  # opacity of the strongest places
 _FAINTEST = 0.05  # fraction of full strength up to which the picture is left unchanged
 _SMOOTHED = 0.015  # standard deviation as a fraction of the picture's longer side, for maps of single pixels
 _STRONGEST = 99.5  # percentile of signed maps that is drawn at full strength: a few pixels have far larger values
-_STILLS, _STILL_SIDE, _STILL_LONGEST = 6, 200, 320
+_STILLS = 6
 
 
 @dataclass(frozen=True)
@@ -146,16 +146,14 @@ def write_heat(stem: Path, case: Case, heat: Heat, words: Sequence[str], curve: 
     )
     height, width = heat.source_size
     size = fitted_size(height, width, 256, LARGEST, case.shown_aspect)
-    still_size = fitted_size(height, width, _STILL_SIDE, _STILL_LONGEST, case.shown_aspect)
+    still_size = fitted_size(height, width, STILL_SIDE, STILL_LONGEST, case.shown_aspect)
     above: Captions = captions_for(words, [track], size)
     picks, stills = stills_of(heat.frames), []
     with VideoWriter(stem.with_name(f"{stem.name}.webm"), case.fps, times_s=case.times_s) as writer:
-        for numbers in read_together(range(case.frames), case.streams["video"]):
-            images = read_shown(case, numbers)
-            for number, image, drawn in zip(numbers, images, heat.at(numbers, size), strict=True):
-                picture = draw_heat(resize_image(image, size), drawn)
-                writer.append(np.asarray(stacked(above.at(number), Image.fromarray(picture))))
-                if number in picks:
-                    small = resize_image(image, still_size)
-                    stills.append(Still(frame_label(case, number), small, resize_image(picture, still_size)))
+        for number, image in enumerate(iterate_shown(case, range(case.frames))):
+            picture = draw_heat(resize_image(image, size), heat.at([number], size)[0])
+            writer.append(np.asarray(stacked(above.at(number), Image.fromarray(picture))))
+            if number in picks:
+                small = resize_image(image, still_size)
+                stills.append(Still(frame_label(case, number), small, resize_image(picture, still_size)))
     with_words(strip(stills), words, [track]).save(stem.with_name(f"{stem.name}.png"))

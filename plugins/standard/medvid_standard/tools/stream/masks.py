@@ -8,17 +8,19 @@ from pathlib import Path
 from typing import IO
 
 from medvid.media.text import Text
-from medvid.prediction.drawing import resize_image
+from medvid.prediction.drawing import resize_image, with_prediction
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.writing import save_mask
-from medvid.reports.render.video import OverlayWriter, shown_fps
+from medvid.reports.render.draw import fitted_size
+from medvid.reports.render.video import VideoWriter, shown_fps
 from medvid_core.arrays import Array
 from medvid_core.io.tables import write_lines
 from medvid_core.specs import OutputSpec
 
 MASKS, OVERLAY = "masks", "overlay.webm"
 
+_SHORTEST_SIDE = 256
 _LONGEST_SIDE = 640
 """A larger overlay would take longer to encode than a network takes to segment the frame."""
 
@@ -34,8 +36,9 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
     text = Text()
     first: LiveFrame | None = None  # it waits for the second frame, which tells the frame rate
 
-    def draw(frame: LiveFrame, size: tuple[int, int]) -> None:
-        overlay.write(resize_image(frame.image, size), frame.answers[output.name].numpy())
+    def draw(frame: LiveFrame, first: LiveFrame) -> None:
+        image = resize_image(frame.image, fitted_size(*first.image.shape[:2], _SHORTEST_SIDE, _LONGEST_SIDE))
+        overlay.append(with_prediction(image, frame.answers[output.name].numpy(), len(output.classes)))
 
     def record(frame: LiveFrame) -> None:
         nonlocal text, first
@@ -52,13 +55,13 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
         if not overlay.frames:
             step_s = (frame.time_s or 0.0) - (first.time_s or 0.0)
             overlay.fps = shown_fps(1 / step_s if step_s else None)
-            draw(first, first.image.shape[:2])
-        draw(frame, first.image.shape[:2])
+            draw(first, first)
+        draw(frame, first)
 
-    with OverlayWriter(folder / OVERLAY, len(output.classes), longest=_LONGEST_SIDE) as overlay:
+    with VideoWriter(folder / OVERLAY) as overlay:
         yield record
         if first and not overlay.frames:
-            draw(first, first.image.shape[:2])
+            draw(first, first)
 
 
 @contextmanager
