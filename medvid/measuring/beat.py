@@ -104,7 +104,7 @@ def outline(mask: Bools, pixel: tuple[float, float], around: Surroundings = UNKN
 def is_cut_off(piece: Bools, around: Surroundings) -> bool:
     """Whether the outline of a chamber [H,W] runs along the border of the picture or of the sector."""
     along = [side.sum() for side in (piece[0], piece[-1], piece[:, 0], piece[:, -1])]
-    if around.sector_edge is not None:
+    if around.sector_edge is not None and (around.sector_edge & piece).any():
         rows, columns = list_rim(piece).T
         along.append(around.sector_edge[rows, columns].sum())
     return bool(max(along) > _CUT * np.count_nonzero(piece) ** 0.5)

@@ -103,9 +103,10 @@ def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[fl
     of_columns = (np.arange(box.left, box.left + box.width) * spacing[1] - base[1]) * along[1]
     depths = np.sort(np.add.outer(of_rows, of_columns)[box.cut(chamber)])  # of each pixel's centre, along the axis
     width = float(np.abs(along) @ spacing)  # extent of a pixel along the axis
+    borders = np.linspace(0, length, DISCS + 1)[1:-1]
+    firsts, stops = np.searchsorted(depths, (borders - width / 2, borders + width / 2)).tolist()  # of their pixels
     below = [0.0]
-    for border in np.linspace(0, length, DISCS + 1)[1:-1]:
-        first, stop = np.searchsorted(depths, (border - width / 2, border + width / 2))  # the pixels on the border
+    for border, first, stop in zip(borders.tolist(), firsts, stops, strict=True):
         below.append(first + ((border - depths[first:stop]) / width + 0.5).sum())
     below.append(len(depths))
     return np.append(np.diff(below) * spacing[0] * spacing[1] * DISCS / length, length)

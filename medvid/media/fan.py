@@ -203,9 +203,8 @@ def looked_at(frames: int) -> list[int]:
 
 def around(inside: Bools) -> Box:
     """Return the smallest rectangle that holds all true pixels of a map [H,W], which has at least one."""
-    rows, columns = np.flatnonzero(inside.any(1)), np.flatnonzero(inside.any(0))
-    top, left = int(rows[0]), int(columns[0])
-    return Box(top, left, int(rows[-1]) + 1 - top, int(columns[-1]) + 1 - left)
+    left, top, width, height = cv2.boundingRect(inside.view(np.uint8))
+    return Box(top, left, height, width)
 
 
 def estimate(parts: Iterable[Array]) -> Box:

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from medvid.formatting import joined
 from medvid_core.cases import Case, Point, Sample, Source, replace_fields
 
 
@@ -38,7 +39,7 @@ class Adaptation:
     @property
     def summary(self) -> str:
         """The steps as a list in words; empty if there are none."""
-        return " and ".join(filter(None, (", ".join(self.steps[:-1]), *self.steps[-1:])))
+        return joined(self.steps)
 
     def shorten(self, video: Case) -> Case:
         """Return the video with the length, times and frame numbers of this stretch. `apply` adds the pictures."""

@@ -9,7 +9,7 @@ from itertools import zip_longest
 from torch import nn
 
 from medvid.cohort.notes import GUESSED_FRAMES
-from medvid.formatting import counted
+from medvid.formatting import counted, joined
 from medvid.media.thinning import thin_videos
 from medvid.prediction.abilities import Abilities
 from medvid.prediction.adaptation import Adaptation
@@ -58,8 +58,7 @@ class Unlikeness:
         return f"{self._describe()}." if self else ""
 
     def _describe(self) -> str:
-        listed = " and ".join(filter(None, (", ".join(self.aspects[:-1]), self.aspects[-1])))
-        return f"{self.subject} is unlike the model's training pictures in {listed}"
+        return f"{self.subject} is unlike the model's training pictures in {joined(self.aspects)}"
 
 
 def remark_on_video(

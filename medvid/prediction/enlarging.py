@@ -5,7 +5,6 @@ neighbouring ones. Between two widened rows in which one class clearly leads, it
 along outlines are computed. Where rounding decides between two classes, PyTorch itself is asked.
 """
 
-from collections.abc import Iterator
 
 import numpy as np
 import torch
@@ -36,7 +35,8 @@ def classes_at_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]
     inside = _along_outlines(maps, size)
     if inside is None:
         singly = len(maps) != 3 and sum(size) > _SMALL and maps.is_contiguous()  # the same kernel, in less memory
-        inside = likeliest(_resized(maps, size, 1 if singly else len(maps)))
+        groups = maps.split(1 if singly else len(maps))
+        inside = likeliest(each for group in groups for each in _resize(group[None], size)[0])
     if size == source_size:
         return inside
     whole = np.zeros(source_size, np.uint8)
@@ -44,10 +44,9 @@ def classes_at_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]
     return whole
 
 
-def _resized(maps: Tensor, size: tuple[int, int], together: int = 1) -> Iterator[Array]:
-    """Yield each of the maps [K,h,w] at another size."""
-    for some in torch.split(maps, together):
-        yield from F.interpolate(some[None], size=size, mode="bilinear", align_corners=False)[0].numpy()
+def _resize(maps: Tensor, size: tuple[int, int]) -> Array:
+    """Return maps [N,C,h,w] at another size."""
+    return F.interpolate(maps, size=size, mode="bilinear", align_corners=False).numpy()
 
 
 def _along_outlines(maps: Tensor, size: tuple[int, int]) -> Array | None:
@@ -58,7 +57,7 @@ def _along_outlines(maps: Tensor, size: tuple[int, int]) -> Array | None:
         return None
     # PyTorch finds a row's position in float32, within 3 * rows roundings; it moves the maps of two classes
     doubt = 16 * _ROUNDING * (rows * float(np.ptp(small, axis=(1, 2)).max()) + 4)
-    wide = np.stack(list(_resized(maps, (rows, width))))
+    wide = F.interpolate(maps, width, mode="linear").numpy()
     coarse, lead = _leading(wide)
     close = lead <= doubt
     band, column = np.divmod(np.flatnonzero((coarse[:-1] != coarse[1:]) | close[:-1] | close[1:]), width)
@@ -75,7 +74,7 @@ def _along_outlines(maps: Tensor, size: tuple[int, int]) -> Array | None:
 
     tied = np.unique(column[(lead <= doubt).any(0)])
     if len(tied):
-        exact = np.stack(list(_resized(torch.from_numpy(wide.take(tied, 2)), (height, len(tied)))))
+        exact = _resize(torch.from_numpy(wide.take(tied, 2))[:, None], (height, len(tied)))[:, 0]
         classes[:, tied], lead = _leading(exact)
         # of two classes, each is rounded four times by this kernel, and five times by the other
         if len(maps) == 3 and torch.get_num_threads() == 1 and (lead <= 19 * _ROUNDING * exact.max(0) + 1e-30).any():

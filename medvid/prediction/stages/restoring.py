@@ -1,5 +1,6 @@
 """Restore size and rate: bring masks back to the video's pixels, and answers to all its frames."""
 
+import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
@@ -15,6 +16,7 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.stages.base import Part, Recording, Stage
 from medvid_core.box import Box
+from medvid_core.data.cases import Point
 from medvid_core.data.geometry import crop_affine, make_grid
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec
@@ -36,33 +38,38 @@ def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
     if not own.matrix and not own.outline:
         return replace(block, adaptation=adaptation)
     maps = block.probabilities
-    inside = _fill_outline(own, block.affine, (maps.shape[2], maps.shape[3]))
-    detections = {frame: (confidence * inside, affine) for frame, (confidence, affine) in block.detections.items()}
-    box, size = _find_seen_box(block)
-    affine = crop_affine(box, size)
-    grid = make_grid(block.affine @ affine.inverse(), size, maps.shape[-2:])
+    detections = {
+        frame: (confidence * _fill_outline(own.outline, block.affine, maps.shape[-2:]), affine)
+        for frame, (confidence, affine) in block.detections.items()
+    }
+    rows = tuple(map(tuple, block.affine.tolist()))
+    affine, grid, seen = _plan_restoring(rows, maps.shape[-2:], block.source_size, own.outline)
     maps = F.grid_sample(maps, grid.expand(len(maps), -1, -1, -1), padding_mode="border", align_corners=False)
-    seen = (grid.abs() <= 1).all(-1) & _fill_outline(own, affine, size)
     background = torch.zeros(maps.shape[1], 1, 1)
     background[0] = float(len(background) > 1)
     maps = torch.where(seen, maps, background).contiguous()
     return replace(block, probabilities=maps, affine=affine, adaptation=adaptation, detections=detections)
 
 
-def _find_seen_box(block: FrameBlock) -> tuple[Box, tuple[int, int]]:
-    """Return the rectangle of the video around what the network saw, and its size at the network's resolution."""
-    (height, width), affine = block.probabilities.shape[-2:], block.affine.double().numpy()
-    corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(affine).T
-    corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, block.source_size)
+@functools.lru_cache(1)  # the blocks of a stretch share it
+def _plan_restoring(
+    rows: tuple[tuple[float, ...], ...], size: torch.Size, source_size: tuple[int, int], outline: tuple[Point, ...]
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the affine map of the rectangle around what the network saw, its grid, and which pixels were seen."""
+    height, width = size
+    corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(rows).T
+    corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, source_size)
     extent = np.ptp(corners, axis=0).clip(1)
-    rows, columns = np.rint(extent * np.linalg.norm(affine[:2, 1::-1], axis=0)).clip(1)
-    return Box(*corners.min(0).tolist(), *extent.tolist()), (int(rows), int(columns))
+    restored_size = np.rint(extent * np.linalg.norm(np.array(rows)[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
+    affine = crop_affine(Box(*corners.min(0).tolist(), *extent.tolist()), restored_size)
+    grid = make_grid(torch.tensor(rows) @ affine.inverse(), restored_size, size)
+    return affine, grid, (grid.abs() <= 1).all(-1) & _fill_outline(outline, affine, restored_size)
 
 
-def _fill_outline(adaptation: Adaptation, affine: Tensor, size: tuple[int, int]) -> Tensor:
-    inside = Image.new("L", size[::-1], int(not adaptation.outline))
-    if adaptation.outline:
-        corners = affine.new_tensor([(x, y, 1) for x, y in adaptation.outline]) @ affine[:2].T
+def _fill_outline(outline: Sequence[Point], affine: Tensor, size: Sequence[int]) -> Tensor:
+    inside = Image.new("L", (size[1], size[0]), int(not outline))
+    if outline:
+        corners = affine.new_tensor([(x, y, 1) for x, y in outline]) @ affine[:2].T
         ImageDraw.Draw(inside).polygon(corners.round().flatten().tolist(), fill=1)
     return torch.from_numpy(np.array(inside, bool))
 

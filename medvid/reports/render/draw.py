@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.metadata import distribution
 
+import numpy as np
 from PIL import Image, ImageDraw, ImageFont
 
 from medvid.prediction.drawing import Bytes
@@ -81,13 +82,9 @@ def frame_row(images: Sequence[Bytes], labels: Sequence[str]) -> Image.Image:
 
 def strip(stills: Sequence[Still]) -> Image.Image:
     """Return the stills side by side, label over image over overlay, on black."""
-    height, width = stills[0].image.shape[:2]
-    sheet = Image.new("RGB", (len(stills) * (width + _GAP) - _GAP, _LABEL + 2 * height + _GAP), _BLACK)
-    sheet.paste(frame_row([still.image for still in stills], [still.label for still in stills]))
-    for column, still in enumerate(stills):
-        left = column * (width + _GAP)
-        sheet.paste(Image.fromarray(still.overlay), (left, _LABEL + height + _GAP))
-    return sheet
+    gap = np.zeros((_GAP, *stills[0].image.shape[1:]), np.uint8)
+    columns = [np.concatenate([still.image, gap, still.overlay]) for still in stills]
+    return frame_row(columns, [still.label for still in stills])
 
 
 _STILL_QUALITY = 80
