@@ -130,7 +130,7 @@ def find_beat(
     """
     outlines = [
         (np.full(DISCS + 1, np.nan), doubt) if doubt else outline(mask, pixel, survey(frame))
-        for frame, (mask, doubt) in enumerate(itertools.zip_longest(masks, doubts))
+        for frame, (mask, doubt) in enumerate(zip(masks, itertools.chain(doubts, itertools.repeat("")), strict=False))
     ]
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])

@@ -5,7 +5,6 @@ neighbouring ones. Between two widened rows in which one class clearly leads, it
 along outlines are computed. Where rounding decides between two classes, PyTorch itself is asked.
 """
 
-
 import numpy as np
 import torch
 import torch.nn.functional as F

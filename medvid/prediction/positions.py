@@ -1,5 +1,6 @@
 """Check, without any label, whether a model's answer for a frame depends on the frame's position in its window."""
 
+import functools
 import itertools
 import math
 from collections import defaultdict
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 
 from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.pipeline import thin_and_adapt
+from medvid.prediction.stages.base import Recording
 from medvid.prediction.windows import Windows
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Case
@@ -59,10 +61,11 @@ def measure_disagreement(model: nn.Module | Abilities, cases: Sequence[Case], wi
     shortest = math.inf if abilities.carries_state(windows) else clip.frames * clip.stride + 1
     videos = [video for case in cases for video in case.videos if video.frames >= shortest or _has_few_labels(video)]
     pairs = defaultdict[tuple[OutputSpec, int], list[Tensor]](list)
+    adapt = functools.lru_cache(1)(lambda number: thin_and_adapt(describe(network), videos[number], windows))
     for place in range(_PLACES) if videos else ():
         with suppress(DataError):  # scoring and prediction report a video that cannot be read
-            video = videos[place * len(videos) // _PLACES]
-            for key, pair in _pair_answers(network, outputs, video, windows, (place + 0.5) / _PLACES):
+            thinned = adapt(place * len(videos) // _PLACES)
+            for key, pair in _pair_answers(network, outputs, thinned, (place + 0.5) / _PLACES):
                 pairs[key].append(_compare_answers(key[0], *pair))
     totals = (torch.stack(each).sum(0) for each in pairs.values())
     return max((float((difference / weight).max()) for difference, weight in totals), default=None)
@@ -79,14 +82,13 @@ def _can_be_compared(output: OutputSpec) -> bool:
 
 
 def _pair_answers(
-    model: nn.Module, outputs: Sequence[OutputSpec], video: Case, windows: Windows, share: float
+    model: nn.Module, outputs: Sequence[OutputSpec], thinned: Recording, share: float
 ) -> Iterator[tuple[tuple[OutputSpec, int], tuple[Tensor, Tensor]]]:
     """Yield two answers each for a few frames, under the output and the number of their pair of positions.
 
     One window lies at a share of the video, the next one frame later, and the third half a window later. The first
     and the last frame that they have in common cover both ends of a window, and its middle.
     """
-    thinned = thin_and_adapt(describe(model), video, windows)
     video = thinned.video
     windows = replace(thinned.windows, clips=thinned.windows.clips.adapt_to(model))
     clip = windows.clip

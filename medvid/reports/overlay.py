@@ -291,7 +291,8 @@ def write_predicted(predicted: Predicted) -> None:
         pictures = draw_captioned(case, scored, predicted.outputs, shown, LONGEST if is_long else LARGEST, more)
         _write_drawn(folder, case, shown, pictures, poster=shown[0])
     if timelines:
-        write_playback(folder / TIMELINE, case, timelines, describe_video(folder / VIDEO, case, scored, shown))
+        video = describe_video(folder / VIDEO, case, scored, shown)
+        write_playback(folder / TIMELINE, case, timelines, video if case.frames > 1 else video | {"file": ""})
 
 
 def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:

@@ -4,6 +4,7 @@ import csv
 import json
 from collections import Counter
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ from torch import nn
 import medvid as api
 from medvid.cohort.training_clips import build_training_clips
 from medvid.media.augmenting.settings import AugmentConfig
-from medvid.prediction.pipeline import predict_case, segment_case
+from medvid.prediction.pipeline import predict_case, segment_case, thin_and_adapt
 from medvid.prediction.positions import LIMIT, measure_disagreement
 from medvid.prediction.windows import Windows
 from medvid.runs.cautions import POSITION_CAUTION
@@ -175,6 +176,16 @@ def test_a_video_that_fits_into_one_window_is_checked_if_it_has_few_labels(frame
     sparse, dense = (replace(make_case(0, "masks", (0,)), frames=frames, labelled=each) for each in ((0,), None))
     assert measure_disagreement(network, [sparse], windows) == is_faulty
     assert measure_disagreement(network, [dense], windows) is None
+
+
+def test_a_video_is_adapted_once_for_all_its_places(monkeypatch):
+    network = Positional([OUTPUTS["masks"]])
+    network.medvid = ModelInfo("medivista-sam", "1", {}, (network.output,), ClipSpec(), WINDOW, (SIDE, SIDE))
+    windows = Windows(ClipPlan(network.medvid.clip_config(), ClipSpec()), 4, torch.device("cpu"))
+    adapt = Mock(wraps=thin_and_adapt)
+    monkeypatch.setattr("medvid.prediction.positions.thin_and_adapt", adapt)
+    measure_disagreement(network, [make_case(video, "masks", None) for video in range(2)], windows)
+    assert adapt.call_count == 2
 
 
 @pytest.mark.parametrize(

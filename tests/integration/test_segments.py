@@ -11,6 +11,7 @@ import numpy as np
 import openpyxl
 import pytest
 import torch
+from PIL import Image
 
 import medvid
 from medvid.evaluation.analysis.finished import read_scored
@@ -65,6 +66,15 @@ def make_model(labels=USUAL):
         "phase": -abs(255 * batch["video"].mean((2, 3, 4))[..., None] - torch.tensor(SHADES))
     }
     return plain
+
+
+def test_the_timeline_of_a_still_misses_no_video(tmp_path):
+    Image.new("RGB", (48, 32), (120, 120, 120)).save(tmp_path / "still.png")
+    (folder,) = medvid.predict(make_model(), tmp_path / "still.png", tmp_path / "out", progress=False)
+    page = (tmp_path / "out/predictions.html").read_text("utf-8")
+    assert not list(folder.glob("*.webm"))
+    assert f"{folder.name}/overlay.jpg" in page
+    assert "is missing" not in page
 
 
 def train_on(folder, cell) -> Path:

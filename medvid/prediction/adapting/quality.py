@@ -65,16 +65,19 @@ def _measure_mask(probabilities: Array, mask: Array) -> tuple[float, float, floa
 
 def remove_strays(maps: Array, labels: Sequence[int]) -> None:
     """Take the small pieces of these classes out of probabilities [K,H,W]. A piece near the largest in size stays."""
+    classes = likeliest(maps)
     for label in labels:
-        count, pieces, sizes, _ = cv2.connectedComponentsWithStats((likeliest(maps) == label).view(np.uint8))
+        mask = classes == label
+        count, pieces = cv2.connectedComponents(mask.view(np.uint8))
         if count <= 2:
             continue
-        areas = sizes[1:, cv2.CC_STAT_AREA]
-        stray = np.append(False, areas < areas.max() / 3)[pieces]
+        areas = np.bincount(pieces[mask].astype(int))
+        stray = mask & (areas < areas.max() / 3)[pieces]
         maps[min(label, len(maps) - 1), stray] = 0
         if len(maps) > 1:
             maps[0, stray] += 1e-3  # the background wins where no other class is likely
             maps[:, stray] /= maps[:, stray].sum(0)
+        classes[stray] = likeliest(maps[:, stray])
 
 
 def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
