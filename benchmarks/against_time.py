@@ -24,7 +24,7 @@ from rivals.varied_unet import read_videos
 
 import medvid
 
-MINUTES = {"medvid": (1, 2, 5), "script": (1, 2, 5), "nnunet": (2, 5, 15)}
+MINUTES = {"medvid": (1, 2), "script": (1, 2), "nnunet": (2, 15)}
 TITLES = {"medvid": "medvid", "script": "`varied_unet.py`", "nnunet": "nnU-Net"}
 
 type Result = dict[str, float]
