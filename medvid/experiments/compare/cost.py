@@ -33,7 +33,9 @@ from medvid.media.fan import find_crop
 from medvid.prediction.predictor import Predictor
 from medvid.system.devices import create_accelerator
 from medvid.system.environment import measure_process_peak_mib
+from medvid.system.lifetime import skip_teardown
 from medvid.system.progress import Progress
+from medvid.system.reuse import indexed_once
 from medvid.system.workers import Share
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch, Sample, drop_masks
@@ -44,8 +46,10 @@ from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 
 MIB = 2**20
-SLOWER = 0.9
-"""No larger batches are tried once one reaches only this share of the best throughput."""
+_LEAST_S = 0.2
+"""Short calls are repeated for at least so long, as `timeit` does."""
+_REPEATS = 3
+"""Timed calls for a video and for a batch, of which only the median is shown."""
 
 
 @dataclass(frozen=True)
@@ -53,23 +57,21 @@ class CostSettings:
     """How long to measure.
 
     Attributes:
-        warmup: untimed calls before the first timed one.
-        runs: timed calls.
+        runs: timed calls for one clip. With 20, the slowest is about the 95th percentile.
         seconds: time after which fewer calls are enough; energy is measured over the same time.
         idle_seconds: time over which the energy of the idle device is measured.
         batch_sizes: clips at once, for throughput; batches that do not fit into memory are left out.
         measures_cpu_memory: whether a fresh process is started for that. It cannot load a network of a user's script.
     """
 
-    warmup: int = 10
-    runs: int = 100
+    runs: int = 20
     seconds: float = 10.0
     idle_seconds: float = 10.0
     batch_sizes: tuple[int, ...] = (1, 2, 4, 8, 16, 32)
     measures_cpu_memory: bool = True
 
 
-BRIEFLY = CostSettings(warmup=1, runs=20, seconds=2.0, idle_seconds=1.0, batch_sizes=(1,), measures_cpu_memory=False)
+BRIEFLY = CostSettings(seconds=2.0, idle_seconds=1.0, batch_sizes=(1,), measures_cpu_memory=False)
 """Takes a few seconds, or two passes of a video if these take longer."""
 
 
@@ -187,6 +189,7 @@ class Cost:
         return self.load_average is not None and self.load_average > 0.5
 
 
+@indexed_once()
 def measure_cost(directory: Path, device: torch.device, settings: CostSettings, load_average: float | None) -> Cost:
     """Measure the model of a finished run on its own data.
 
@@ -208,7 +211,8 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     whole = WholeVideo(predictor, directory)
     of_video = count_operations(model, whole)
     memory = _memory(directory, run, whole, device, settings)
-    times = timed(run, settings.warmup, settings.runs, settings.seconds)
+    time_calls(run, 1, settings.seconds)  # to warm up
+    times = time_calls(run, settings.runs, settings.seconds)
     best, rate = throughput(model, sample, device, settings, memory.model_and_clip)
     parameters = sum(parameter.numel() for parameter in model.parameters())
     record = StoredRun(directory).training_record
@@ -240,7 +244,7 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
 
 def _measure_video(whole: WholeVideo, counted: Operations, device: torch.device, settings: CostSettings) -> VideoCost:
     """Time a video that has been taken once before, so that no kernel is still compiled."""
-    seconds = statistics.median(timed(whole, 0, settings.runs, settings.seconds / 2))
+    seconds = statistics.median(time_calls(whole, _REPEATS, settings.seconds / 2))
     joules = measure_energy(whole, device, settings.seconds, idle_seconds=0.0).joules_per_call
     return VideoCost(
         frames=whole.frames,
@@ -293,29 +297,22 @@ def caller(model: nn.Module, batch: Batch, device: torch.device) -> Callable[[],
     return run
 
 
-def timed(run: Callable[[], None], warmup: int, runs: int, seconds: float) -> list[float]:
-    """Return the seconds of ``runs`` calls, or of those that start within ``seconds``; at least one.
-
-    Warm-up calls come first, limited in the same way.
-    """
-    _seconds_of(run, warmup, seconds)
-    return _seconds_of(run, max(1, runs), seconds)
-
-
-def _seconds_of(run: Callable[[], None], calls: int, seconds: float) -> list[float]:
+def time_calls(run: Callable[[], None], calls: int, seconds: float) -> list[float]:
+    """Return the seconds of so many calls, or of more if they are short. No further call starts after ``seconds``."""
     times: list[float] = []
-    began = time.perf_counter()
-    while len(times) < calls and (not times or time.perf_counter() - began < seconds):
+    spent = 0.0
+    while not times or (spent < seconds and (len(times) < calls or spent < _LEAST_S)):
         before = time.perf_counter()
         run()
         times.append(time.perf_counter() - before)
+        spent += times[-1]
     return times
 
 
 def throughput(
     model: nn.Module, sample: Sample, device: torch.device, settings: CostSettings, clip_mib: float | None
 ) -> tuple[int, float]:
-    """Return the batch size with the highest throughput, and its clips per second.
+    """Return the batch size from which on the throughput no longer grows, and its clips per second.
 
     Args:
         model: the model, on its device.
@@ -333,17 +330,17 @@ def throughput(
             break
         try:
             run = caller(model, to_device(collate([sample] * size), device), device)
-            times = timed(run, 1, settings.runs, settings.seconds / len(settings.batch_sizes))
+            run()
+            times = time_calls(run, _REPEATS, settings.seconds / len(settings.batch_sizes))
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
             break
         rate = size / statistics.median(times)
-        if rate > best_rate:
-            best = size
-            best_rate = rate
-        elif rate < SLOWER * best_rate:
+        if rate <= best_rate:
             break
+        best = size
+        best_rate = rate
     return best, best_rate
 
 
@@ -375,7 +372,8 @@ def _memory(
 
 def memory_of_child(directory: Path) -> Memory:
     """Return the memory that a run's model takes on the CPU, measured in a fresh process."""
-    code = "import sys; from medvid.experiments.compare import cost; cost.print_memory(*sys.argv[1:])"
+    code = "import sys; from medvid.system import lifetime; lifetime.collect_seldom()\n"
+    code += "from medvid.experiments.compare import cost; cost.print_memory(*sys.argv[1:])"
     words = [sys.executable, "-c", code, str(directory), str(torch.get_num_threads())]
     alone = os.environ | {"WORLD_SIZE": "1", "LOCAL_RANK": "-1"}  # it must not join a launcher's processes
     done = subprocess.run(words, capture_output=True, text=True, check=False, env=alone)
@@ -386,6 +384,7 @@ def memory_of_child(directory: Path) -> Memory:
     return Memory(peak - base, peak, whole_video=of_video - base)
 
 
+@indexed_once()
 def print_memory(directory: str, threads: str) -> None:
     """Print this process's memory before a run's model was loaded, and its peaks with a clip and a video, in MiB."""
     device = torch.device("cpu")
@@ -401,6 +400,7 @@ def print_memory(directory: str, threads: str) -> None:
     of_clip = measure_process_peak_mib()
     WholeVideo(predictor, Path(directory))()
     print(json.dumps([base, of_clip, measure_process_peak_mib()]))
+    skip_teardown()
 
 
 def device_name(device: torch.device) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from medvid.experiments.compare.cost import MIB, caller, device_name, timed
+from medvid.experiments.compare.cost import MIB, caller, device_name, time_calls
 from medvid.experiments.compare.tables import format_quantity
 from medvid.experiments.showing import say_table
 from medvid.experiments.train_many import Contender
@@ -81,7 +81,7 @@ def _measure(row: Contender, data: str | None, file: Path) -> None:
     batch = to_device(collate([session.build_dataset()[ClipKey(0, 0, 0)]]), device)
     infer = caller(network, batch, device)
     found["inference, MiB"] = (sum(each.nbytes for each in network.parameters()) + peak_bytes(infer, device)) / MIB
-    found["inference, ms"] = 1e3 * min(timed(infer, warmup=0, runs=10, seconds=2.0))
+    found["inference, ms"] = 1e3 * min(time_calls(infer, calls=10, seconds=2.0))
     write_json(file, found)
     network.train()
     step = TrialStep(session)

@@ -9,7 +9,14 @@ import torch
 from torch import nn
 
 from medvid.experiments.compare import cost
-from medvid.experiments.compare.cost import CostSettings, measure_cost, memory_of_child, own_sample, throughput, timed
+from medvid.experiments.compare.cost import (
+    CostSettings,
+    measure_cost,
+    memory_of_child,
+    own_sample,
+    throughput,
+    time_calls,
+)
 from medvid.experiments.compare.operations import count_operations
 from medvid.experiments.compare.whole_video import WholeVideo
 from medvid.prediction.predictor import Predictor
@@ -18,7 +25,7 @@ from medvid_core.data.batches import collate
 from medvid_core.errors import ConfigError
 from medvid_scan import MambaMixer
 
-QUICK = CostSettings(warmup=1, runs=2, seconds=0.05, idle_seconds=0.0, batch_sizes=(1, 2))
+QUICK = CostSettings(runs=2, seconds=0.05, idle_seconds=0.0, batch_sizes=(1, 2))
 CPU = torch.device("cpu")
 B, T, D = 2, 7, 16
 
@@ -97,12 +104,14 @@ def test_the_scan_is_counted():
     assert flops(mixer) > products
 
 
-def test_calls_are_bounded_by_number_or_time():
-    """As many as asked for, or as begin within the time; never none."""
+@pytest.mark.parametrize(
+    ("each_s", "seconds", "expected"), [(1.0, 60, 5), (1 / 64, 60, 13), (1.0, 2.5, 3), (1.0, 0, 1)]
+)
+def test_calls_are_bounded_by_number_or_time(each_s, seconds, expected, monkeypatch):
+    """As many as asked for, more if they are short, and fewer if the time is up; never none."""
     calls = []
-    assert len(timed(lambda: calls.append(1), warmup=3, runs=5, seconds=60)) == 5
-    assert len(calls) == 8
-    assert len(timed(lambda: calls.append(1), warmup=3, runs=5, seconds=0)) == 1
+    monkeypatch.setattr(cost, "time", types.SimpleNamespace(perf_counter=lambda: sum(calls)))
+    assert time_calls(lambda: calls.append(each_s), calls=5, seconds=seconds) == [each_s] * expected
 
 
 def pauses(batch_seconds, out_of_memory_at=math.inf):
@@ -137,6 +146,7 @@ def test_throughput_is_that_of_the_best_batch(sample, monkeypatch):
     model = pauses({1: 1.0, 2: 1.5, 4: 4.0, 8: 1.0})
     assert best_of(model, sample, monkeypatch) == (2, pytest.approx(4 / 3))
     assert 8 not in model.sizes
+    assert best_of(pauses({1: 1.0, 2: 2.0}), sample, monkeypatch) == (1, 1.0), "no gain ends the search"
 
 
 def test_batches_that_do_not_fit_are_not_tried(sample, monkeypatch):
