@@ -37,13 +37,17 @@ def skip_teardown() -> None:
     to close their files, and under a launcher.
     """
     if registry().distributions.keys() <= {CORE, *PACKAGES} and not is_one_of_several():
-        atexit.register(_end_process)
+        atexit.register(_Exit())
 
 
-def _end_process() -> None:
-    atexit.unregister(_end_process)
-    atexit._run_exitfuncs()  # as multiprocessing ends its children
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError):  # nobody reads it any more
-            stream.flush()
-    os._exit(0)
+class _Exit:
+    """An exit handler that ends the process when it is freed. Python frees its handlers once all of them have run."""
+
+    def __call__(self) -> None:
+        """Leave the other handlers their turn."""
+
+    def __del__(self) -> None:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError):  # nobody reads it any more
+                stream.flush()
+        os._exit(0)
