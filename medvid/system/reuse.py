@@ -1,4 +1,4 @@
-"""Recognise and index a data set once for both the plan of a run and its training: that may take minutes."""
+"""Look at the files of a data set once for several steps, such as plan and training: that may take minutes."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,7 +10,10 @@ _KNOWN: ContextVar[list[tuple[object, Any]]] = ContextVar("indices")
 
 @contextmanager
 def indexed_once() -> Iterator[None]:
-    """Reuse each layout and index until the block ends; afterwards, the files may have changed."""
+    """Keep all that `reused` makes until the block ends; afterwards, the files may have changed.
+
+    Beside the index of a data set, that is its root, its layout, and its listing with the videos without annotation.
+    """
     token = _KNOWN.set(_KNOWN.get([]))
     try:
         yield
