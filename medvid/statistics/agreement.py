@@ -50,7 +50,11 @@ def r_squared(predicted: Floats, true: Floats) -> float:
 
 def correlation(predicted: Floats, true: Floats) -> float:
     """Return Pearson's correlation; NaN if either side is constant."""
-    return float(np.corrcoef(true, predicted)[0, 1]) if varies(predicted) and varies(true) else math.nan
+    if not (varies(predicted) and varies(true)):
+        return math.nan
+    x = _centre(true)
+    y = _centre(predicted)
+    return min(max(float(x @ y / np.sqrt((x @ x) * (y @ y))), -1.0), 1.0)
 
 
 def squared_correlation(predicted: Floats, true: Floats) -> float:
@@ -61,17 +65,26 @@ def squared_correlation(predicted: Floats, true: Floats) -> float:
 def bias_and_half_width(predicted: Floats, true: Floats) -> tuple[float, float]:
     """Return the mean of predicted - true [N], and 1.96 SD (n - 1), NaN for fewer than two: the limits of agreement."""
     difference = predicted - true
-    return mean(difference), 1.96 * float(difference.std(ddof=1)) if len(difference) > 1 else math.nan
+    if len(difference) < 2:
+        return mean(difference), math.nan
+    centred = _centre(difference)
+    return mean(difference), 1.96 * math.sqrt(centred @ centred / (len(centred) - 1))
 
 
 def slope(predicted: Floats, true: Floats) -> float:
     """Return the least-squares slope of predicted on true [N]: 1 if right, 0 if constant; NaN if true is constant."""
     if not varies(true):
         return math.nan
-    centred = true - true.mean()
-    return float(centred @ (predicted - predicted.mean()) / (centred @ centred))
+    centred = _centre(true)
+    return float(centred @ _centre(predicted) / (centred @ centred))
+
+
+def _centre(values: Floats) -> Floats:
+    """Subtract the mean. A bootstrap does so for few values many times, so the overhead of ``np.mean`` would count."""
+    centred: Floats = values - values.sum() / len(values)
+    return centred
 
 
 def varies(values: Floats) -> bool:
     """Whether there are two values that differ."""
-    return len(values) > 1 and bool((values != values[0]).any())
+    return len(values) > 1 and bool(np.count_nonzero(values != values[0]))
