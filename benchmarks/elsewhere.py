@@ -31,8 +31,7 @@ from real_videos import Question, write_data
 import medvid
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import read_images
+from medvid_core.data.readers import read_case_masks, read_images
 from medvid_core.models.training_videos import VideoForm
 
 MODELS = ("vivim", "medivista-sam")

@@ -30,8 +30,7 @@ import medvid
 from medvid.measuring.ventricle import discs, summed_discs
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import read_images
+from medvid_core.data.readers import read_case_masks, read_images
 
 FOLDERS = {"camus": "camus-ends", "sunnybrook": "sunnybrook-ends", "york": "york-cines"}
 READING = {"camus": (), "sunnybrook": ("dataset.classes=[lv]",), "york": (HEART,)}

@@ -16,8 +16,7 @@ from medvid.measuring import gate
 from medvid.measuring.ventricle import discs, ejected, left_ventricle, summed_discs
 from medvid.system.file_names import safe_names
 from medvid_core.data.cases import UNLABELLED, Array, Case, Index
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import read_images
+from medvid_core.data.readers import read_case_masks, read_images
 from medvid_core.tasks import masks_of, task_of
 
 HOLD_SEED, RESAMPLES = 31, 2000

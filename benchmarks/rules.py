@@ -24,8 +24,7 @@ from whole_videos import pool_dice
 
 import medvid
 from medvid_core.data.cases import Case
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import read_images
+from medvid_core.data.readers import read_case_masks, read_images
 
 TRAINING_PATIENTS = {"york": 3, "sunnybrook": 10}
 MINUTES, DRAW = 2.5, 7

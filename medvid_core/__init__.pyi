@@ -11,8 +11,8 @@ from .errors import DataError as DataError
 from .errors import MedvidError as MedvidError
 from .errors import PluginError as PluginError
 from .hookspecs import hookimpl as hookimpl
-from .inference.answers import Answers as Answers
 from .inference.predicted_masks import PredictedMasks as PredictedMasks
+from .inference.running import Answers as Answers
 from .losses.base import Loss as Loss
 from .measurements import Event as Event
 from .measurements import Measurements as Measurements

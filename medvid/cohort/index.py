@@ -2,15 +2,14 @@
 
 - `index_data` asks the data set's plugin for its cases, checks their targets, and recognises their patients.
 - `open_data` scans the masks of these cases, splits them into training, validation and test, and checks the parts.
+
+``data check`` needs no torch, so only the functions in which processes work together import it.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
-
-from accelerate import Accelerator
-from torch import distributed
+from typing import TYPE_CHECKING, Any
 
 from medvid.cohort.accounting import describe_unread_files
 from medvid.cohort.concealing import conceal_ids
@@ -50,9 +49,11 @@ from medvid_core.data.readers import frame_size
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.plugins import registry
 from medvid_core.remarks import Note
-from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
 from medvid_core.tasks import has_target, masks_of
+
+if TYPE_CHECKING:
+    from accelerate import Accelerator
 
 
 def index_data(composed: ResolvedConfig) -> Index:
@@ -155,6 +156,8 @@ def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Cas
     Raises:
         ConfigError: they differ.
     """
+    from medvid_core.runtime.processes import create_waiting_group, gather_results
+
     processes = accelerator.num_processes
     if processes == 1:
         return
@@ -337,6 +340,10 @@ def _select_unlabelled(
 @collector_paused()
 def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[str, Content]:
     """Return the classes that each case holds, by case id. Each process reads a share of the masks for all."""
+    from torch import distributed
+
+    from medvid_core.runtime.processes import create_waiting_group, gather_results
+
     if masks_of(outputs) is None:
         return dict(zip([case.case_id for case in cases], Content.of_each(cases, outputs), strict=True))
     is_distributed = distributed.is_available() and distributed.is_initialized()

@@ -2,15 +2,18 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 from medvid.prediction.alarm_rule import HOLD_S
 from medvid.prediction.segments import FrameClock
 from medvid_core.arrays import Bools, Floats
-from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import ScoredCase
+
+if TYPE_CHECKING:
+    from medvid_core.evaluation.scoring import CaseRow
 
 
 def find_normal_time(case: ScoredCase, output: str) -> tuple[Bools, Floats]:

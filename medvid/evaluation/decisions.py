@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid.evaluation.gather import together
+from medvid.measuring.vocabulary import find_normal
 from medvid.statistics.curves import auroc
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase, confusion
@@ -130,3 +131,15 @@ def confusion_of(output: OutputSpec, cases: Sequence[ScoredCase]) -> Integers:
         return sum((confusion(*pair, size) for pair in pairs), np.zeros((size, size), np.int64))
     predicted, true = together(cases, output, weighted=True)
     return confusion(true, task_of(output).decide(predicted), size)
+
+
+def questions(output: OutputSpec, predicted: Floats, true: Floats) -> list[Question]:
+    """Return every class against all others (only the positive one if there are two), or every label."""
+    if output.task == "multilabel":
+        found = list(ask_about_labels(output, predicted, true))
+    elif len(output.classes) == 2:
+        positive = 1 - find_normal(output.classes)
+        found = [("", predicted[:, positive], true == positive)]
+    else:
+        found = [(name, predicted[:, k], true == k) for k, name in enumerate(output.classes)]
+    return [("", *found[0][1:])] if len(found) == 1 else found

@@ -24,8 +24,9 @@ from medvid_core import limits
 from medvid_core.data.cases import Case
 from medvid_core.evaluation.masks import FrameScorer, Tally
 from medvid_core.evaluation.scoring import CaseRow, PlainScorer, problems, summarise
-from medvid_core.inference.answers import Answers, with_truth
+from medvid_core.inference.answers import with_truth
 from medvid_core.inference.cutting import RunNetwork
+from medvid_core.inference.running import Answers
 from medvid_core.metrics.base import CaseMetric
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, without_masks

@@ -20,7 +20,7 @@ from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, few
-from medvid_core.inference.answers import Answers
+from medvid_core.inference.running import Answers
 from medvid_core.measurements import Measurements, Value
 from medvid_core.models.info import ModelInfo
 from medvid_core.models.training_videos import VideoForm

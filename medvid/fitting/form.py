@@ -28,7 +28,7 @@ from medvid.prediction.resemblance import summarise, summarise_length
 from medvid.prediction.windows import Windows
 from medvid_core.arrays import Floats
 from medvid_core.cases import UNLABELLED, Case
-from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError, trouble
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo

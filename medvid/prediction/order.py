@@ -3,17 +3,18 @@
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 import numpy as np
 import numpy.typing as npt
-from torch import nn
 
-from medvid.prediction.ensemble import list_members
 from medvid_core.data.cases import Case
-from medvid_core.models.build import describe
 from medvid_core.models.training_videos import ClassOrder
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+
+if TYPE_CHECKING:
+    from torch import nn
 
 
 def has_segments(output: OutputSpec) -> bool:
@@ -53,6 +54,9 @@ def find_orders(outputs: Sequence[OutputSpec], videos: Sequence[Case]) -> dict[s
 
 def read_orders(model: nn.Module) -> dict[str, ClassOrder]:
     """Return the orders that a model records, by output. An ensemble knows every change that any member has seen."""
+    from medvid.prediction.ensemble import list_members  # these load torch
+    from medvid_core.models.build import describe
+
     orders: dict[str, ClassOrder] = {}
     for member in list_members(model):
         for name, order in describe(member).pictures.class_orders.items():

@@ -33,8 +33,7 @@ from medvid.prediction.stages.restoring import RateRestorer, SizeRestorer
 from medvid.prediction.studies import DEFAULT_POOLING, get_pooling_spec
 from medvid.prediction.windows import Windows
 from medvid_core.data.cases import Case
-from medvid_core.inference.answers import Answers
-from medvid_core.inference.running import Values
+from medvid_core.inference.running import Answers, Values
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import OutputSpec, resolve
 from medvid_core.tasks import masks_of, task_of

@@ -10,7 +10,6 @@ from medvid.reports.names import name_number
 from medvid.reports.ranking import merit
 from medvid.reports.render.tables import Table
 from medvid.reports.rundata import Row, RunData
-from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -45,9 +44,8 @@ def _sort_worst_first(run: RunData) -> list[Row]:
     answers = {} if run.has_masks else {answer.case_id: answer for answer in run.answers}
 
     def rank(row: Row) -> float:
-        case = CaseRow(row)
-        case.scored = answers.get(row.get("case_id", ""))
-        value = merit(case, run.headline, run.higher_is_better(run.headline), run.others)
+        answer = answers.get(row.get("case_id", ""))
+        value = merit(row, answer, run.headline, run.higher_is_better(run.headline), run.others)
         return value if row.get("scored_frames", 1) and not math.isnan(value) else math.inf
 
     return sorted(run.rows, key=rank)

@@ -41,8 +41,7 @@ from medvid.reports.render.video import VideoWriter
 from medvid.reports.studies import leading
 from medvid.system.file_names import safe_names
 from medvid_core.data.cases import Case
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import image_size, portions
+from medvid_core.data.readers import image_size, portions, read_case_masks
 from medvid_core.errors import DataError, MedvidError, trouble
 from medvid_core.io.json import write_json
 from medvid_core.metrics import ScoredCase

@@ -1,15 +1,25 @@
 """Which cases went best and worst: those are the ones that a report shows."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from medvid.evaluation.analysis.withheld import has_failed
-from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+from medvid_core.tasks.scored_case import ScoredCase
+
+if TYPE_CHECKING:
+    from medvid_core.evaluation.scoring import CaseRow
 
 
-def merit(row: CaseRow, metric: str, higher_is_better: bool, outputs: Sequence[OutputSpec]) -> float:
+def merit(
+    row: Mapping[str, Any],
+    answer: ScoredCase | None,
+    metric: str,
+    higher_is_better: bool,
+    outputs: Sequence[OutputSpec],
+) -> float:
     """Return how well a case went (larger is better): its value of the metric, or its fit if that is undefined.
 
     The fit is that of the first output: probability of the true class, labels or frames; the negative error of a number
@@ -21,14 +31,15 @@ def merit(row: CaseRow, metric: str, higher_is_better: bool, outputs: Sequence[O
     value = row.get(metric, math.nan)
     if isinstance(value, float) and not math.isnan(value):
         return value if higher_is_better else -value
-    return math.nan if row.scored is None else task_of(outputs[0]).fit(outputs[0], row.scored)
+    return math.nan if answer is None else task_of(outputs[0]).fit(outputs[0], answer)
 
 
 def best_and_worst(
     rows: Sequence[CaseRow], metric: str, higher_is_better: bool, count: int, outputs: Sequence[OutputSpec] = ()
 ) -> tuple[list[str], list[str]]:
     """Return the ids of the best and of the worst cases (see `merit`), without overlap."""
-    merits = [(merit(row, metric, higher_is_better, outputs), row["case_id"]) for row in rows if row["scored_frames"]]
+    scored = [row for row in rows if row["scored_frames"]]
+    merits = [(merit(row, row.scored, metric, higher_is_better, outputs), row["case_id"]) for row in scored]
     ranked = sorted((pair for pair in merits if not math.isnan(pair[0])), key=lambda pair: pair[0], reverse=True)
     better_half = ranked[: math.ceil(len(ranked) / 2)]
     best = [case_id for value, case_id in better_half[:count] if value > -math.inf]

@@ -4,13 +4,12 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from PIL import Image
 
 from medvid.evaluation.analysis.contrast import count_patients
-from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float, in_brackets
 from medvid.media.text import read_shown
 from medvid.reports.ranking import best_and_worst
@@ -28,6 +27,9 @@ from medvid_core.io.tables import write_rows
 from medvid_core.metrics import CaseMetric, ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+
+if TYPE_CHECKING:
+    from medvid.evaluation.scored import Scored
 
 SHOWN = 8
 """Videos of a study in the report: those with the largest weights."""

@@ -40,7 +40,7 @@ from medvid.training.pretrained import find_unchanged_parts
 from medvid_core.cases import Batch, Case
 from medvid_core.errors import MedvidError, quoted
 from medvid_core.evaluation.scoring import CaseRow, score_cases
-from medvid_core.inference.answers import Answers
+from medvid_core.inference.running import Answers
 from medvid_core.io import checkpoint
 from medvid_core.models.build import build_model, describe, write_model
 from medvid_core.plugins import Observers

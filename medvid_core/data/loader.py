@@ -30,7 +30,7 @@ from medvid_core.cases import LATEST, UNLABELLED, Case, Sample
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import geometry, transforms
 from medvid_core.data.extra_streams import read_extra_streams
-from medvid_core.data.readers import each_image, image_size, portions, read_masks, read_numbers
+from medvid_core.data.readers import each_image, image_size, portions, read_case_masks, read_numbers
 from medvid_core.data.sampling import window
 from medvid_core.errors import ConfigError
 from medvid_core.optional_methods import find_methods
@@ -308,18 +308,6 @@ def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
         labelled=np.array([case.is_labelled(frame) for frame in indices.tolist()], dtype=bool),
         decoded=decoded,
     )
-
-
-def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
-    """Return the masks of some frames, uint8 [T,H,W] with 255 where unlabelled, and which frames have a mask, [T]."""
-    labelled = np.array([case.is_labelled(frame) for frame in indices], dtype=bool)
-    if len(indices) and labelled.all():
-        return read_masks(case.streams["mask"], list(indices), size), labelled
-    masks = np.full((len(indices), *size), UNLABELLED, dtype=np.uint8)
-    if labelled.any():
-        frames = [frame for frame, has_mask in zip(indices, labelled, strict=True) if has_mask]
-        masks[labelled] = read_masks(case.streams["mask"], frames, size)
-    return masks, labelled
 
 
 # -- 3. Normalising ----------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from medvid_core.arrays import Array, Floats, Integers
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.geometry import crop_box, to_source
-from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.metrics.base import Metric, ScoredFrames, values_of_frames
 from medvid_core.metrics.pixels import count_values

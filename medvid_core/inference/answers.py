@@ -2,10 +2,9 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from torch import Tensor, nn
 
 from medvid_core.data.cases import Case
 from medvid_core.metrics.base import Floats
@@ -13,13 +12,8 @@ from medvid_core.specs import OutputSpec, PoolingSpec
 from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import UNCALIBRATED, ScoredCase
 
-
-class Answers(nn.Module):
-    """A baseline that answers from what is known about a case, without looking at any frame."""
-
-    def answer(self, case: Case) -> dict[str, Tensor]:
-        """Return what it predicts, in the shapes of `ScoredCase.predicted`."""
-        raise NotImplementedError
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 def with_truth(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str, Tensor]) -> ScoredCase:

@@ -29,6 +29,14 @@ Values = dict[str, Tensor]
 _Keep = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
 
 
+class Answers(nn.Module):
+    """A baseline that answers from what is known about a case, without looking at any frame."""
+
+    def answer(self, case: Case) -> dict[str, Tensor]:
+        """Return what it predicts, in the shapes of `ScoredCase.predicted`."""
+        raise NotImplementedError
+
+
 def run_windows(
     model: nn.Module,
     case: Case,

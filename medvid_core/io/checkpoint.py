@@ -1,6 +1,6 @@
 """Training checkpoints and model files: safetensors with a JSON header, written whole or not at all.
 
-No pickle is written or read.
+No pickle is written or read. Only the functions that touch tensors import torch.
 """
 
 import json
@@ -8,16 +8,17 @@ import os
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import load, save_file
-from torch import Tensor
 
 from medvid_core.errors import CheckpointError, find_remedy, raise_if_unavailable
 from medvid_core.io.files import atomic_write
 from medvid_core.io.json import parse_json
 from medvid_core.io.versions import upgraded
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 __all__ = ["peek", "read", "write"]
 
@@ -31,6 +32,8 @@ def write(path: Path, tensors: Mapping[str, Tensor], header: Mapping[str, Any]) 
     Raises:
         CheckpointError: the file cannot be written (a full disk, a read-only folder); the old one is unchanged.
     """
+    from safetensors.torch import save_file
+
     path.parent.mkdir(parents=True, exist_ok=True)
     contiguous = {name: tensor.detach().cpu().contiguous().clone() for name, tensor in tensors.items()}
     try:
@@ -51,6 +54,8 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
     Raises:
         CheckpointError: the file is absent, damaged, not medvid's, or of a later version.
     """
+    from safetensors.torch import load
+
     if not path.is_file():
         raise CheckpointError(f"There is no file {path}.")
     try:
@@ -74,7 +79,7 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
 def peek(path: Path) -> dict[str, Any]:
     """Return the header of a file written by `write`, without reading its tensors; empty for any other file."""
     try:
-        with safe_open(path, "pt") as file:
+        with safe_open(path, "numpy") as file:
             header = dict(parse_json(file.metadata()[HEADER]))
     except SafetensorError, OSError, KeyError, TypeError, ValueError:
         return {}

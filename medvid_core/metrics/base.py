@@ -1,14 +1,12 @@
-"""What a metric is, and what it is given."""
+"""What a metric is, and what it is given. Reports import this module, so it loads torch only where tensors are made."""
 
 import functools
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
-import torch
-from torch import Tensor
 
 from medvid_core.arrays import Array
 from medvid_core.arrays import Floats as Floats
@@ -21,6 +19,9 @@ from medvid_core.metrics.batches import PredictedClip, clips_of
 from medvid_core.metrics.pixels import likeliest
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 Row = Mapping[str, float]
 
@@ -63,13 +64,13 @@ class ScoredFrames:
     @functools.cached_property
     def mask_array(self) -> Array:
         """`mask` as a uint8 array, with which large frames are compared many times faster."""
-        return (self.mask if self._replaced("mask") else self._mask).to("cpu", torch.uint8).numpy()
+        return (self.mask if self._replaced("mask") else self._mask).byte().cpu().numpy()
 
     @functools.cached_property
     def predicted_array(self) -> Array:
         """`predicted` as a uint8 array."""
         found = self.predicted if self._replaced("predicted") else self._likeliest
-        return found.to("cpu", torch.uint8).numpy()
+        return found.byte().cpu().numpy()
 
     @functools.cached_property
     def _likeliest(self) -> Tensor:
@@ -92,6 +93,8 @@ class ScoredFrames:
     @functools.cached_property
     def valid(self) -> Tensor:
         """Annotated pixels, bool [T,H,W]."""
+        import torch
+
         return torch.from_numpy(self.mask_array != UNLABELLED).to(self._mask.device)
 
     @functools.cached_property
@@ -100,6 +103,8 @@ class ScoredFrames:
 
         The second axis holds the foreground classes only, each against all others.
         """
+        import torch
+
         counts = np.empty((len(self.mask_array), len(self.foreground), 4))
         arrays = self.mask_array, self.predicted_array, self.valid.cpu().numpy()
         for row, mask, classes, valid in zip(counts, *arrays, strict=True):
@@ -213,6 +218,8 @@ def to_classes(probabilities: Tensor) -> Tensor:
 
 def _class_bytes(probabilities: Tensor) -> Tensor:
     """Return `to_classes` as uint8."""
+    import torch
+
     if probabilities.is_cpu and probabilities.dtype in (torch.float32, torch.float64):
         return torch.from_numpy(likeliest(probabilities.detach().numpy().swapaxes(0, 1)))
     return to_classes(probabilities).to(torch.uint8)
@@ -266,6 +273,8 @@ class Metric(_OverBatches):
         return {name: mean([row.get(name, math.nan) for row in rows]) for name in names}
 
     def _score_clip(self, clip: PredictedClip) -> tuple[Mapping[str, Any], Case] | None:
+        import torch
+
         mask, real = clip.sample["mask"].long(), clip.sample["frame_real"]
         labelled = real & clip.sample["mask_labelled"] & (mask != UNLABELLED).flatten(1).any(1)
         if not labelled.any():
@@ -316,7 +325,7 @@ def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
     """Return the mean of the values that are not NaN; NaN if there is none."""
     array = np.asarray(values, np.float64)
     defined = array[~np.isnan(array)]
-    return float(defined.mean()) if len(defined) else math.nan
+    return float(defined.sum() / len(defined)) if len(defined) else math.nan
 
 
 def confusion(true: npt.NDArray[Any], predicted: npt.NDArray[Any], classes: int) -> Integers:

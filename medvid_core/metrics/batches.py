@@ -3,15 +3,16 @@
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
-
-from torch import Tensor
+from typing import TYPE_CHECKING, Any
 
 from medvid_core.arrays import Floats
 from medvid_core.cases import Case, Sample
 from medvid_core.contract import handmade
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 import medvid
-from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.io.tables import read_rows, write_rows
 
 SPLITS = Path(__file__).parents[2] / "benchmarks" / "splits"

@@ -22,8 +22,7 @@ from medvid.reports.overlay import draw_still, frames_of
 from medvid.reports.render.plots import in_legend, open_paper_figure, wrap
 from medvid.system.reuse import indexed_once
 from medvid_core.data.cases import UNLABELLED, Case
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import image_size
+from medvid_core.data.readers import image_size, read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.metrics import Metric
 

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from medvid_core import limits
-from medvid_core.arrays import Array
+from medvid_core.arrays import Array, Bools
 from medvid_core.cases import UNLABELLED, Case, Reader, Source
 from medvid_core.data.readers import masks
 from medvid_core.data.readers.formats import format_named, format_spec
@@ -180,6 +180,18 @@ def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | No
 
     found = stacked((([place], classes(*each)) for place, each in enumerate(_raw_masks(source, frames))), len(frames))
     return found if len(frames) else np.empty((0, *(size or (0, 0))), np.uint8)
+
+
+def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
+    """Return the masks of some frames, uint8 [T,H,W] with 255 where unlabelled, and which frames have a mask, [T]."""
+    labelled = np.array([case.is_labelled(frame) for frame in indices], dtype=bool)
+    if len(indices) and labelled.all():
+        return read_masks(case.streams["mask"], list(indices), size), labelled
+    masks = np.full((len(indices), *size), UNLABELLED, dtype=np.uint8)
+    if labelled.any():
+        frames = [frame for frame, has_mask in zip(indices, labelled, strict=True) if has_mask]
+        masks[labelled] = read_masks(case.streams["mask"], frames, size)
+    return masks, labelled
 
 
 def _raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str, Array | None]]:

@@ -18,7 +18,8 @@ from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.geometry import crop_affine
-from medvid_core.data.loader import ClipPlan, load_sample, read_case_masks
+from medvid_core.data.loader import ClipPlan, load_sample
+from medvid_core.data.readers import read_case_masks
 from medvid_core.data.sampling import window
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.evaluation.masks import bring_to_one_size, seen

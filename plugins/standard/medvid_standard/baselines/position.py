@@ -11,7 +11,7 @@ from torch import Tensor
 from medvid_core.arrays import Floats, Integers
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
-from medvid_core.inference.answers import Answers
+from medvid_core.inference.running import Answers
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import without_masks
 from medvid_standard.baselines.trivial import constant

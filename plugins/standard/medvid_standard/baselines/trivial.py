@@ -16,11 +16,10 @@ from medvid_core.arrays import Floats
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import frame_size, image_size
+from medvid_core.data.readers import frame_size, image_size, read_case_masks
 from medvid_core.data.transforms import fractions, positions
 from medvid_core.errors import DataError
-from medvid_core.inference.answers import Answers
+from medvid_core.inference.running import Answers
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, task_of, without_masks
 

@@ -14,9 +14,15 @@ from functools import partial
 
 import numpy as np
 
-from medvid.evaluation.decisions import Question, ask_about_labels, confusion_of, f1_of, precision_of, recall_of
+from medvid.evaluation.decisions import (
+    ask_about_labels,
+    confusion_of,
+    f1_of,
+    precision_of,
+    questions,
+    recall_of,
+)
 from medvid.evaluation.gather import together
-from medvid.measuring.vocabulary import find_normal
 from medvid.statistics.curves import auroc, average_precision
 from medvid_core.arrays import Floats, Integers
 from medvid_core.metrics import ScoredCase, confusion, mean
@@ -24,18 +30,6 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics import segmentation
 from medvid_standard.metrics.base import OutputMetric, Parts, average_classes, of_masks_or_cases
-
-
-def questions(output: OutputSpec, predicted: Floats, true: Floats) -> list[Question]:
-    """Return every class against all others (only the positive one if there are two), or every label."""
-    if output.task == "multilabel":
-        found = list(ask_about_labels(output, predicted, true))
-    elif len(output.classes) == 2:
-        positive = 1 - find_normal(output.classes)
-        found = [("", predicted[:, positive], true == positive)]
-    else:
-        found = [(name, predicted[:, k], true == k) for k, name in enumerate(output.classes)]
-    return [("", *found[0][1:])] if len(found) == 1 else found
 
 
 class Accuracy(OutputMetric):

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from medvid.prediction.windows import Windows
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import UNLABELLED, Case, Sample
-from medvid_core.data.loader import ClipPlan, read_case_masks
-from medvid_core.data.readers import image_size
+from medvid_core.data.loader import ClipPlan
+from medvid_core.data.readers import image_size, read_case_masks
 from medvid_core.inference.cutting import WindowBatch
 from medvid_core.metrics import to_classes
 from medvid_core.specs import OutputSpec

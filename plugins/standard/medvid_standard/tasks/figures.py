@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import numpy as np
 from markupsafe import Markup
 
-from medvid.evaluation.decisions import confusion_of, known_frames
+from medvid.evaluation.decisions import confusion_of, known_frames, questions
 from medvid.evaluation.gather import together
 from medvid.formatting import joined, number, printable
 from medvid.measuring.points import distances, unit_of
@@ -25,7 +25,6 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics.alarms import rate_alarms, trace_alarms
 from medvid_standard.metrics.anomaly import pooled_frames, videos
-from medvid_standard.metrics.classification import questions
 
 MOST_BANDS = 6
 

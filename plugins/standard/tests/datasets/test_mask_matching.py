@@ -20,7 +20,7 @@ from medvid.system.hashes import hash_of
 from medvid.system.progress import Progress
 from medvid_core import limits
 from medvid_core.data.cases import UNLABELLED
-from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_standard.datasets import manifest

@@ -192,7 +192,7 @@ def test_masks_of_different_sizes_are_refused(tmp_path):
 
 
 def test_unlabelled_frames_read_as_such(tmp_path):
-    from medvid_core.data.loader import read_case_masks
+    from medvid_core.data.readers import read_case_masks
 
     scan(tmp_path, "a", drawn(2))
     for kind in CLASSES:

@@ -12,7 +12,7 @@ from medvid.prediction.blocks import FrameBlock
 from medvid.runs.flaws import MODEL_LABELLED_NOTE
 from medvid.settings.composition import compose_data
 from medvid_core import OutputSpec, create_model, save_model
-from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun

@@ -26,8 +26,7 @@ from medvid.system.hashes import hash_of, plain
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import sampling
 from medvid_core.data.cases import Case, Index, Source
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import image_size, read_images, read_numbers, read_stream
+from medvid_core.data.readers import image_size, read_case_masks, read_images, read_numbers, read_stream
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
 from medvid_core.remarks import Remark

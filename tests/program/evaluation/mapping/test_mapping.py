@@ -13,7 +13,7 @@ from PIL import Image
 from medvid.evaluation.mapping.match import match
 from medvid.settings.composition import compose
 from medvid_core.data.cases import Case, Index, Source
-from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec

@@ -23,7 +23,7 @@ from medvid.reports.render.pages import render
 from medvid.reports.render.tables import Table, as_plain_text
 from medvid.reports.render.timeline import render_legend, render_timeline
 from medvid_core.data.cases import UNLABELLED, Case
-from medvid_core.data.loader import read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.io.files import write_text
 from medvid_core.io.tables import write_rows

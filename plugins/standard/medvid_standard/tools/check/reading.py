@@ -8,8 +8,7 @@ from medvid.cohort.contents import Content
 from medvid.media.marks import Marks
 from medvid.media.video import list_keyframes
 from medvid_core.data.cases import UNLABELLED, Case
-from medvid_core.data.loader import read_case_masks
-from medvid_core.data.readers import image_size, read_images
+from medvid_core.data.readers import image_size, read_case_masks, read_images
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.lookalikes import looks_like_mask
