@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
@@ -12,6 +12,7 @@ from medvid.system.file_names import DIGITS
 from medvid.system.file_names import natural_key as natural_key
 from medvid_core.errors import DataError, few
 from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.frame_order import in_frame_order
 
 _FRAME = re.compile(r"(?<![a-z])(?:frames?|frm)[-_ =]?([0-9]+)(?!\.?[0-9])", re.IGNORECASE)
@@ -21,6 +22,13 @@ _NUMBER = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?")
 def is_result(folder: Path) -> bool:
     """Whether medvid wrote a folder as a run, a prediction or an evaluation: its videos and masks are no data."""
     return any((folder / name).is_file() for name in StoredRun.MARKS)
+
+
+def fits_another(root: Path, asking: Callable[[Path], bool], layouts: Iterable[DatasetSpec]) -> bool:
+    """Whether a layout other than the one that is asking reads a folder. General ones search it, so they come last."""
+    ordered = sorted(layouts, key=lambda spec: spec.generic or spec.fallback)
+    checks = (resolve(spec.can_read) for spec in ordered if spec.can_read)
+    return any(check(root) for check in checks if check is not asking)
 
 
 def list_files(folder: Path, suffixes: Sequence[str]) -> list[Path]:

@@ -7,8 +7,8 @@ from pathlib import Path
 from medvid.cohort.new_data import NewData
 from medvid_core.data.cases import Index
 from medvid_core.plugins import registry
-from medvid_core.specs import DatasetSpec, OutputSpec, resolve
-from medvid_standard.datasets.folders import require_folder
+from medvid_core.specs import DatasetSpec, OutputSpec
+from medvid_standard.datasets.folders import fits_another, require_folder
 from medvid_standard.datasets.layouts.unlabelled import listed
 from medvid_standard.datasets.listing import Listing
 
@@ -21,8 +21,7 @@ def can_read(root: Path) -> bool:
     """Whether the folder's name says that its videos are normal, and no other layout fits."""
     if NewData.get_current() or not root.is_dir() or not _NAME.fullmatch(root.resolve().name):
         return False
-    checks = (resolve(spec.can_read) for spec in registry().specs(DatasetSpec) if spec.can_read and spec.generic)
-    return not any(check(root) for check in checks if check is not can_read)
+    return not fits_another(root, can_read, (spec for spec in registry().specs(DatasetSpec) if spec.generic))
 
 
 def index(root: Path | None, config: object) -> Index:

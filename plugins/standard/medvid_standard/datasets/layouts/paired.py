@@ -11,9 +11,9 @@ from medvid.media.frames import SUFFIXES
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, few
 from medvid_core.plugins import registry
-from medvid_core.specs import DatasetSpec, resolve
+from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets.clips import Media
-from medvid_standard.datasets.folders import is_result, make_sparse_error, require_folder
+from medvid_standard.datasets.folders import fits_another, is_result, make_sparse_error, require_folder
 from medvid_standard.datasets.layouts.healthy import declare_healthy, index_with_masks
 from medvid_standard.datasets.layouts.pairing import list_cases, walk_pairs
 from medvid_standard.datasets.layouts.unlabelled import listed
@@ -43,8 +43,7 @@ def can_read(root: Path) -> bool:
         return False
     if not any(folder.masks for folder in itertools.islice(walk_pairs(root), _MOST_FOLDERS)):
         return False
-    checks = (resolve(spec.can_read) for spec in registry().specs(DatasetSpec) if spec.can_read)
-    return not any(check(root) for check in checks if check is not can_read)
+    return not fits_another(root, can_read, registry().specs(DatasetSpec))
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:

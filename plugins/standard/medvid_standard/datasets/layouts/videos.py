@@ -19,9 +19,9 @@ from medvid_core.data.cases import Case, Index
 from medvid_core.data.readers.formats import format_spec
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
-from medvid_core.specs import DatasetSpec, resolve
+from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets.clips import clips_of
-from medvid_standard.datasets.folders import list_folders, require_folder
+from medvid_standard.datasets.folders import fits_another, list_folders, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
@@ -67,8 +67,7 @@ def recognises(root: Path) -> bool:
     if not root.is_dir() or not any(masks for _, masks in _find_pairs(root, _READERS)):
         return False
     others = (spec for spec in registry().specs(DatasetSpec) if spec.name not in _LAST_RESORTS)
-    checks = (resolve(spec.can_read) for spec in others if spec.can_read)
-    return can_read(root) or not any(check(root) for check in checks if check is not recognises)
+    return can_read(root) or not fits_another(root, recognises, others)
 
 
 def index(root: Path | None, config: VideosConfig) -> Index:
