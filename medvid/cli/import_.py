@@ -1,7 +1,5 @@
 """Convert weights published elsewhere to a model file, strictly and without executing anything in them."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 from dataclasses import replace

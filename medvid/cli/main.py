@@ -15,14 +15,12 @@ from typing import Any
 import medvid_core
 from medvid.formatting import printable
 from medvid.settings.launcher import find_program, refuse_sharding
-from medvid.system.console import open_console
-from medvid.system.device_scope import on_device
+from medvid.system.device_choice import on_device
 from medvid.system.lifetime import collect_seldom, is_own_process, skip_teardown
 from medvid.system.open_files import release_files
 from medvid.system.packages import how_to_get
 from medvid.system.signals import Watchdog, is_killed_soon
 from medvid.system.speaker import is_first_on_host, is_one_of_several, said_once
-from medvid.training.scaling.launch import surround_command
 from medvid_core import plugins
 from medvid_core.errors import MedvidError, PluginError, StoppedError, did_you_mean, trouble
 from medvid_core.runs.stored import StoredRun
@@ -249,6 +247,9 @@ def watch_command() -> Iterator[None]:
 
 
 def _run_command(arguments: argparse.Namespace) -> None:
+    from medvid.system.console import open_console  # --help need not wait for these
+    from medvid.training.scaling.launch import surround_command
+
     if arguments.strict_plugins:
         require_healthy(plugins.registry())
     refuse_sharding()

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from medvid.cohort.copies import find_copies, sketch_cases
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recordings import is_blank, video_fingerprint
 from medvid.runs.flaws import Flaw
@@ -194,8 +195,6 @@ def _list_aliases(case: Case, columns: Sequence[str], is_named: bool) -> set[str
 
 def _join_near_copies(index: Index) -> Index:
     """Sketch the videos, and join near copies. Packed data were joined before, and generated videos have no files."""
-    from medvid.cohort.copies import find_copies, sketch_cases  # it imports torch, which listing cases does not need
-
     if index.synthetic or not any(case.streams["video"].paths for case in index.cases):
         return index
     sketches = sketch_cases(index.cases)

@@ -6,20 +6,16 @@ values of masks and the numbers to predict, unless another layout than the run's
 run's if the layout is the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from medvid.cohort.known_files import remembering_files
+from medvid_core.data.cases import Index
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
-
-if TYPE_CHECKING:
-    from medvid_core.data.cases import Index
 
 _CURRENT: ContextVar[NewData | None] = ContextVar("new_data", default=None)
 

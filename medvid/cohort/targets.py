@@ -1,10 +1,8 @@
 """Refuse invalid targets when a data set is indexed, before they cause an index out of range or a NaN loss."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -14,9 +12,6 @@ from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
-
-if TYPE_CHECKING:
-    from medvid_core.data.cases import Case
 
 
 def check_index(index: Index) -> None:

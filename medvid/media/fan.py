@@ -22,7 +22,7 @@ from pathlib import Path
 import cv2
 import numpy as np
 import numpy.typing as npt
-from scipy import ndimage
+import scipy
 
 from medvid.media import frames as frame_files
 from medvid.media.files import FileVersion
@@ -277,7 +277,7 @@ def _joined(sector: Bools, more: Bools) -> Bools:
 
 def parts_of(found: Bools) -> Iterator[Bools]:
     """The connected parts of a map."""
-    labels, count = ndimage.label(found)
+    labels, count = scipy.ndimage.label(found)
     for number in range(1, count + 1):
         yield labels == number
 
@@ -293,7 +293,7 @@ def solid_part(found: Bools, size: tuple[int, ...]) -> Bools:
     gap = max(1, round(0.01 * max(size)))
     thin = _draw_disc(max(1, round(0.02 * max(size))))
     closed = cv2.morphologyEx(np.pad(found, gap).view(np.uint8), cv2.MORPH_CLOSE, _draw_disc(gap))[gap:-gap, gap:-gap]
-    background = ndimage.label(np.pad(closed == 0, 1, constant_values=True))[0]
+    background = scipy.ndimage.label(np.pad(closed == 0, 1, constant_values=True))[0]
     filled = (background[1:-1, 1:-1] != background[0, 0]).view(np.uint8)
     return cv2.morphologyEx(filled, cv2.MORPH_OPEN, thin).view(bool)
 
@@ -305,7 +305,7 @@ def _draw_disc(radius: int) -> Array:
 
 def _largest(found: Bools) -> Bools | None:
     """Return the largest connected part; None if there is none."""
-    labels, count = ndimage.label(found)
+    labels, count = scipy.ndimage.label(found)
     if not count:
         return None
     largest: Bools = labels == 1 + int(np.bincount(labels.ravel())[1:].argmax())

@@ -11,8 +11,8 @@ from typing import ClassVar
 
 import cv2
 import numpy as np
+import scipy
 from PIL import Image, ImageDraw
-from scipy import ndimage
 
 from medvid.media.fan import parts_of, solid_part
 from medvid_core.arrays import Array, Bools
@@ -126,7 +126,7 @@ def _upright(picture: Array) -> Bools:
     """Return the upright strokes of a picture, as of letters. Echoes are wider than deep: skin and fascia have none."""
     down = _contrast(picture, (3, 1))
     across = _contrast(picture, (1, 3))
-    found: Bools = (across > _SHARP // 2) & (ndimage.uniform_filter(across - _UPRIGHT * down, 7) > 0)
+    found: Bools = (across > _SHARP // 2) & (scipy.ndimage.uniform_filter(across - _UPRIGHT * down, 7) > 0)
     return found
 
 
@@ -159,7 +159,7 @@ def _sector(grey: Array, regions: Bools) -> tuple[Bools, bool]:
     for piece in (*moving, *(piece for piece in _pieces(echoes) if _is_tissue(piece, brightest))):
         tissue |= piece
     thin = echoes | ((change > _STILL // 2) & (brightest > _SHARP))  # such as the apex
-    sector = ndimage.binary_dilation(tissue, np.ones((3, 3)), max(1, round(_TIP * max(size))), mask=thin)
+    sector = scipy.ndimage.binary_dilation(tissue, np.ones((3, 3)), max(1, round(_TIP * max(size))), mask=thin)
     for piece in parts_of(tissue):
         sector |= _hull(piece)  # with its dark chambers and shadows
     sector = _grow(sector, (3, 3))
@@ -191,7 +191,7 @@ def _is_tissue(piece: Bools, picture: Array, narrow: float = _BAR) -> bool:
 
 def _hull(piece: Bools) -> Bools:
     """Return the convex hull of a part of a map."""
-    points = np.argwhere(piece & ~ndimage.binary_erosion(piece))[:, ::-1]
+    points = np.argwhere(piece & ~scipy.ndimage.binary_erosion(piece))[:, ::-1]
     if not np.ptp(points, axis=0).all():  # a line
         return piece
     canvas = Image.new("1", piece.shape[::-1])
@@ -201,8 +201,8 @@ def _hull(piece: Bools) -> Bools:
 
 def _lines(bright: Bools) -> Bools:
     """Return the shapes of a map [H,W] that stand in lines: three or more of like height, 6 to 40 pixels."""
-    labels = ndimage.label(bright, np.ones((3, 3)))[0]
-    shapes = enumerate(ndimage.find_objects(labels), 1)
+    labels = scipy.ndimage.label(bright, np.ones((3, 3)))[0]
+    shapes = enumerate(scipy.ndimage.find_objects(labels), 1)
     boxes = [(label, y.start, y.stop, x.start, x.stop) for label, (y, x) in shapes if 6 <= y.stop - y.start <= 40]
     label, top, bottom, left, right = np.array(boxes, np.int32).reshape(-1, 5).T[..., None]
     height, gap = bottom - top, left.T - right

@@ -1,7 +1,5 @@
 """A result by vendor, view, or another column: as text, CSV, and tables and pictures on a page."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from pathlib import Path

@@ -12,6 +12,7 @@ from medvid.formatting import as_float, counted, metric_name, number
 from medvid.measuring.reasons import BY_CAMUS
 from medvid.prediction.colours import foreground, palette, to_hex
 from medvid.reports.names import name_measured, name_structure
+from medvid.reports.playback import render_playback
 from medvid.reports.render.draw import as_webp, data_uri
 from medvid.reports.render.video import read_picture
 from medvid.reports.rundata import RunData
@@ -66,8 +67,6 @@ class _Embedder:
     def embed_playback(self, entry: Entry) -> str:
         if not (path := _locate(self.run, entry.get("timeline"))):
             return ""
-        from medvid.reports.playback import render_playback  # it loads torch, which other reports do not need
-
         return render_playback(path, self.embed_file)
 
     def embed_file(self, name: object) -> str:

@@ -1,21 +1,24 @@
 """The pages of a run and of an evaluation. Each is one HTML file that needs no network.
 
-Importing this module loads neither torch nor Matplotlib, so the parts that need torch are imported where they are used.
+Nothing that this module imports may load torch: ``medvid-run report`` would wait seconds for it.
 """
-
-from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from medvid.reports import curves, history
+from medvid.reports.cases import tabulate_cases
 from medvid.reports.embed import list_clips, list_colours, list_extremes
+from medvid.reports.measurements import tabulate_measured
+from medvid.reports.predictions import show_predictions, write_confusions
 from medvid.reports.render.pages import render
 from medvid.reports.robustness import show_changes
 from medvid.reports.rundata import RunData, read_run
+from medvid.reports.studies import read_studies
 from medvid.reports.summary import list_notices, render_summary
 from medvid.reports.tables import tabulate_by_class
+from medvid_core.io.files import write_text
 
 if TYPE_CHECKING:
     from medvid.evaluation.analysis.breakdown import Breakdown
@@ -41,7 +44,7 @@ def write_report(run: RunData) -> Path:
 
 def write_evaluation(run: RunData, breakdowns: Sequence[Breakdown]) -> Path:
     """Write ``evaluation.html`` beside an evaluation's tables, with the confusion matrices, and return its path."""
-    from medvid.reports.breakdown import plot_breakdown, tabulate_breakdown
+    from medvid.reports.breakdown import plot_breakdown, tabulate_breakdown  # these load torch
     from medvid.reports.calibration import render_probabilities
 
     knows_patients = bool(run.record["dataset"]["learnt_by_the_run"])
@@ -55,12 +58,6 @@ def write_evaluation(run: RunData, breakdowns: Sequence[Breakdown]) -> Path:
 
 def _write_page(name: str, run: RunData, **values: object) -> Path:
     """Write the template of this name, given the values that runs and evaluations do not share."""
-    from medvid.reports.cases import tabulate_cases
-    from medvid.reports.measurements import tabulate_measured
-    from medvid.reports.predictions import show_predictions, write_confusions
-    from medvid.reports.studies import read_studies
-    from medvid_core.io.files import write_text
-
     write_confusions(run)
     clips = list_clips(run)
     page = render(

@@ -1,7 +1,5 @@
 """The data of a run for its report: its files, any of which may have gaps."""
 
-from __future__ import annotations
-
 import csv
 import dataclasses
 import functools
@@ -14,22 +12,23 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from medvid.evaluation.analysis.finished import read_pixels, read_with_alarms
 from medvid.evaluation.results import Results, Value, metric_of, read_results
 from medvid.evaluation.results import Row as ResultRow
 from medvid.formatting import as_float, metric_name
 from medvid.measuring.reasons import IMPLAUSIBLE, WITHHELD
 from medvid.prediction.colours import palette, to_hex
 from medvid.statistics.intervals import SHARES, bound_share, bounds_of, cut, deviation, has_width, mean_interval
+from medvid_core.arrays import Integers
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
+from medvid_core.metrics import ScoredCase
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
 if TYPE_CHECKING:
     from medvid.evaluation.scored import Scored
-    from medvid_core.arrays import Integers
-    from medvid_core.metrics import ScoredCase
 
 Row = dict[str, Any]
 TEXT_COLUMNS = ("case_id", "group_id", "problem", "doubtful", "adapted")
@@ -262,8 +261,6 @@ def read_run(directory: Path) -> RunData:
 
 def _read_answers(run: RunData) -> RunData:
     """Add what ``cases.csv``, ``frames.csv`` and ``pixels.csv`` hold; damage is a `problem`, never an error."""
-    from medvid.evaluation.analysis.finished import read_pixels, read_with_alarms  # it loads torch
-
     masks = masks_of(run.outputs)
     try:
         pixels = read_pixels(run.directory, masks) if masks and (run.directory / StoredRun.PIXELS).is_file() else {}

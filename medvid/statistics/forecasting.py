@@ -1,7 +1,5 @@
 """Forecast a number from its earlier values alone. Times are in days."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -94,7 +94,7 @@ class _Summary:
     def __call__(self, places: Sequence[int]) -> dict[str, float]:
         """Return the mean over the runs."""
         runs = list(self.score_runs(places))
-        return {name: statistics.fmean(run[name] for run in runs) for name in runs[0]}
+        return {name: statistics.fmean([run[name] for run in runs]) for name in runs[0]}
 
     def score_runs(self, places: Sequence[int]) -> Iterator[dict[str, float]]:
         """Yield every metric of each run."""

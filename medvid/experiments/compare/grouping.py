@@ -1,7 +1,5 @@
 """Read finished runs into the rows of a comparison, and refuse those that cannot be compared."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
 

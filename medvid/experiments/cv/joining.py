@@ -1,7 +1,5 @@
 """Join the folds of a cross-validation into one run, which is then scored, or compared, like any other."""
 
-from __future__ import annotations
-
 import functools
 import re
 import statistics

@@ -5,8 +5,6 @@ is the template which all pages extend; ``parts.html`` beside it has the macros 
 ``counted``, ``joined``, ``duration`` and ``metric_name`` are those of `medvid.formatting`.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import math

@@ -1,6 +1,7 @@
 """A command imports only what its job needs, and ends without freeing each object."""
 
 import os
+import shutil
 import subprocess
 import sys
 
@@ -44,6 +45,36 @@ def test_predict_imports_only_what_it_needs(tiny_run, tmp_path):
     assert (tmp_path / "out" / "predictions.html").is_file()
     assert "medvid.prediction.predictor" in imported
     assert not [name for name in imported for each in UNNEEDED if f"{name}.".startswith(f"{each}.")]
+
+
+@pytest.mark.slow
+def test_a_report_is_written_without_torch(tiny_run, tmp_path):
+    run = shutil.copytree(tiny_run, tmp_path / "run")
+    imported = list_imports("-m", "medvid", "report", run)
+    assert "medvid.reports.predictions" in imported
+    assert "torch" not in imported
+
+
+@pytest.mark.slow
+def test_the_figures_of_other_tasks_than_masks_need_no_torch():
+    assert "torch" not in list_imports("-c", "import medvid_standard.tasks.figures")
+
+
+@pytest.mark.slow
+def test_data_are_checked_without_torch(tmp_path):
+    (data := tmp_path / "data").mkdir()
+    for number, frame in enumerate(np.random.default_rng(0).integers(0, 255, (8, 48, 48), np.uint8)):
+        Image.fromarray(frame).save(data / f"case{number}.png")
+        mask = np.zeros_like(frame)
+        mask[8 : 20 + number, 8:30] = 255
+        Image.fromarray(mask).save(data / f"case{number}_mask.png")
+    imported = list_imports("-m", "medvid", "data", "check", data, "dataset.stills=true", "--out", tmp_path / "out")
+    assert (tmp_path / "out" / "check.html").is_file()
+    assert not imported & {"torch", "scipy.ndimage", "matplotlib"}
+
+
+def test_help_imports_no_large_library():
+    assert not list_imports("-m", "medvid", "--help") & {"torch", "numpy", "rich"}
 
 
 def test_layouts_are_recognised_without_torch(tmp_path):

@@ -7,8 +7,6 @@ the caller names the case. See also `medvid_standard.formats.dicom_header`.
 All functions that take a path raise a `DataError` if the file is missing, truncated, damaged or no DICOM file.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Where and when each frame of a DICOM file was taken, whether the file holds one frame or many."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

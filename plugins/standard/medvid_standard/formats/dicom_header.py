@@ -4,8 +4,6 @@ Only listed elements are ever read. Of those that identify a patient, a study or
 module.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

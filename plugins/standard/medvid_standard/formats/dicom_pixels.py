@@ -9,8 +9,6 @@ whose white is 0, is inverted there too.
 pydicom's windowing ignores the windows in functional groups, and its palettes trust a bit depth that files misstate.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 As in `medvid_standard.formats.dicom`, errors name neither the file nor a value in it. UIDs become pseudonyms.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

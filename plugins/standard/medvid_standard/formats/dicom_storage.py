@@ -1,7 +1,5 @@
 """The pixel data of a DICOM file: how many frames it holds, and decoding some without reading the others."""
 
-from __future__ import annotations
-
 import functools
 import os
 import struct

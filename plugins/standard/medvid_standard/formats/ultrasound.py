@@ -1,7 +1,5 @@
 """What a DICOM header says about the kind of picture and its scale: modality, view, mode and ultrasound regions."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from medvid.cohort.contents import Content
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError
 from medvid_core.io.json import parse_json
@@ -95,8 +96,6 @@ def _rows(content: bytes) -> Iterator[Any]:
 
 def _listed(root: Path | str | None) -> tuple[Index, dict[str, None]]:
     """Return all cases, and the ids of those without annotation. What their masks hold need not be read again."""
-    from medvid.cohort.contents import Content  # imports torch, which can_read must not
-
     head, url = _head(root), str(root)
     content, damaged = read_file(f"{url}/{INDEX}"), "Repeat medvid-run data pack, which writes it again."
     if content is None or digest(content) != head.index:

@@ -1,7 +1,5 @@
 """Let a table of time that names its videos stand in for the manifest."""
 
-from __future__ import annotations
-
 import functools
 import os
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The rows of a manifest, with one spelling for each patient, class and number."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """Masks in one NIfTI or DICOM file for each frame, such as the stacks drawn at end diastole and end systole in MR."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ references, and videos and TIFF stacks frame by frame. `settle` then decides wha
 of segments, where frame numbers begin, which masks a model made, and whether empty masks were drawn.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from pathlib import Path

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from medvid.cohort.contents import Content
 from medvid.cohort.new_data import NewData
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
@@ -67,11 +68,8 @@ def adopt_only_value(cases: Sequence[Case], masks: MaskPlan) -> list[Case]:
             break
     if len(values) != 1 or masks.values[1] in values:
         return list(cases)
-    if max(values) >= LEAST_WHITE:
-        from medvid.cohort.contents import Content  # it imports torch, which listing most data does not need
-
-        if not Content.of(examples[0], [masks.output()]).problem:  # the value passes for white
-            return list(cases)
+    if max(values) >= LEAST_WHITE and not Content.of(examples[0], [masks.output()]).problem:
+        return list(cases)  # the value passes for white
     masks = replace(masks, values=(0, *values))
     return [_read_by(case, masks) if case.mask_count and _is_numbered(case.streams["mask"]) else case for case in cases]
 
