@@ -14,14 +14,13 @@ from medvid.formatting import number as as_text
 from medvid.measuring.reasons import IMPLAUSIBLE
 from medvid.measuring.vocabulary import find_normal, names_ejection_fraction, rate_health
 from medvid_core.arrays import Floats
+from medvid_core.data.cases import Case
+from medvid_core.metrics import WEIGHTED, ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, ends, index, numbers
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-    from medvid_core.data.cases import Case
-    from medvid_core.metrics import ScoredCase
 
 _LOWEST, _HIGHEST = 2.0**-150, 1 - 2.0**-25
 """In float64, the probabilities that float32 just rounds to 0 and 1."""
@@ -349,8 +348,6 @@ def short(value: float) -> str:
 
 def _list_weighted(output: OutputSpec, case: ScoredCase) -> dict[str, float]:
     """Return ``weighted/<output>/<class>``, if other probabilities than the reported ones decide."""
-    from medvid_core.metrics import WEIGHTED
-
     weighted = case.predicted.get(output.name + WEIGHTED, ())
     return {f"weighted/{output.name}/{name}": float(p) for name, p in zip(output.classes, weighted, strict=False)}
 

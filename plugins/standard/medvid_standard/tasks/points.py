@@ -13,6 +13,8 @@ import numpy as np
 from medvid.measuring.points import distances, unit_of
 from medvid.measuring.vocabulary import names_sides
 from medvid_core.arrays import Floats
+from medvid_core.data.cases import Case, Sample
+from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, number
 from medvid_standard.tasks.clips import short
@@ -21,8 +23,6 @@ if TYPE_CHECKING:
     from PIL import Image
     from torch import Tensor
 
-    from medvid_core.data.cases import Case, Sample
-    from medvid_core.metrics import ScoredCase
     from medvid_core.models.info import ModelInfo
 
 _MAPS = 5
@@ -116,8 +116,6 @@ class Points(Task):
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
         """Return the negative mean distance, in pixels."""
-        from medvid_core.metrics import mean
-
         return -mean(distances(output, case))
 
     def labels(self, output: OutputSpec) -> tuple[str, ...]:
