@@ -379,7 +379,7 @@ import medvid
 from medvid.cli.main import main
 from medvid.experiments.compare import cost
 
-cost.CostSettings = functools.partial(cost.CostSettings, 0, 1, 0.01, 0.0, (1,))  # brief timings
+cost.CostSettings = functools.partial(cost.CostSettings, 1, 0.01, 0.0, (1,))  # brief timings
 for line in sys.argv[1:]:
     main(line.split())
 if os.environ["RANK"] == "0":

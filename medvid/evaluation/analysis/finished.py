@@ -145,6 +145,13 @@ class FinishedRun:
         """The predictions for the scored cases other than masks, by case id."""
         return {case.case_id: case for case in read_with_alarms(self.directory, self.info.outputs, self.record)}
 
+    def read_evaluation(self, folder: Path) -> FinishedRun:
+        """Return this run with the record, the outputs and the cases of an evaluation in place of its own."""
+        stored = StoredRun(folder)
+        outputs = tuple(map(OutputSpec.from_dict, stored.record["dataset"]["outputs"]))
+        info = dataclasses.replace(self.info, outputs=outputs)
+        return dataclasses.replace(self, directory=folder, record=stored.record, info=info, rows=_read_rows(stored))
+
     def number(self, case_id: str, column: str) -> float:
         """Return a number of a case's row; NaN where undefined."""
         return number(self.rows[case_id].get(column, ""))
@@ -167,7 +174,7 @@ def read_finished(directory: Path) -> FinishedRun:
     _, header = checkpoint.read(run.model_file)
     if not isinstance(header.get("model"), dict):
         raise CheckpointError(f"{run.model_file} is not a model file.")
-    rows = {row["case_id"]: row for row in scored_rows(run)}
+    rows = _read_rows(run)
     if not rows:
         raise DataError(f"{run / run.CASES} holds no scored case, so there is nothing to compare.")
     return FinishedRun(
@@ -180,9 +187,9 @@ def read_finished(directory: Path) -> FinishedRun:
     )
 
 
-def scored_rows(run: StoredRun) -> list[Cells]:
-    """Return, as text, the rows of the cases with an annotated frame."""
-    return [row for row in run.table() if row.get("scored_frames") != "0"]
+def _read_rows(run: StoredRun) -> dict[str, Cells]:
+    """Return, as text, the rows of the cases with an annotated frame, by case id."""
+    return {row["case_id"]: row for row in run.table() if row.get("scored_frames") != "0"}
 
 
 def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCase]:
@@ -201,7 +208,7 @@ def read_scored(directory: Path, outputs: Sequence[OutputSpec]) -> list[ScoredCa
         return []
     of_frames = [output.name for output in others if task_of(output).belongs_to == "frame"]
     try:
-        rows = {row["case_id"]: row for row in scored_rows(run)}
+        rows = _read_rows(run)
         parts: dict[str, list[tuple[npt.NDArray[np.int64], ScoredCase]]] = {}
         for name, lines in itertools.groupby(run.table(run.FRAMES) if of_frames else (), lambda line: line["case_id"]):
             while name in rows and (some := list(itertools.islice(lines, _LINES_TOGETHER))):

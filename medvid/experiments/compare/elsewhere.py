@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.fingerprints import fingerprint
-from medvid.evaluation.analysis.finished import FinishedRun, scored_rows
+from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.plan import check_other_data
 from medvid.experiments.compare.grouping import check_comparable
@@ -18,7 +18,7 @@ from medvid_core.data.cases import Index
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import MetricSpec, OutputSpec
+from medvid_core.specs import MetricSpec
 from medvid_core.tasks import masks_of
 
 FOLDER = "test-data"
@@ -62,18 +62,13 @@ def read_evaluations(
 
 def _read_evaluated(run: FinishedRun, folder: Path) -> FinishedRun:
     """Return a run with the cases and results of its evaluation in place of those of its own test."""
-    first = run.trainings[0]
-    stored = StoredRun(folder)
-    rows = {row["case_id"]: row for row in scored_rows(stored)}
-    outputs = tuple(map(OutputSpec.from_dict, stored.record["dataset"]["outputs"]))
-    metrics = {name: registry().get(MetricSpec, name).higher_is_better for name in stored.record["metrics"]}
-    results = {key: stored.record[key] for key in ("dataset", "baselines", "flaws", "studies", "alarm_thresholds")}
+    evaluated = replace(run.trainings[0], info=run.info).read_evaluation(folder)
+    record = evaluated.record
+    metrics = {name: registry().get(MetricSpec, name).higher_is_better for name in record["metrics"]}
+    results = {key: record[key] for key in ("dataset", "baselines", "flaws", "studies", "alarm_thresholds")}
     return replace(
-        first,
-        directory=folder,
+        evaluated,
         record={**run.record, **results, "metrics": metrics, "split": "test"},
         settings={**run.settings, "metrics": list(metrics)},
-        splits={**first.splits, "test": list(rows)},
-        info=replace(run.info, outputs=outputs),
-        rows=rows,
+        splits={**evaluated.splits, "test": list(evaluated.rows)},
     )

@@ -2,13 +2,13 @@
 
 import functools
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from medvid.cohort.memory import Memory
 from medvid.evaluation.analysis.contrast import cases_of, values_of
-from medvid.evaluation.analysis.finished import FinishedRun, read_finished, scored_rows
+from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.results import Value
 from medvid.prediction.predictor import Predictor
@@ -18,7 +18,7 @@ from medvid.system.progress import Progress
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import MetricSpec, OutputSpec
+from medvid_core.specs import MetricSpec
 
 RESAMPLES = 1000
 
@@ -98,8 +98,5 @@ def read_records(directory: Path, elsewhere: Sequence[Path]) -> Records:
 
 def _evaluation(run: FinishedRun, folder: Path, record: Mapping[str, Any], number: int) -> Scoring:
     data = record["dataset"]
-    info = replace(run.info, outputs=tuple(map(OutputSpec.from_dict, data["outputs"])))
-    rows = {row["case_id"]: row for row in scored_rows(StoredRun(folder))}
     kind = f"{data['name']}, {data['split']} cases{', calibrated' if record['model'].get('calibration') else ''}"
-    tables = replace(run, directory=folder, record=record, info=info, rows=rows)
-    return Scoring(f"evaluation {number} ({kind})", tables, other=not data["of_the_run"])
+    return Scoring(f"evaluation {number} ({kind})", run.read_evaluation(folder), other=not data["of_the_run"])
