@@ -52,9 +52,10 @@ def correlation(predicted: Floats, true: Floats) -> float:
     """Return Pearson's correlation; NaN if either side is constant."""
     if not (varies(predicted) and varies(true)):
         return math.nan
-    x = _centre(true)
-    y = _centre(predicted)
-    return min(max(float(x @ y / np.sqrt((x @ x) * (y @ y))), -1.0), 1.0)
+    centred = np.array([_centre(true), _centre(predicted)])
+    covariance = centred @ centred.T * (1 / (len(true) - 1))  # rounds as np.corrcoef does
+    value = covariance[0, 1] / np.sqrt(covariance[0, 0]) / np.sqrt(covariance[1, 1])
+    return min(max(float(value), -1.0), 1.0)
 
 
 def squared_correlation(predicted: Floats, true: Floats) -> float:
@@ -67,8 +68,7 @@ def bias_and_half_width(predicted: Floats, true: Floats) -> tuple[float, float]:
     difference = predicted - true
     if len(difference) < 2:
         return mean(difference), math.nan
-    centred = _centre(difference)
-    return mean(difference), 1.96 * math.sqrt(centred @ centred / (len(centred) - 1))
+    return mean(difference), 1.96 * math.sqrt(np.square(_centre(difference)).sum() / (len(difference) - 1))
 
 
 def slope(predicted: Floats, true: Floats) -> float:
