@@ -18,7 +18,7 @@ from medvid.settings.launcher import refuse_sharding
 from medvid.settings.parsing import GivenSettings, to_words
 from medvid.settings.wording import in_python
 from medvid.system.console import open_console
-from medvid.system.device_choice import on_device
+from medvid.system.device_scope import on_device
 from medvid.system.environment import record_command_as
 from medvid.system.isolation import isolated, muted
 from medvid.system.open_files import release_files

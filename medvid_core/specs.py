@@ -626,7 +626,7 @@ class BaselineSpec:
     Attributes:
         name: what the tables and the report call it.
         build: ``(training: Sequence[Case], scored: Sequence[Case], outputs, clip: ClipConfig) -> nn.Module | None``: a
-            network, or a `medvid_core.inference.answers.Answers`; None if it does not apply to these cases.
+            network, or a `medvid_core.inference.running.Answers`; None if it does not apply to these cases.
     """
 
     name: str

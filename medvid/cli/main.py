@@ -15,7 +15,7 @@ from typing import Any
 import medvid_core
 from medvid.formatting import printable
 from medvid.settings.launcher import find_program, refuse_sharding
-from medvid.system.device_choice import on_device
+from medvid.system.device_scope import on_device
 from medvid.system.lifetime import collect_seldom, is_own_process, skip_teardown
 from medvid.system.open_files import release_files
 from medvid.system.packages import how_to_get

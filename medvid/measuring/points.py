@@ -1,17 +1,12 @@
 """Distances between predicted and true points, and the lengths of lines between points."""
 
-from __future__ import annotations
-
 import math
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from medvid_core.arrays import Floats
+from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
-
-if TYPE_CHECKING:
-    from medvid_core.metrics import ScoredCase
 
 ENDS = ("_start", "_end")
 """Two points whose names differ only in these endings are the ends of a line."""

@@ -1,9 +1,7 @@
-"""The device that the user asks for. Imports torch only for a GPU, to find out whether that is there."""
+"""The device that the user asks for. Imports no torch; `medvid.system.devices` finds out whether it is there."""
 
 import os
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 from medvid_core.errors import ConfigError
 
@@ -27,29 +25,6 @@ def wanted_device() -> str:
     if name not in ("auto", "cpu"):
         raise ConfigError(f"Unset ACCELERATE_USE_CPU, or leave out --device {name}: they contradict each other.")
     return "cpu"
-
-
-@contextmanager
-def on_device(name: str | None) -> Iterator[None]:
-    """Compute on a device until the block ends; None: on the one that the environment chooses.
-
-    Raises:
-        ConfigError: that device is not there.
-    """
-    before = os.environ.get(DEVICE)
-    if name is not None:
-        os.environ[DEVICE] = name
-    try:
-        if wanted_device() not in ("auto", "cpu"):
-            from medvid.system.devices import require_device
-
-            require_device(wanted_device())  # now, not after a download
-        yield
-    finally:
-        if before is None:
-            os.environ.pop(DEVICE, None)
-        else:
-            os.environ[DEVICE] = before
 
 
 def device_origin() -> str:

@@ -9,7 +9,7 @@ import torch
 
 from medvid.cli.main import commands, parse
 from medvid.system import devices
-from medvid.system.device_choice import on_device
+from medvid.system.device_scope import on_device
 from medvid_core.errors import ConfigError
 
 RUN_A_NETWORK = "train pretrain evaluate predict stream explain calibrate cv compare board preprocess features serve"

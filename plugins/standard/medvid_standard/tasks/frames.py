@@ -1,10 +1,8 @@
 """Tasks with an answer for every frame: actions and anomalies."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -13,13 +11,12 @@ from medvid.formatting import UNDEFINED
 from medvid.formatting import number as as_text
 from medvid.measuring.vocabulary import find_background
 from medvid_core.arrays import Floats
+from medvid_core.data.cases import Case
+from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, Track, index, number, numbers
+from medvid_standard.metrics.anomaly import choose_alarms, video_scores
 from medvid_standard.tasks.clips import Classification, short
-
-if TYPE_CHECKING:
-    from medvid_core.data.cases import Case
-    from medvid_core.metrics import ScoredCase
 
 
 class FrameClassification(Classification):
@@ -162,8 +159,6 @@ class Anomaly(Task):
 
     def choose_alarms(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
         """Return the scores that 95 % of normal frames, and of normal videos, do not exceed."""
-        from medvid_standard.metrics.anomaly import choose_alarms
-
         return choose_alarms(output, cases)
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
@@ -171,8 +166,6 @@ class Anomaly(Task):
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ``true/<output>`` and ``score/<output>``, the mean of the highest sixteenth of its frames."""
-        from medvid_standard.metrics.anomaly import video_scores
-
         true = case.true.get(output.name)
         return {
             f"true/{output.name}": math.nan if true is None else float(true),

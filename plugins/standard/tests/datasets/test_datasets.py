@@ -2,6 +2,7 @@
 
 import contextlib
 import csv
+import os
 import pickle
 import random
 import re
@@ -23,8 +24,9 @@ from medvid.system.file_names import natural_key
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.readers import image_size, read_images, read_masks
 from medvid_core.errors import ConfigError, DataError, MedvidError
+from medvid_core.specs import DatasetSpec
 from medvid_standard.datasets import manifest
-from medvid_standard.datasets.folders import pair
+from medvid_standard.datasets.folders import fits_another, pair
 from medvid_standard.datasets.layouts import echo_phantom, videos, vos, vtus
 from medvid_standard.datasets.layouts.videos import VideosConfig
 from medvid_standard.datasets.layouts.vos import VOSConfig
@@ -988,3 +990,10 @@ def test_indexing_imports_no_torch():
         "sys.exit('torch' in sys.modules)"
     )
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
+
+
+def test_a_general_layout_is_not_asked_if_a_particular_one_fits(tmp_path):
+    general = DatasetSpec(name="general", tasks=(), index="", can_read="sys:exit", generic=True)
+    particular = DatasetSpec(name="particular", tasks=(), index="", can_read="os.path:isdir")
+    assert fits_another(tmp_path, os.path.isfile, [general, particular])
+    assert not fits_another(tmp_path, os.path.isdir, [particular]), "a layout does not ask itself"
