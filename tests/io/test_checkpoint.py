@@ -117,7 +117,7 @@ def test_a_model_file_comes_back_as_the_same_function(tmp_path):
     assert torch.equal(model.eval()(batch)["mask"], again(batch)["mask"])
 
 
-@pytest.mark.parametrize("where", ["save_file", "os.replace", "os.fsync"])
+@pytest.mark.parametrize("where", ["safetensors.torch.save_file", "os.replace", "os.fsync"])
 def test_a_failure_while_writing_leaves_the_old_file_alone(tmp_path, monkeypatch, where):
     """A full disk is a CheckpointError; the former file is whole and nothing is left over."""
     path = tmp_path / "x.safetensors"
@@ -126,7 +126,7 @@ def test_a_failure_while_writing_leaves_the_old_file_alone(tmp_path, monkeypatch
     def full(*_, **__):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(f"medvid_core.io.checkpoint.{where}", full)
+    monkeypatch.setattr(where, full)
     with pytest.raises(CheckpointError) as info:
         checkpoint.write(path, {"a": torch.ones(3)}, {"step": 2})
     assert str(info.value) == f"{path} cannot be written: No space left on device. Make room."

@@ -21,7 +21,6 @@ from medvid.prediction.pipeline import thin_and_adapt
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
 from medvid.settings.datasets import check_words
-from medvid.system.file_names import safe_names
 from medvid.system.progress import Progress
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Case
@@ -44,7 +43,6 @@ from medvid_standard.tools.explain.attribution import (
     explained_output,
     predicted_question,
 )
-from medvid_standard.tools.explain.heat import Heat, write_heat
 
 MAPS_FILE, RECORD_FILE = "explanation.safetensors", "explanation.json"
 
@@ -378,6 +376,9 @@ def write_explanation(
     Raises:
         DataError: a frame cannot be read.
     """
+    from medvid.system.file_names import safe_names
+    from medvid_standard.tools.explain.heat import Heat, write_heat
+
     folder.mkdir(parents=True, exist_ok=True)
     question = found.question
     streams: dict[str, Any] = {}
