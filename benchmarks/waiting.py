@@ -28,6 +28,9 @@ from waits.rows import FEATURES, GROWTHS, SYSTEMS, Row, list_rows
 SCRIPTS = Path(__file__).resolve().with_name("waits")
 MEDVID = (sys.executable, "-m", "medvid")
 
+SCORE_LEARNT = "split.keep_shared=true"
+"""The larger inputs show the patients whom the model has learnt, and the plain job scores them too."""
+
 type Result = dict[str, float]
 
 
@@ -71,7 +74,7 @@ def build_command(row: Row, run: Path, source: Path, out: Path) -> list[object]:
         "load": [sys.executable, "-c", "import medvid, sys; medvid.Predictor.load(sys.argv[1])", run],
         "check": [*MEDVID, "data", "check", source, "--out", out],
         "train": [*MEDVID, "train", *training],
-        "evaluate": [*MEDVID, "evaluate", run, "--data", source, "--split", "all", "--out", out],
+        "evaluate": [*MEDVID, "evaluate", run, "--data", source, "--split", "all", "--out", out, SCORE_LEARNT],
         "predict": [*MEDVID, "predict", run, source, "--out", out],
         "report": [*MEDVID, "report", run],
         "cv": [*MEDVID, "cv", "--folds", 2, *training],
@@ -122,6 +125,7 @@ def measure_rows(rows: list[Row], store: Store, results: Path) -> list[str]:
     for variable, folder in (("NUMBA_CACHE_DIR", ""), ("TORCH_HOME", "torch"), ("HF_HOME", "huggingface")):
         os.environ.setdefault(variable, str(cache / folder))
     os.environ.update(ONE_THREAD, XDG_CACHE_HOME=str(scratch / "cache"), PYTHONSAFEPATH="1")
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # users do not compile the modules at every start
     failed = []
     for row in rows:
         file = results / f"{row.name}.json"

@@ -34,7 +34,7 @@ def call(feature: str, system: str, run: Path, source: Path, out: Path, settings
         case "cv":
             medvid.cross_validate(system, source, settings, out=out, folds=2, accept_terms=True)
         case "evaluate":
-            medvid.evaluate(run, source, split="all", out=out)
+            medvid.evaluate(run, source, ["split.keep_shared=true"], split="all", out=out)
         case "predict":
             medvid.predict(run, source, out, progress=False)
         case "compare":
