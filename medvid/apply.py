@@ -234,7 +234,7 @@ class _Job:
 def predict_into(
     folder: Path, predictor: Predictor, case: Case, windows: Windows, prompts: Prompts | None
 ) -> Predicted:
-    """Predict on a prepared case. Its masks go into a folder as they come, and are not held in memory."""
+    """Predict on a prepared case. Its masks go into a folder as they come."""
     if (masks := masks_of(predictor.info.outputs)) is not None:
         blocks = TrackedBlocks(predictor.masks(case, windows, prompts))
         files, pixels = write_masks(blocks, folder / "masks", masks.classes, name_frames(case))

@@ -128,9 +128,10 @@ def find_beat(
         cuts: the frames with which a further stretch begins.
         survey: returns what lies around the cavity in a frame.
     """
+    unmeasured = np.full(DISCS + 1, np.nan)
     outlines = [
-        (np.full(DISCS + 1, np.nan), doubt) if doubt else outline(mask, pixel, survey(frame))
-        for frame, (mask, doubt) in enumerate(zip(masks, itertools.chain(doubts, itertools.repeat("")), strict=False))
+        (unmeasured, doubt) if doubt else outline(mask, pixel, survey(frame))
+        for frame, (mask, doubt) in enumerate(itertools.zip_longest(masks, doubts))
     ]
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])

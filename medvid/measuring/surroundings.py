@@ -42,7 +42,7 @@ class _Clues:
         points: the outline, from the cavity's centre, [N,2].
         at_atrium: which of them meet the atrium, [N].
         is_open: which of them lack a wall that others have, [N].
-        side: that square root, in pixels.
+        side: the square root of the cavity's area, in pixels.
         covariance: of the cavity's area, [2,2].
         sector: None if the frame shows none.
     """
@@ -149,7 +149,7 @@ def _choose_axis(voters: Iterable[_Clues]) -> Floats:
 
 
 def _find_clues(classes: Array, labels: Sequence[int | None], sector: Sector | None, pixel: Floats) -> _Clues | None:
-    """Return what classes [H,W] say about the base, given the labels of cavity, wall and atrium; None if empty."""
+    """Return a frame's clues to the base, given the labels of cavity, wall and atrium; None without a cavity."""
     of_cavity, of_wall, of_atrium = labels
     cavity = largest_piece(classes == of_cavity)
     if not cavity.any():

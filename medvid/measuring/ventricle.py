@@ -104,7 +104,7 @@ def cut_into_discs(chamber: Bools, base: Floats, apex: Floats, spacing: tuple[fl
     depths = np.sort(np.add.outer(of_rows, of_columns)[box.cut(chamber)])  # of each pixel's centre, along the axis
     width = float(np.abs(along) @ spacing)  # extent of a pixel along the axis
     borders = np.linspace(0, length, DISCS + 1)[1:-1]
-    firsts, stops = np.searchsorted(depths, (borders - width / 2, borders + width / 2)).tolist()  # of their pixels
+    firsts, stops = np.searchsorted(depths, (borders - width / 2, borders + width / 2)).tolist()
     below = [0.0]
     for border, first, stop in zip(borders.tolist(), firsts, stops, strict=True):
         below.append(first + ((border - depths[first:stop]) / width + 0.5).sum())

@@ -55,17 +55,18 @@ class HeldFrames:
         """Return the pixels of an image file: held ones, which cannot be changed, or else those of ``decode``."""
         if not self._room:
             return decode(path)
-        if (image := self._images.get(FileVersion.of(path))) is None:
+        file = FileVersion.of(path)
+        if (image := self._images.get(file)) is None:
             image = decode(path)
-            self.offer_image(path, image)
+            self.offer_image(file, image)
         return image
 
-    def offer_image(self, path: str, image: Array) -> None:
+    def offer_image(self, file: FileVersion, image: Array) -> None:
         """Hold the pixels of an image file, if there is room."""
         if image.nbytes < self._room:
             self._room -= image.nbytes
             image.flags.writeable = False
-            self._images[FileVersion.of(path)] = image
+            self._images[file] = image
 
     def release(self) -> None:
         """Drop all frames and take no more, even from a thread that goes on reading."""
@@ -79,7 +80,7 @@ _current: ContextVar[HeldFrames | None] = ContextVar("held_frames", default=None
 
 @contextmanager
 def hold_frames() -> Iterator[None]:
-    """Hold the frames that the enclosed code and its background jobs read from videos and image files."""
+    """Hold the frames that the enclosed code and its background jobs read, and the masks that they write."""
     held = HeldFrames(HELD_BYTES)
     token = _current.set(held)
     try:
@@ -95,7 +96,7 @@ def get_held_frames() -> HeldFrames:
 
 
 def read_in_order(source: Source, frames: Sequence[int]) -> Iterator[Array]:
-    """Yield each frame as soon as it is due: several large ones at once would take fresh memory every time."""
+    """Yield the frames one by one, in this order. An array of several large ones would take fresh memory each time."""
     for some in portions(source, frames, FRAMES_AT_ONCE):
         early: dict[int, Array] = {}
         due = 0

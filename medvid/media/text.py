@@ -21,7 +21,8 @@ from medvid.media.held import read_in_order
 from medvid_core.arrays import Array, Bools
 from medvid_core.box import Box
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import read_images
+from medvid_core.data.readers import each_image, read_images
+from medvid_core.data.readers.info import stacked
 from medvid_core.errors import DataError
 
 _SAMPLES = 5
@@ -106,7 +107,7 @@ def iterate_shown(case: Case, frames: Sequence[int]) -> Iterator[Array]:
 
 def read_shown(case: Case, frames: Sequence[int]) -> Array:
     """Return the frames of `iterate_shown` together, [T,H,W,3]."""
-    return np.stack(list(iterate_shown(case, frames)))
+    return read_images(hide_text(case).streams["video"], frames)
 
 
 def hide_text(case: Case) -> Case:
@@ -122,7 +123,7 @@ def hide_text(case: Case) -> Case:
 def read_hidden(source: Source, frames: Sequence[int]) -> Array:
     """Read the frames of a video that `hide_text` has returned."""
     original, text = source.options
-    return np.stack([text.black_out(image) for image in read_in_order(original, frames)])
+    return stacked(((places, text.black_out(image)) for places, image in each_image(original, frames)), len(frames))
 
 
 def _find_text(case: Case) -> Text:

@@ -81,10 +81,11 @@ def _raise_learning_rate(request: PlanRequest, schedule: Schedule, network: Choi
     candidate = schedule.candidate
     usual_minutes = candidate.lr_minutes if isinstance(candidate, SpecialCandidate) else 0.0
     factor = min(_MOST_LR_FACTOR, math.sqrt(usual_minutes / (schedule.machine.minutes * schedule.machine.speed)))
+    has_own_weights = candidate.weights and (request.chooses_weights or request.draft.weights)
     is_changed = request.given.keys() & {"optimizer.name", *LENGTHS} or find_given_backbone(request)
     settings = dict(network.settings)
     usual = settings.pop("optimizer.lr", None)
-    if factor <= 1 or usual is None or is_changed or find_foreign_settings(request, candidate):
+    if factor <= 1 or usual is None or is_changed or not has_own_weights or find_foreign_settings(request, candidate):
         return [network]
     raised = float(f"{factor * usual:.2g}")
     reason = f"a learning rate of {raised:g} instead of {usual:g}, since the run is short"

@@ -14,11 +14,14 @@ from medvid.planning.survey import MOST_PREPARED
 FORWARD = 0.33
 """Share of a training step's cost that is the forward pass."""
 
-FRAME_S, DECODE_S, AUGMENT_S = 0.002, 0.02, 0.03
-"""Seconds of one core: to open a frame; and per million pixels to decode, and to augment."""
+FRAME_S = 0.002
+"""Seconds of one core to open a frame."""
 
-SCORE_S, FURTHER_METRICS_S = 0.1, 0.3
-"""Seconds of one core per million pixels: to score masks; and for the slow metrics, which only the test gets."""
+# Seconds of one core for a million pixels:
+DECODE_S = 0.02
+AUGMENT_S = 0.03
+SCORE_S = 0.1
+FURTHER_METRICS_S = 0.3  # only the test gets these slow metrics
 
 KEY_FRAME = 30
 """The number of frames that are decoded to seek a random place in a compressed video."""

@@ -34,7 +34,7 @@ def classes_at_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]
     inside = _along_outlines(maps, size)
     if inside is None:
         singly = len(maps) != 3 and sum(size) > _SMALL and maps.is_contiguous()  # the same kernel, in less memory
-        groups = maps.split(1 if singly else len(maps))
+        groups = torch.split(maps, 1 if singly else len(maps))
         inside = likeliest(each for group in groups for each in _resize(group[None], size)[0])
     if size == source_size:
         return inside

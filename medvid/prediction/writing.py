@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 from PIL import Image, PngImagePlugin
 
+from medvid.media.files import FileVersion
 from medvid.media.held import get_held_frames
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.case_folders import MADE
@@ -81,7 +82,7 @@ def write_masks(
         written = []
         for frame, mask in while_wanted(block.masks()):
             save_mask(mask, file := folder / f"{names[frame]}.png", classes)
-            get_held_frames().offer_image(str(file), mask)
+            get_held_frames().offer_image(FileVersion.of(str(file)), mask)
             checksums[names[frame]] = zlib.crc32(np.ascontiguousarray(mask).data)
             written.append((file, count_values(mask, max(2, len(classes)))))
         return written

@@ -35,7 +35,7 @@ from medvid.reports.playback import (
 )
 from medvid.reports.ranking import best_and_worst
 from medvid.reports.render.captions import draw_captioned, lines, still
-from medvid.reports.render.draw import LARGEST, STILL_LONGEST, STILL_SIDE, STILLS, Still, fitted_size, strip
+from medvid.reports.render.draw import LARGEST, SHORTEST, STILL_LONGEST, STILL_SIDE, STILLS, Still, fitted_size, strip
 from medvid.reports.render.previews import TIME_LAPSE_FPS, choose_preview_frames
 from medvid.reports.render.video import VideoWriter
 from medvid.reports.studies import leading
@@ -56,7 +56,6 @@ _LONG_VIDEO = 1000
 """Beyond this many frames, ``predict`` draws on every frame only what no timeline or caption can show."""
 _TIME_LAPSE, _REPORT_TIME_LAPSE = 500, 90  # frames
 _TIMELINE_VIDEO_SIDE = 256  # pixels: four such videos fit into a report
-_SHORTEST = 256  # pixels
 _QUALITY = 85  # of JPEG
 _PNG_LEVEL = 3  # over twice as fast as the default, for files that are a tenth larger
 
@@ -116,7 +115,10 @@ def _join_frames(
     truths = _read_truths(case, numbers, size)
     for number, image, mask, truth in zip(numbers, iterate_shown(case, numbers), masks, truths, strict=True):
         if image.shape[:2] != size:
-            raise DataError(f"{case.case_id}: frame {number} is {image.shape[:2]}, those before are {size}.")
+            raise DataError(
+                f"{case.case_id}: frame {number} has {image.shape[1]} x {image.shape[0]} pixels, but its video has "
+                f"{size[1]} x {size[0]}. Give all frames one size."
+            )
         yield ShownFrame(number, image, mask, truth)
 
 
@@ -159,7 +161,7 @@ def _write_overlay(blocks: Iterable[FrameBlock], case: Case, stem: Path, names: 
     video = Path(f"{stem}.webm")
     picture = Path(f"{stem}.png")
     aspect = case.shown_aspect
-    size = fitted_size(*image_size(case.streams["video"]), _SHORTEST, LONGEST, aspect)
+    size = fitted_size(*image_size(case.streams["video"]), SHORTEST, LONGEST, aspect)
     with _make_writer(video, case, shown) as writer:
         for frame in frames_of(blocks, case, shown):
             writer.append(with_prediction(resize_image(frame.image, size), frame.predicted, len(names), frame.truth))
@@ -300,7 +302,7 @@ def _write_predicted_masks(predicted: Predicted, masks: OutputSpec) -> None:
     case = predicted.case
     shown = range(case.frames)
     source_size = image_size(case.streams["video"])
-    size = fitted_size(*source_size, _SHORTEST, LARGEST, case.shown_aspect)
+    size = fitted_size(*source_size, SHORTEST, LARGEST, case.shown_aspect)
     plain_size = fitted_size(*source_size, 1, LONGEST, case.shown_aspect)
     counts = predicted.prediction.pixels
     poster = 0 if counts is None else int(counts[:, 1:].sum(1).argmax())

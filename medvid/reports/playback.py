@@ -102,7 +102,7 @@ def render_playback(path: Path, locate: Locate, poster: str = "", is_loaded: boo
             sheet = locate(entry["sheet"]) if "sheet" in entry else ""
             lanes[timeline.name] = render_timeline(timeline)
             buttons[timeline.name] = render_cards(timeline, sheet, entry.get("shape", 1), doubt)
-        has_video = stored["video"] and stored["video"]["file"] and any(lanes.values())  # unlike a still
+        has_video = stored["video"] and stored["video"]["file"] and any(lanes.values())  # a still has no file
         video = {key: stored["video"][key] for key in ("file", "times", "is_time_lapse")} if has_video else {}
         player = make_player(locate, video["file"], poster) if video else None
     except DataError, LookupError, TypeError, ValueError:

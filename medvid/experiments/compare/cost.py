@@ -312,7 +312,7 @@ def time_calls(run: Callable[[], None], calls: int, seconds: float) -> list[floa
 def throughput(
     model: nn.Module, sample: Sample, device: torch.device, settings: CostSettings, clip_mib: float | None
 ) -> tuple[int, float]:
-    """Return the batch size from which on the throughput no longer grows, and its clips per second.
+    """Return the batch size with the highest throughput, and its clips per second.
 
     Args:
         model: the model, on its device.
@@ -337,10 +337,11 @@ def throughput(
                 raise
             break
         rate = size / statistics.median(times)
-        if rate <= best_rate:
+        if rate > best_rate:
+            best = size
+            best_rate = rate
+        elif size > 2 * best:  # a single slow timing may be noise
             break
-        best = size
-        best_rate = rate
     return best, best_rate
 
 

@@ -18,10 +18,11 @@ from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.hookspecs import hookimpl
 from medvid_core.io.files import write_text
 
-_DRAWING_SHARE, _WRITING_SHARE = 0.005, 0.005
+_DRAWING_SHARE = 0.005
+_WRITING_SHARE = 0.005
 """The shares of a run's time that may go into drawing pictures and curves, and into writing the page."""
-_EARLY_S, _EARLY_FACTOR = 80.0, 5
-"""The first so many seconds count this many times for drawing, so that the page soon shows something."""
+_EARLY_S = 80.0
+"""For so long, drawing gets five times its share, so that the page soon shows something."""
 _FIRST_GUESS_S = 0.4
 """What a drawing is expected to take before it has been timed."""
 _SOONEST_S = 5.0
@@ -41,7 +42,7 @@ class DrawingQueue:
         for draw, expected_s in list(self.turns):
             began = perf_counter()
             elapsed_s = began - self.started
-            counted_s = elapsed_s + (_EARLY_FACTOR - 1) * min(elapsed_s, _EARLY_S)
+            counted_s = elapsed_s + 4 * min(elapsed_s, _EARLY_S)
             if self.spent_s + expected_s > _DRAWING_SHARE * counted_s:
                 return
             with suppress(OSError):  # a passing fault of the disk must not end the updates

@@ -19,10 +19,12 @@ _BLACK, _WHITE = (0, 0, 0), (255, 255, 255)
 LARGEST = 2048
 """Longer side of a whole video that is written, in pixels: the encoder takes about 120 bytes for each pixel."""
 
-STILLS = 5
-STILL_SIDE = 200
-STILL_LONGEST = 320
-"""The number of frames in a strip, and in pixels their least shorter and greatest longer side."""
+SHORTEST = 256
+"""Smaller frames are enlarged until their shorter side has so many pixels."""
+
+STILLS = 5  # frames in a strip
+STILL_SIDE = 200  # pixels that their shorter side has at least
+STILL_LONGEST = 320  # pixels that their longer side has at most
 
 
 def fitted_size(

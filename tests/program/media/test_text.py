@@ -9,6 +9,7 @@ from medvid.media.fan import fan_mask
 from medvid.media.text import Text, hide_text, read_shown
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images
+from medvid_core.errors import DataError
 
 SIZE = (240, 320)
 
@@ -82,6 +83,17 @@ def test_a_case_is_shown_without_its_text_but_read_with_it(tmp_path):
     assert not read_shown(case, [3, 0])[:, letters()].any()
     assert np.array_equal(read_images(case.streams["video"], range(5)), video[:5])
     assert fan_mask(hide_text(case)) == fan_mask(case) != ""
+
+
+def test_frames_of_another_size_are_refused_by_name_when_text_is_hidden(tmp_path):
+    video = tissue(20)
+    video[:, letters()] = 255
+    case = case_of(tmp_path, video)
+    hidden = hide_text(case).streams["video"]
+    other = case.streams["video"].paths[8]
+    Image.fromarray(video[8, :-2]).save(other)
+    with pytest.raises(DataError, match=r"8\.png"):
+        read_images(hidden, range(9))
 
 
 def test_a_case_without_text_is_left_as_it_is(tmp_path):

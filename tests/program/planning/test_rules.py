@@ -443,6 +443,12 @@ def test_the_higher_learning_rate_is_only_for_the_recipe_that_it_was_tried_with(
     assert planned(few_frames, word, machine=replace(LAPTOP, cores=1, minutes=1.5))[1].optimizer.lr == rate
 
 
+@pytest.mark.parametrize("start", [{"lacking": ["resnet18", "resnet50"]}, {"chooses_weights": False}])
+def test_random_weights_keep_the_usual_learning_rate(start):
+    few_frames = replace(MASKS, length=2, mean_length=2, labelled=2)
+    assert planned(few_frames, machine=replace(LAPTOP, cores=1, minutes=1.5), **start)[1].optimizer.lr == 0.002
+
+
 def test_only_the_test_is_charged_for_the_slow_metrics_and_only_once():
     free = Candidate(summary="a network without cost", cost=0.0, frames=1)
     machine = replace(LAPTOP, cores=1)

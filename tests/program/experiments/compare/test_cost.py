@@ -142,11 +142,11 @@ def best_of(model, sample, monkeypatch, clip_mib=1.0, free=100.0):
 
 
 def test_throughput_is_that_of_the_best_batch(sample, monkeypatch):
-    """Two clips in 1.5 s are the best; after four in 4 s no larger batch is tried."""
-    model = pauses({1: 1.0, 2: 1.5, 4: 4.0, 8: 1.0})
-    assert best_of(model, sample, monkeypatch) == (2, pytest.approx(4 / 3))
+    """One size without a gain may be noise, and two end the search."""
+    assert best_of(pauses({1: 1.0, 2: 2.5, 4: 2.0, 8: 8.0}), sample, monkeypatch) == (4, pytest.approx(2))
+    model = pauses({1: 1.0, 2: 2.0, 4: 4.0, 8: 1.0})
+    assert best_of(model, sample, monkeypatch) == (1, 1.0)
     assert 8 not in model.sizes
-    assert best_of(pauses({1: 1.0, 2: 2.0}), sample, monkeypatch) == (1, 1.0), "no gain ends the search"
 
 
 def test_batches_that_do_not_fit_are_not_tried(sample, monkeypatch):

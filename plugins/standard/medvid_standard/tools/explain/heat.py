@@ -23,7 +23,7 @@ from medvid.prediction.drawing import Bytes, resize_image
 from medvid.prediction.stages.restoring import restore_block
 from medvid.reports.render.captionbox import Captions
 from medvid.reports.render.captions import captions_for, stacked, with_words
-from medvid.reports.render.draw import LARGEST, STILL_LONGEST, STILL_SIDE, Still, fitted_size, strip
+from medvid.reports.render.draw import LARGEST, SHORTEST, STILL_LONGEST, STILL_SIDE, Still, fitted_size, strip
 from medvid.reports.render.video import VideoWriter
 from medvid_core.data.cases import Case
 from medvid_core.data.geometry import to_source
@@ -145,7 +145,7 @@ def write_heat(stem: Path, case: Case, heat: Heat, words: Sequence[str], curve: 
         curve, heat.frames.astype(np.float64), None, np.full(case.frames, np.nan), (curve,), colours=(FOR, AGAINST)
     )
     height, width = heat.source_size
-    size = fitted_size(height, width, 256, LARGEST, case.shown_aspect)
+    size = fitted_size(height, width, SHORTEST, LARGEST, case.shown_aspect)
     still_size = fitted_size(height, width, STILL_SIDE, STILL_LONGEST, case.shown_aspect)
     above: Captions = captions_for(words, [track], size)
     picks, stills = stills_of(heat.frames), []

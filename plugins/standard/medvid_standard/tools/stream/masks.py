@@ -12,7 +12,7 @@ from medvid.prediction.drawing import resize_image, with_prediction
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.writing import save_mask
-from medvid.reports.render.draw import fitted_size
+from medvid.reports.render.draw import SHORTEST, fitted_size
 from medvid.reports.render.video import VideoWriter, shown_fps
 from medvid_core.arrays import Array
 from medvid_core.io.tables import write_lines
@@ -20,7 +20,6 @@ from medvid_core.specs import OutputSpec
 
 MASKS, OVERLAY = "masks", "overlay.webm"
 
-_SHORTEST_SIDE = 256
 _LONGEST_SIDE = 640
 """A larger overlay would take longer to encode than a network takes to segment the frame."""
 
@@ -37,7 +36,8 @@ def record_masks(folder: Path, output: OutputSpec) -> Iterator[Callable[[LiveFra
     first: LiveFrame | None = None  # it waits for the second frame, which tells the frame rate
 
     def draw(frame: LiveFrame, first: LiveFrame) -> None:
-        image = resize_image(frame.image, fitted_size(*first.image.shape[:2], _SHORTEST_SIDE, _LONGEST_SIDE))
+        height, width = first.image.shape[:2]
+        image = resize_image(frame.image, fitted_size(height, width, SHORTEST, _LONGEST_SIDE))
         overlay.append(with_prediction(image, frame.answers[output.name].numpy(), len(output.classes)))
 
     def record(frame: LiveFrame) -> None:
