@@ -72,8 +72,10 @@ def clips_of(specs: Sequence[OutputSpec], outputs: Mapping[str, Tensor], batch: 
 
 
 def _of_clip(value: Any, number: int) -> Any:
+    import torch
+
     if isinstance(value, Mapping):
         return {name: _of_clip(item, number) for name, item in value.items()}
-    if isinstance(value, Tensor) and value.ndim:
+    if isinstance(value, torch.Tensor) and value.ndim:
         return value[number].detach().cpu()
     return value[number] if isinstance(value, list | tuple) and value else value

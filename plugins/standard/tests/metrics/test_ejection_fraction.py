@@ -13,6 +13,7 @@ from medvid.measuring.ventricle import DISCS, discs, left_ventricle
 from medvid.reports.ranking import best_and_worst
 from medvid.statistics.agreement import agreement
 from medvid_core import Case, ConfigError, OutputSpec, Source
+from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.metrics.base import ScoredFrames
 from medvid_standard.metrics.ejection_fraction import QUANTITIES
 from medvid_standard.phantoms.echo import EchoPhantomConfig, draw_case, render_case
@@ -317,7 +318,7 @@ def test_a_model_gains_nothing_by_failing():
     criterion = create_metric("ejection-fraction", [LV]).criterion
     assert criterion(failing) == 50
     assert criterion(steady) == steady["ejection-fraction"] > 0
-    rows = [row | {"case_id": name, "scored_frames": 2} for row, name in zip(rows, "ab", strict=True)]
+    rows = [CaseRow(row, case_id=name, scored_frames=2) for row, name in zip(rows, "ab", strict=True)]
     assert best_and_worst(rows, "ejection-fraction", False, 2) == (["b"], ["a"])
 
 
