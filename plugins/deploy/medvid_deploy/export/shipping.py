@@ -15,8 +15,10 @@ _ADAPTING = "appearance choosing flicker form judging levels matching quality re
 _STAND_INS = "medvid_deploy.export.stand_ins"
 
 MODULES = (
+    "medvid.formatting",
     "medvid.media.fan",
     "medvid.media.files",
+    "medvid.media.held",
     "medvid_core.arrays",
     "medvid.prediction.adaptation",
     "medvid_core.box",
