@@ -60,7 +60,7 @@ class CostSettings:
         runs: timed calls for one clip. With 20, the slowest is about the 95th percentile.
         seconds: time after which fewer calls are enough; energy is measured over the same time.
         idle_seconds: time over which the energy of the idle device is measured.
-        batch_sizes: clips at once, for throughput; batches that do not fit into memory are left out.
+        batch_sizes: clips at once, for throughput; batches that are too large or too slow are left out.
         measures_cpu_memory: whether a fresh process is started for that. It cannot load a network of a user's script.
     """
 
@@ -213,7 +213,8 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     memory = _memory(directory, run, whole, device, settings)
     time_calls(run, 1, settings.seconds)  # to warm up
     times = time_calls(run, settings.runs, settings.seconds)
-    best, rate = throughput(model, sample, device, settings, memory.model_and_clip)
+    latency_s = statistics.median(times)
+    best, rate = throughput(model, sample, device, settings, memory.model_and_clip, latency_s)
     parameters = sum(parameter.numel() for parameter in model.parameters())
     record = StoredRun(directory).training_record
     return Cost(
@@ -221,7 +222,7 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
         trained_parameters=record.get("model", {}).get("trained_parameters", parameters),
         gflop_per_clip=counted.executed / 1e9,
         gflop_per_frame=of_video.executed / 1e9 / whole.frames,
-        latency_s=statistics.median(times),
+        latency_s=latency_s,
         latency_p95_s=float(np.percentile(times, 95)),
         latency_min_s=min(times),
         timed_calls=len(times),
@@ -310,7 +311,12 @@ def time_calls(run: Callable[[], None], calls: int, seconds: float) -> list[floa
 
 
 def throughput(
-    model: nn.Module, sample: Sample, device: torch.device, settings: CostSettings, clip_mib: float | None
+    model: nn.Module,
+    sample: Sample,
+    device: torch.device,
+    settings: CostSettings,
+    clip_mib: float | None,
+    clip_s: float,
 ) -> tuple[int, float]:
     """Return the batch size with the highest throughput, and its clips per second.
 
@@ -320,18 +326,20 @@ def throughput(
         device: where it runs.
         settings: batch sizes, and how long to measure.
         clip_mib: memory of one clip. A batch that would take more than half of the free memory is not tried; if either
-            is unknown, only the smallest batch is.
+            is unknown, none is.
+        clip_s: the time of one clip. A batch that would take seconds is not tried, since less already fills the device.
     """
-    best = 0
-    best_rate = 0.0
+    best = 1
+    best_rate = 1 / clip_s
     room = _free_mib(device) / 2
-    for size in sorted(settings.batch_sizes):
-        if best and (clip_mib is None or size * clip_mib > room):
+    each_s = settings.seconds / len(settings.batch_sizes)
+    for size in sorted(set(settings.batch_sizes) - {1}):
+        if clip_mib is None or size * clip_mib > room or size / best_rate > each_s:
             break
         try:
             run = caller(model, to_device(collate([sample] * size), device), device)
             run()
-            times = time_calls(run, _REPEATS, settings.seconds / len(settings.batch_sizes))
+            times = time_calls(run, _REPEATS, each_s)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise

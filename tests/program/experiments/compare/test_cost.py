@@ -134,11 +134,11 @@ def sample():
     return {"video": torch.zeros(1, 1, 2, 2), **empty}
 
 
-def best_of(model, sample, monkeypatch, clip_mib=1.0, free=100.0):
+def best_of(model, sample, monkeypatch, clip_mib=1.0, free=100.0, seconds=1e9):
     monkeypatch.setattr(cost, "time", types.SimpleNamespace(perf_counter=lambda: model.now))
     monkeypatch.setattr(cost, "_free_mib", lambda device: free)
-    settings = CostSettings(runs=3, seconds=1e9, batch_sizes=(1, 2, 4, 8))
-    return throughput(model, sample, CPU, settings, clip_mib)
+    settings = CostSettings(runs=3, seconds=seconds, batch_sizes=(1, 2, 4, 8))
+    return throughput(model, sample, CPU, settings, clip_mib, clip_s=1.0)
 
 
 def test_throughput_is_that_of_the_best_batch(sample, monkeypatch):
@@ -147,6 +147,12 @@ def test_throughput_is_that_of_the_best_batch(sample, monkeypatch):
     model = pauses({1: 1.0, 2: 2.0, 4: 4.0, 8: 1.0})
     assert best_of(model, sample, monkeypatch) == (1, 1.0)
     assert 8 not in model.sizes
+
+
+def test_batches_that_outlast_their_time_are_not_tried(sample, monkeypatch):
+    model = pauses({2: 1.9, 4: 3.7, 8: 7.0})
+    assert best_of(model, sample, monkeypatch, seconds=4 * 3.0)[0] == 2
+    assert set(model.sizes) == {2}
 
 
 def test_batches_that_do_not_fit_are_not_tried(sample, monkeypatch):
