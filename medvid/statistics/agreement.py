@@ -11,8 +11,8 @@ from medvid_core.metrics import mean
 
 def list_pairs(column: str, rows: Sequence[Mapping[str, float]]) -> Floats:
     """Return the true and the predicted number of each case, [N,2]; NaN if unknown."""
-    names = (f"{column}/true", f"{column}/predicted")
-    return np.array([[row.get(name, math.nan) for row in rows] for name in names], np.float64).T
+    pairs = [(row.get(f"{column}/true", math.nan), row.get(f"{column}/predicted", math.nan)) for row in rows]
+    return np.array(pairs, np.float64).reshape(-1, 2)
 
 
 def agreement(column: str, pairs: Floats) -> dict[str, float]:
@@ -50,12 +50,7 @@ def r_squared(predicted: Floats, true: Floats) -> float:
 
 def correlation(predicted: Floats, true: Floats) -> float:
     """Return Pearson's correlation; NaN if either side is constant."""
-    if not (varies(predicted) and varies(true)):
-        return math.nan
-    centred = np.array([_centre(true), _centre(predicted)])
-    covariance = centred @ centred.T * (1 / (len(true) - 1))  # rounds as np.corrcoef does
-    value = covariance[0, 1] / np.sqrt(covariance[0, 0]) / np.sqrt(covariance[1, 1])
-    return min(max(float(value), -1.0), 1.0)
+    return float(np.corrcoef(true, predicted)[0, 1]) if varies(predicted) and varies(true) else math.nan
 
 
 def squared_correlation(predicted: Floats, true: Floats) -> float:
@@ -66,25 +61,17 @@ def squared_correlation(predicted: Floats, true: Floats) -> float:
 def bias_and_half_width(predicted: Floats, true: Floats) -> tuple[float, float]:
     """Return the mean of predicted - true [N], and 1.96 SD (n - 1), NaN for fewer than two: the limits of agreement."""
     difference = predicted - true
-    if len(difference) < 2:
-        return mean(difference), math.nan
-    return mean(difference), 1.96 * math.sqrt(np.square(_centre(difference)).sum() / (len(difference) - 1))
+    return mean(difference), 1.96 * float(difference.std(ddof=1)) if len(difference) > 1 else math.nan
 
 
 def slope(predicted: Floats, true: Floats) -> float:
     """Return the least-squares slope of predicted on true [N]: 1 if right, 0 if constant; NaN if true is constant."""
     if not varies(true):
         return math.nan
-    centred = _centre(true)
-    return float(centred @ _centre(predicted) / (centred @ centred))
-
-
-def _centre(values: Floats) -> Floats:
-    """Subtract the mean. A bootstrap does so for few values many times, so the overhead of ``np.mean`` would count."""
-    centred: Floats = values - values.sum() / len(values)
-    return centred
+    centred = true - true.mean()
+    return float(centred @ (predicted - predicted.mean()) / (centred @ centred))
 
 
 def varies(values: Floats) -> bool:
     """Whether there are two values that differ."""
-    return len(values) > 1 and bool(np.count_nonzero(values != values[0]))
+    return len(values) > 1 and bool((values != values[0]).any())

@@ -325,7 +325,7 @@ def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
     """Return the mean of the values that are not NaN; NaN if there is none."""
     array = np.asarray(values, np.float64)
     defined = array[~np.isnan(array)]
-    return float(defined.sum() / len(defined)) if len(defined) else math.nan
+    return float(defined.mean()) if len(defined) else math.nan
 
 
 def confusion(true: npt.NDArray[Any], predicted: npt.NDArray[Any], classes: int) -> Integers:
