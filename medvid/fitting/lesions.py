@@ -66,13 +66,14 @@ def fit_lesion_threshold(session: Session, left_out: LeftOut) -> dict[str, Any]:
 def choose_threshold(found: Floats, false: Floats) -> int:
     """Return the place in `THRESHOLDS`, given the lesions found and the false alarms at each.
 
-    It is the lowest with as few false alarms as can be had, so that no lesion is put at risk for nothing.
+    It is the lowest with the fewest errors, so that no lesion is put at risk for less than a false alarm.
     """
-    return int(false[found >= _KEPT_SHARE * found[0]].argmin())
+    errors = false + found[0] - found
+    return int(errors[found >= _KEPT_SHARE * found[0]].argmin())
 
 
 def choose_level(dice: Floats, false: Floats) -> int:
-    """Return the place in `THRESHOLDS` in the same way, given the Dice and the false pieces at each level."""
+    """Return the lowest place in `THRESHOLDS` with the fewest false pieces, given these and the Dice at each."""
     return int(np.where(dice >= dice[0] - _LOST_DICE, false, np.inf).argmin())
 
 

@@ -107,9 +107,15 @@ def test_pieces_match_one_to_one_from_a_tenth_of_overlap(drawn, marked, found, f
 
 def test_the_threshold_rises_only_while_it_removes_false_alarms_and_keeps_the_lesions():
     found = np.array([40, 40, 39, 38, 30])
-    assert choose_threshold(found, np.array([9, 5, 2, 1, 0])) == 3
+    assert choose_threshold(found, np.array([9, 5, 3, 1, 0])) == 3
     assert choose_threshold(found, np.array([9, 2, 2, 2, 0])) == 1
     assert choose_threshold(found, np.zeros(5)) == 0
+
+
+def test_the_threshold_gives_up_no_more_lesions_than_it_removes_false_alarms():
+    found = np.array([127, 127, 125, 123, 121])
+    assert choose_threshold(found, np.array([11, 2, 2, 1, 0])) == 1
+    assert choose_threshold(found, np.array([30, 20, 18, 10, 9])) == 3
 
 
 @pytest.mark.parametrize("seed", range(10))
