@@ -321,7 +321,7 @@ def choose_limits(schedule: Schedule, factor: float, fewest: dict[str, int]) -> 
 def describe_limits(schedule: Schedule, limits: dict[str, int]) -> Choice:
     """Write down the result of `choose_limits`."""
     read = [
-        f"{limits[key]:,} of {schedule.count_cases(part):,} {name} cases"
+        f"{limits[key]:,} of about {schedule.count_cases(part):,} {name} cases"
         for part, name in (("train", "training"), ("val", "validation"))
         if (key := f"train.max_{part}_cases") in limits
     ]

@@ -199,7 +199,8 @@ def _warn_of_limits(request: PlanRequest, chosen: Option, options: Sequence[Opti
         )
     if schedule.minutes > 1.2 * schedule.machine.minutes:
         test_minutes = schedule.estimate_reading_s("test") / 60
-        test = f". Scoring all {schedule.test_videos:,} test cases takes {max(1, test_minutes):.0f} min of that"
+        tested = len(request.tested) or schedule.test_videos  # whole patients seldom give exactly the wanted share
+        test = f". Scoring all {tested:,} test cases takes {max(1, test_minutes):.0f} min of that"
         yield (
             f"reading, encoding and scoring make this run take about {schedule.minutes:.0f} min, despite {budget}"
             + (test if schedule.overtime_s else "")
