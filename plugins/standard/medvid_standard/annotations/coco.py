@@ -16,8 +16,8 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.remarks import Remark
 from medvid_standard.annotations.drawings import IGNORE, Drawing
-from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.json_files import Uploads, checked, has_keys, load, number, polygon, size_in
+from medvid_standard.annotations.files import AnnotationFile, checked
+from medvid_standard.annotations.json_files import Uploads, has_keys, load, number, polygon, size_in
 from medvid_standard.annotations.shapes import Box, Clicks, Geometry, Mask, Origin, Shape, Size
 from medvid_standard.annotations.skeletons import split_coco_skeletons
 

@@ -13,8 +13,7 @@ CVAT reads and writes this format in its server, not in a library. The rules fol
 import functools
 import itertools
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -26,7 +25,7 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 from medvid_standard.annotations.cvat_xml import NO_OBJECT, geometry_of, origin_of, top_elements
 from medvid_standard.annotations.drawings import Drawing, Tag
-from medvid_standard.annotations.files import AnnotationFile
+from medvid_standard.annotations.files import AnnotationFile, checked
 from medvid_standard.annotations.shapes import Mask, Shape, Size, between
 from medvid_standard.annotations.skeletons import split_cvat_skeletons
 
@@ -106,7 +105,7 @@ def read(file: AnnotationFile, *, landmarks: bool = False) -> list[Drawing]:
     has_area: dict[str | None, bool] = {}
     for element in split_cvat_skeletons(top_elements(file)) if landmarks else top_elements(file):
         if element.tag == "meta":
-            with _reading(file, "the description of its task"):
+            with checked(file, "the description of its task"):
                 tasks, declared = _tasks(element), _classes(element)
         elif element.tag in ("track", "image"):
             task = next(iter(tasks.values())) if len(tasks) == 1 else tasks.get(element.get("task_id", ""))
@@ -143,7 +142,7 @@ def list_saved_frames(file: AnnotationFile, subset: str) -> dict[str, range]:
     meta = next((element for element in top_elements(file) if element.tag != "version"), None)
     if meta is None or meta.find("project") is None:
         return {}
-    with _reading(file, "the description of its tasks"):
+    with checked(file, "the description of its tasks"):
         tasks = [task for task in _tasks(meta).values() if task.is_video and (task.subset or "default") == subset]
     videos = [stem(Path(task.source)) for task in tasks]
     return {
@@ -169,15 +168,6 @@ def _without_offset(file: AnnotationFile, task: _Task) -> _Task:
         tracks=[[mark._replace(frame=mark.frame - offset) for mark in track] for track in task.tracks],
         empty={frame - offset: by_model for frame, by_model in task.empty.items()},
     )
-
-
-@contextmanager
-def _reading(file: AnnotationFile, where: str) -> Iterator[None]:
-    try:
-        yield
-    except (KeyError, ValueError) as error:
-        what = f"it lacks the attribute {error}" if isinstance(error, KeyError) else str(error)
-        raise DataError(f"{file}, {where} is damaged: {what}. Correct it in CVAT, and export it again.") from error
 
 
 def _classes(meta: Element) -> tuple[str, ...]:
@@ -225,7 +215,7 @@ def _track(file: AnnotationFile, track: Element, task: _Task) -> list[_Mark]:
     for element in track:
         if element.tag == "attribute":
             continue
-        with _reading(file, f"frame {element.get('frame')}: the {element.tag} of track {track.get('id')}"):
+        with checked(file, f"frame {element.get('frame')}, the {element.tag} of track {track.get('id')}"):
             if (geometry := geometry_of(element)) is None:
                 task.notes[_describe_left_out(element, track.get("label"))] = None
                 continue
@@ -244,13 +234,13 @@ def _describe_left_out(element: Element, label: str | None) -> Remark:
 def _image(file: AnnotationFile, image: Element, task: _Task) -> Drawing | None:
     """Return the drawing of an image; that of a video's frame is added to its task instead."""
     name, where = image.get("name", ""), f"frame {image.get('id')}"
-    with _reading(file, where):
+    with checked(file, where):
         size = (int(image.attrib["height"]), int(image.attrib["width"])) if "height" in image.attrib else None
         of_video = task.is_video is not False and bool(task.source or task.is_video) and _FRAME.fullmatch(name)
         frame = int(image.attrib["id"]) if of_video or not name else 0
     marks, empty, tags = [], [], []
     for element in image:
-        with _reading(file, f"{where}: a {element.tag} on {name}"):
+        with checked(file, f"{where}, a {element.tag} on {name}"):
             if element.tag != "tag":
                 if (geometry := geometry_of(element)) is None:
                     task.notes[_describe_left_out(element, element.get("label"))] = None

@@ -65,6 +65,18 @@ class AnnotationFile:
         return f"{self.path}/{self.member}" if self.member else str(self.path)
 
 
+@contextmanager
+def checked(file: AnnotationFile, place: str = "") -> Iterator[None]:
+    """Turn what missing and wrong values raise into a `DataError` that names the file and a place, such as a frame."""
+    try:
+        yield
+    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, OSError) as error:
+        raise_if_unavailable(error, str(file))
+        cause = f"{error} is missing" if isinstance(error, KeyError) else str(error).rstrip(".")
+        where = f" at {place}" if place else ""
+        raise DataError(f"{file} is damaged{where}: {cause}. Correct it in its tool, or export it again.") from error
+
+
 class Format(Protocol):
     """The module of a format. It imports its library only when it reads."""
 

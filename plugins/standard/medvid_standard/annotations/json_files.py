@@ -6,8 +6,7 @@ import math
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from functools import cached_property
 from pathlib import PurePosixPath
 from typing import Any
@@ -15,9 +14,8 @@ from typing import Any
 from PIL import Image
 
 from medvid.media.files import check_limits
-from medvid_core.errors import DataError, raise_if_unavailable
 from medvid_core.io.json import parse_json
-from medvid_standard.annotations.files import AnnotationFile
+from medvid_standard.annotations.files import AnnotationFile, checked
 from medvid_standard.annotations.shapes import Point, Polygon, Size
 
 _FARTHEST = 1e7
@@ -34,18 +32,6 @@ def load(file: AnnotationFile) -> Any:
         content = io.BytesIO()
         shutil.copyfileobj(stream, content)  # in pieces, which end at the declared size even if that is false
         return parse_json(content.getvalue())
-
-
-@contextmanager
-def checked(file: AnnotationFile, place: str = "") -> Iterator[None]:
-    """Turn what missing and wrong values raise into a `DataError` that names the file and a place, such as a frame."""
-    try:
-        yield
-    except (LookupError, TypeError, ValueError, AttributeError, ArithmeticError, OSError) as error:
-        raise_if_unavailable(error, str(file))
-        cause = f"{error} is missing" if isinstance(error, KeyError) else str(error).rstrip(".")
-        where = f" at {place}" if place else ""
-        raise DataError(f"{file} is damaged{where}: {cause}. Correct it in its tool, or export it again.") from error
 
 
 def number(value: Any) -> float:

@@ -19,8 +19,8 @@ from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 from medvid_standard.annotations.drawings import Drawing, Tag
-from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.json_files import Uploads, checked, has_keys, load, number, picture, polygon, size_in
+from medvid_standard.annotations.files import AnnotationFile, checked
+from medvid_standard.annotations.json_files import Uploads, has_keys, load, number, picture, polygon, size_in
 from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Origin, Pixels, Shape, Size
 from medvid_standard.formats.detect import reader_by_name
 

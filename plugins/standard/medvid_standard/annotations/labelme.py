@@ -11,8 +11,8 @@ import numpy as np
 
 from medvid.media.frames import SUFFIXES
 from medvid_standard.annotations.drawings import Drawing, Tag
-from medvid_standard.annotations.files import AnnotationFile
-from medvid_standard.annotations.json_files import checked, has_keys, load, number, picture, polygon, size_in
+from medvid_standard.annotations.files import AnnotationFile, checked
+from medvid_standard.annotations.json_files import has_keys, load, number, picture, polygon, size_in
 from medvid_standard.annotations.shapes import Box, Clicks, Ellipse, Geometry, Mask, Point, Shape
 
 _LINES = ("line", "linestrip")
