@@ -1,17 +1,17 @@
 """Several recordings shown one after another as one video: a patient's visits."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import cv2
 import numpy as np
 from PIL import Image
 
+from medvid.media.files import check_range
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size, read_images
-from medvid_core.errors import DataError
 
 
 @dataclass(frozen=True)
@@ -50,11 +50,7 @@ def read_joined(source: Source, frames: Sequence[int]) -> Array:
     """
     wanted = np.asarray(frames, np.int64)
     parts: tuple[Part, ...] = source.options
-    if len(wanted) and not 0 <= wanted.min() <= wanted.max() < sum(part.frames for part in parts):
-        raise DataError(
-            f"Frames {wanted.min()} to {wanted.max()} were requested from the recordings that start with "
-            f"{source.paths[0]}."
-        )
+    check_range(f"the history that starts with {source.paths[0]}", sorted(frames), sum(part.frames for part in parts))
     height, width = image_size(_source(source, 0))
     found = np.empty((len(wanted), height, width, 3), np.uint8)
     first = 0
@@ -79,6 +75,4 @@ def _source(source: Source, number: int) -> Source:
     parts: tuple[Part, ...] = source.options
     start = sum(part.files for part in parts[:number])
     paths = source.paths[start : start + parts[number].files]
-    return Source(
-        reader=parts[number].reader, paths=paths, options=parts[number].options, as_recorded=source.as_recorded
-    )
+    return replace(source, reader=parts[number].reader, paths=paths, options=parts[number].options)

@@ -10,7 +10,7 @@ hold integers, and are refused as a clip.
 import functools
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -114,9 +114,10 @@ def recording(path: str) -> bytes:
         return spread(file)
 
 
-def _pictures(found: Header, frames: Iterable[int]) -> Iterator[Array]:
+def _pictures(found: Header, frames: Sequence[int]) -> Iterator[Array]:
     """Yield frames with their own values, [H,W,1] or [H,W,3]."""
     x, y, time = axes_of(found)
+    check_range(found.file.path, sorted(frames), 1 if time is None else found.sizes[time])
     for section in sections(found, len(found.sizes) if time is None else time, frames):
         yield np.moveaxis(section, (y, x), (0, 1)).reshape(found.sizes[y], found.sizes[x], -1)[..., :3]
 
@@ -126,7 +127,6 @@ def read(path: str, frames: Sequence[int]) -> Array:
     found = header(path)
     if is_segmentation(path):
         raise DataError(f"{path} holds the masks of 3D Slicer, and is no clip. Give --data its folder, with the clip.")
-    check_range(path, sorted(frames), probe(path).frames)
     images = np.empty((len(frames), *size(path), 3), np.uint8)
     for image, picture in zip(images, _pictures(found, frames), strict=True):
         image[:] = picture if found.dtype == np.uint8 else scale_to_bytes(picture, *_extremes(found))
@@ -140,13 +140,11 @@ def is_deep(path: str) -> bool:
 
 def read_values(path: str, frames: Sequence[int]) -> Array:
     """Read frames with their own values, float [T,H,W,1] or [T,H,W,3]."""
-    check_range(path, sorted(frames), probe(path).frames)
     return np.stack(list(_pictures(header(path), frames))).astype(float)
 
 
 def read_raw(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames of a label map as integers, [T,H,W] or [T,H,W,3]."""
-    check_range(path, sorted(frames), probe(path).frames)
     values = require_integers(np.stack(list(_pictures(header(path), frames))), path)
     values = values if values.dtype == np.uint8 else values.astype(np.int64)
     return values[..., 0] if values.shape[-1] == 1 else values

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.media.files import MOST_DEFLATED, FileVersion
+from medvid.media.files import MOST_DEFLATED, FileVersion, check_range
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
 from medvid_core.errors import DataError, UnavailableError, raise_if_unavailable
@@ -125,11 +125,10 @@ def read_stored(source: Source, frames: Sequence[int]) -> Array:
     """
     path = source.paths[0]
     index = _index_of(path)
+    check_range(path, sorted(frames), len(index.starts) - 1)
     stored = np.empty((len(frames), *index.shape), index.dtype)
     with open(path, "rb") as file:
         for place, frame in enumerate(frames):
-            if not 0 <= frame < len(index.starts) - 1:
-                raise DataError(f"{path} holds {len(index.starts) - 1} frames, but frame {frame} was requested.")
             file.seek(index.starts[frame])
             packed = file.read(index.starts[frame + 1] - index.starts[frame])
             try:

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
+from medvid.media.files import check_range
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.errors import DataError
@@ -49,8 +50,7 @@ def read_packed(source: Source, frames: Sequence[int]) -> Array:
         )
     table = table_of(source)
     entries = table["streams"][where.stream]
-    if outside := [frame for frame in frames if not 0 <= frame < len(entries)]:
-        raise DataError(f"Frame {outside[0]} was requested from a packed video of {len(entries)} frames.")
+    check_range("a packed video", sorted(frames), len(entries))
     stored = sorted({frame for frame in frames if entries[frame]})
     files = _fetch_intact(
         source.url,

@@ -760,7 +760,7 @@ def test_manifest_of_visits(visits):
     images = read_images(source, [0, 2, 3, 4, 5, 7, 7, 1])
     assert images.shape == (8, 16, 18, 3)
     assert images[:, 5, 5, 1].tolist() == [10, 12, 50, 51, 90, 92, 92, 11]
-    with pytest.raises(DataError, match=r"Frames 0 to 8 were requested from the recordings that start with .*a\.avi"):
+    with pytest.raises(DataError, match=r"Frame 8 was requested from the history that starts with .*a\.avi"):
         read_images(source, [0, 8])
     with pytest.raises(DataError, match=r"^Frames -1 to 0 were requested"):
         read_images(source, [-1, 0])

@@ -94,7 +94,7 @@ def test_a_changed_byte_is_found(tmp_path):
 def test_frames_that_are_not_there(tmp_path):
     path = tmp_path / "x.frames"
     stored.write(path, np.zeros((3, 1, 4, 4), np.uint8))
-    with pytest.raises(DataError, match="holds 3 frames, but frame 3 was requested"):
+    with pytest.raises(DataError, match=r"Frame 3 was requested from .*, which has 3 frames"):
         read_stream(source(path, "mask"), [3])
     path.unlink()
     with pytest.raises(DataError, match="no longer exists"):
