@@ -184,6 +184,16 @@ def size(path: str, cine: str = "") -> tuple[int, int]:
     return _turn(path, cine)[0].size((height, width))
 
 
+def require_fit(path: str, cine: str, frames: int) -> None:
+    """Refuse masks that differ from their cine in size or position, or are not so many."""
+    wanted = (*size(cine), frames)
+    found = (*size(path, cine), probe(path).frames)
+    if found != wanted:
+        raise DataError(
+            f"{path} has (rows, columns, frames) {found}, its clip calls for {wanted}: they do not belong together"
+        )
+
+
 def unpacked_bytes(path: str) -> int:
     """Return the size of the uncompressed file according to its header."""
     with report_damage("NIfTI", path):
@@ -291,8 +301,7 @@ def _turn(path: str, cine: str) -> tuple[Turn, bool]:
     """What lays a mask on its cine, if there is one, and whether its frames run backwards."""
     if not cine:
         return Turn(), False
-    with report_damage("NIfTI", cine):
-        theirs = FileVersion.require(cine, "NIfTI file")
+    theirs = FileVersion.require(cine, "NIfTI file")
     with report_damage("NIfTI", path):
         return _turn_of(FileVersion.require(path, "NIfTI file"), theirs)
 

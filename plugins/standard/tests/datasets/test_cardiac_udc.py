@@ -309,7 +309,9 @@ def test_clips_that_cannot_be_used_are_skipped_by_name(tmp_path):
     reasons = {name.removeprefix("Site_G_20/patient-"): reason for name, reason in found.skipped.items()}
     assert reasons["2-4"] == "there is no patient-2-4_label.nii.gz"
     assert reasons["3-4"] == "no frame is labelled"
-    assert reasons["4-4"].endswith("(rows, columns, frames) (6, 8, 3), its clip (6, 8, 4): they do not belong together")
+    assert reasons["4-4"].endswith(
+        "(rows, columns, frames) (6, 8, 3), its clip calls for (6, 8, 4): they do not belong together"
+    )
     assert "patient-5-4_label.nii.gz cannot be read" in reasons["5-4"]
     assert "patient-6-4_image.nii.gz cannot be read" in reasons["6-4"]
 

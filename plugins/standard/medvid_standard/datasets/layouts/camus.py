@@ -262,7 +262,7 @@ def _mask(folder: Path, stem: str, clip: Path, ends: tuple[int, int]) -> tuple[S
     values = tuple(range(len(MASK.classes)))
     drawn = _file(folder, f"{stem}_half_sequence_gt")
     if drawn is not None:
-        _require_fit(drawn, clip, nifti.probe(str(clip)).frames)
+        nifti.require_fit(str(drawn), str(clip), nifti.probe(str(clip)).frames)
         return Source(reader="nifti", paths=(str(drawn), str(clip)), values=values), None
     pair = {phase: _file(folder, f"{stem}_{phase}_gt") for phase in ("ED", "ES")}
     there = [path for path in pair.values() if path is not None]
@@ -272,19 +272,9 @@ def _mask(folder: Path, stem: str, clip: Path, ends: tuple[int, int]) -> tuple[S
         missing = next(phase for phase, path in pair.items() if path is None)
         raise DataError(f"there is {there[0].name}, but no {stem}_{missing}_gt.nii.gz")
     for path in there:
-        _require_fit(path, clip, 1)
+        nifti.require_fit(str(path), str(clip), 1)
     paths = (*map(str, there), str(clip))
     return Source(reader=f"{__name__}:read_ends", paths=paths, values=values, options=ends), tuple(sorted(ends))
-
-
-def _require_fit(path: Path, clip: Path, frames: int) -> None:
-    """Refuse masks whose size, position or number of frames differs from those of their clip."""
-    wanted = (*nifti.size(str(clip)), frames)
-    found = (*nifti.size(str(path), str(clip)), nifti.probe(str(path)).frames)
-    if found != wanted:
-        raise DataError(
-            f"{path} has (rows, columns, frames) {found}, its clip calls for {wanted}: they do not belong together"
-        )
 
 
 def read_ends(source: Source, frames: Sequence[int]) -> Array:

@@ -17,6 +17,7 @@ Finding the labelled frames unpacks every label file once per run, about 0.2 s e
 """
 
 import itertools
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -258,15 +259,12 @@ def _add_masks(case: Case, clip: _Clip, config: CardiacUDCConfig) -> Case:
     """
     label = str(clip.label)
     cine = str(clip.path)
-    ours = (*nifti.size(cine), case.frames)
-    theirs = (*nifti.size(label, cine), nifti.probe(label).frames)
-    if ours != theirs:
-        raise DataError(f"{label} has (rows, columns, frames) {theirs}, its clip {ours}: they do not belong together")
+    nifti.require_fit(label, cine, case.frames)
     source = Source(reader="nifti", paths=(label, cine), values=tuple(range(len(config.classes))))
     drawn = nifti.drawn_frames(label, cine)
     areas = dict(zip(drawn, np.count_nonzero(read_masks(source, drawn), (1, 2)).tolist(), strict=True))
     if config.empty_is_unlabelled:
-        least = max(_LEAST_SHARE * ours[0] * ours[1], max(areas.values(), default=0) / _MOST_RATIO)
+        least = max(_LEAST_SHARE * math.prod(nifti.size(cine)), max(areas.values(), default=0) / _MOST_RATIO)
         case = label_outlined_frames(case, areas, [frame for frame, area in areas.items() if area < least])
     source = replace(source, reader=f"{__name__}:read_filled") if config.fill_contours else source
     return replace(case, streams={**case.streams, "mask": source})
