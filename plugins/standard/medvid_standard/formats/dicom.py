@@ -32,6 +32,7 @@ from medvid_core.remarks import Note, Remark
 from medvid_standard import limits
 from medvid_standard.formats import dicom_frames, ultrasound
 from medvid_standard.formats import dicom_header as header
+from medvid_standard.formats.damage import REMEDY
 from medvid_standard.formats.dicom_frames import Frame
 from medvid_standard.formats.dicom_header import text
 from medvid_standard.formats.dicom_pixels import (
@@ -57,8 +58,6 @@ __all__ = ["elements", "find_deflated", "recognises"]
 _TOO_SMALL_FOR_TEXT = 32  # pixels
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
 _MISSING = "The DICOM file does not exist. Restore it, or remove its case from the data."
-_REMEDY = "Copy it again from its source, or remove its case from the data."
-
 _PLACEHOLDER = Remark(
     "doubt",
     "the PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient. Name the patients in "
@@ -141,28 +140,21 @@ class _Header(NamedTuple):
     segmentation: bool
 
 
-class _PlainHeader(NamedTuple):
-    """A `_Header` as plain data without its path, which may name a patient."""
-
-    frames: tuple[Frame, ...]
-    info: PlainInfo | str
-    segmentation: bool
-
-    @classmethod
-    def read(cls, path: str, size: int) -> _PlainHeader:
-        frames, info, segmentation = _read_header(path, size)
-        plain = info if isinstance(info, str) else PlainInfo.pack(info)
-        return cls(tuple(replace(frame, path="") for frame in frames), plain, segmentation)
+_PlainHeader = tuple[tuple[Frame, ...], PlainInfo | str, bool]
+"""A `_Header` as plain data without its path, which may name a patient."""
 
 
 @functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
 def _header(file: FileVersion, key: str) -> _Header:
-    kept = recall(f"DICOM header {key}", file, _PlainHeader, lambda: _PlainHeader.read(file.path, file.size))
-    if isinstance(kept.info, str):  # a decoder that was missing may have been installed since
+    def learn() -> _PlainHeader:
+        frames, info, segmentation = _read_header(file.path, file.size)
+        plain = info if isinstance(info, str) else PlainInfo.pack(info)
+        return tuple(replace(frame, path="") for frame in frames), plain, segmentation
+
+    frames, info, segmentation = recall(f"DICOM header {key}", file, _PlainHeader, learn)
+    if isinstance(info, str):  # a decoder that was missing may have been installed since
         return _read_header(file.path, file.size)
-    return _Header(
-        tuple(replace(frame, path=file.path) for frame in kept.frames), kept.info.unpack(), kept.segmentation
-    )
+    return _Header(tuple(replace(frame, path=file.path) for frame in frames), info.unpack(), segmentation)
 
 
 def _read_header(path: str, size: int) -> _Header:
@@ -171,7 +163,7 @@ def _read_header(path: str, size: int) -> _Header:
         described = len(dataset.get("PerFrameFunctionalGroupsSequence") or ())
         if described > 1 and described != count:
             raise DataError(
-                f"The {_name_file(path)} describes {described} frames, but its NumberOfFrames is {count}. {_REMEDY}"
+                f"The {_name_file(path)} describes {described} frames, but its NumberOfFrames is {count}. {REMEDY}"
             )
         info: CineInfo | str
         try:
@@ -187,13 +179,13 @@ def _read_header(path: str, size: int) -> _Header:
 
 def _info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
     if not at_pixels(file, dataset):
-        raise DataError(f"The {_name_file(path)} holds no pixels: it is truncated, or not an image. {_REMEDY}")
+        raise DataError(f"The {_name_file(path)} holds no pixels: it is truncated, or not an image. {REMEDY}")
     decoders_for(dataset, _name_file(path))
     frames = _frames(dataset)
     held = frames_held(file, dataset, size, frames)
     if held < frames:
         raise DataError(
-            f"The {_name_file(path)} declares more frames than it holds: it is truncated or damaged. {_REMEDY}"
+            f"The {_name_file(path)} declares more frames than it holds: it is truncated or damaged. {REMEDY}"
         )
     notes: list[Note] = [*header.timing_notes(dataset, frames)]
     if held > frames:
@@ -404,7 +396,7 @@ def open_header(path: str, more: Sequence[str] = ()) -> Iterator[tuple[Dataset, 
         columns = int(dataset.get("Columns") or 0)
         check_limits(f"The {_name_file(path)}", rows, columns, _frames(dataset))
         if _frames(dataset) < 1:
-            raise DataError(f"The {_name_file(path)} declares a negative number of frames. {_REMEDY}")
+            raise DataError(f"The {_name_file(path)} declares a negative number of frames. {REMEDY}")
         yield dataset, file
 
 
@@ -434,13 +426,13 @@ def reading(path: str) -> Iterator[None]:
         raise
     except InvalidDicomError as error:
         raise DataError(
-            f"The {_name_file(path, 'file')} is not a DICOM file: it does not begin like one. {_REMEDY}"
+            f"The {_name_file(path, 'file')} is not a DICOM file: it does not begin like one. {REMEDY}"
         ) from error
     except Exception as error:  # pydicom and its decoders raise nearly anything on damaged data
         _raise_if_out_of_reach(error)
         # only the type of the error: its text quotes values, which may be names
         raise DataError(
-            f"The {_name_file(path)} cannot be decoded ({type(error).__name__}): it is truncated or damaged. {_REMEDY}"
+            f"The {_name_file(path)} cannot be decoded ({type(error).__name__}): it is truncated or damaged. {REMEDY}"
         ) from None
 
 
@@ -467,11 +459,8 @@ _GIVES_SIZES = ContextVar("gives_sizes", default=True)
 @contextmanager
 def omit_sizes_from_errors() -> Iterator[None]:
     """Let files with the same fault raise the same text within the block, for a caller that counts faults."""
-    token = _GIVES_SIZES.set(False)
-    try:
+    with _GIVES_SIZES.set(False):
         yield
-    finally:
-        _GIVES_SIZES.reset(token)
 
 
 def _name_file(path: str, noun: str = "DICOM file") -> str:
