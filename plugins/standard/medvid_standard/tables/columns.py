@@ -53,14 +53,6 @@ class TableColumn:
     notes: list[Note] = field(default_factory=list)
     decimal: Callable[[], str] = str
 
-    @classmethod
-    def of(
-        cls, rows: Iterable[tuple[int, Mapping[str, str]]], name: str, table: Path, notes: list[Note] | None = None
-    ) -> TableColumn:
-        """Return a column of rows that have been read already."""
-        texts = {number: cells[name] for number, cells in rows if cells.get(name)}
-        return cls(table, name, texts, [] if notes is None else notes)
-
     def where(self, row: int) -> str:
         """Return file, row and column, with which an error begins."""
         return f"{self.table}, row {row}, column {self.name}"

@@ -11,13 +11,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
+from medvid.media import frames as frame_files
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case, Index, Point, Source
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note
 from medvid_standard.datasets.folders import require_folder
 from medvid_standard.datasets.manifest_parts.case_table import read_cases
-from medvid_standard.datasets.manifest_parts.deeplabcut_table import PICTURES, read_size
+from medvid_standard.datasets.manifest_parts.deeplabcut_table import PICTURES
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.manifest_parts.points import find_points, keep_in_picture
 
@@ -83,7 +84,7 @@ def build_picture_cases(name: str, patient: str, points: Mapping[Path, tuple[Poi
     """Divide labelled pictures into consecutive blocks that count as patients, and these into cases of one size."""
     clips: dict[tuple[int, tuple[int, int]], list[Path]] = {}
     for place, picture in enumerate(sorted(points, key=lambda path: natural_key(path.name))):
-        clips.setdefault((place * blocks // len(points), read_size(picture)), []).append(picture)
+        clips.setdefault((place * blocks // len(points), frame_files.size(str(picture))), []).append(picture)
     cases = []
     for number, ((block, size), pictures) in enumerate(clips.items(), 1):
         notes: list[Note] = []

@@ -161,24 +161,15 @@ def _case(name: str, files: _Files, names: Sequence[str], masks: MaskPlan) -> Ca
         folder = next(iter(files.frames.values())).parent
         raise DataError(f"{folder} has masks of class numbers (…_mask) and of one class (…_{other}). Keep one kind.")
     of_frame = [files.masks.get(number, {}) for number in files.frames]
+    case = masks.make_case(name, [*files.frames.values()], tuple(str(own.get(_INDEX, "")) for own in of_frame), None)
     if indexed:
-        paths = tuple(str(found.get(_INDEX, "")) for found in of_frame)
-        source = masks.source("frames", paths)
-        labelled = labelled_frames(paths)
-    else:
-        paths = tuple(str(found.get(kind, "")) for found in of_frame for kind in names)
-        source = Source(
-            reader=class_masks.READER,
-            paths=paths,
-            values=tuple(range(len(names))),
-            configured=True,
-            options="resize" if masks.resize else None,
-        )
-        labelled = labelled_frames(["labelled" if found else "" for found in of_frame])
-    return Case(
-        case_id=name,
-        group_id=name,
-        frames=len(files.frames),
-        labelled=labelled,
-        streams={"video": Source(reader="frames", paths=tuple(map(str, files.frames.values()))), "mask": source},
+        return case
+    source = Source(
+        reader=class_masks.READER,
+        paths=tuple(str(own.get(kind, "")) for own in of_frame for kind in names),
+        values=tuple(range(len(names))),
+        configured=True,
+        options="resize" if masks.resize else None,
     )
+    labelled = labelled_frames(["labelled" if own else "" for own in of_frame])
+    return replace(case, streams={**case.streams, "mask": source}, labelled=labelled)

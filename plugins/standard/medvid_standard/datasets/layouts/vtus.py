@@ -8,10 +8,9 @@ from pathlib import Path
 
 from medvid.cohort.new_data import NewData
 from medvid.faults import together
-from medvid.media.frames import SUFFIXES
 from medvid_core.data.cases import Index
 from medvid_core.errors import DataError
-from medvid_standard.datasets.folders import list_files, list_folders, pair_with_folder, require_folder
+from medvid_standard.datasets.folders import list_folders, pair_with_folder, require_folder
 from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.masks.masks import MaskConfig, plan
@@ -47,9 +46,9 @@ def index(root: Path | None, config: VTUSConfig) -> Index:
         for part, split in _SPLITS.items():
             for folder in list_folders(root / part) if (root / part).is_dir() else ():
                 drawn = root / f"{part}_GT" / folder.name
-                if not (frames := list_files(folder, SUFFIXES)):
-                    listing.skipped[f"{part}/{folder.name}"] = "the folder holds no images"
-                elif drawn.is_dir() or NewData.get_current():
+                if not (frames := listing.list_frames(f"{part}/{folder.name}", folder)):
+                    continue
+                if drawn.is_dir() or NewData.get_current():
                     with checked():
                         paths = pair_with_folder(frames, drawn, sparse=masks.sparse)
                         cases.append(masks.make_case(folder.name, frames, paths, split))

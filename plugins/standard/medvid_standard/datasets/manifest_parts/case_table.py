@@ -24,7 +24,8 @@ def read_cases(root: Path, cases: Sequence[str], notes: list[Note]) -> dict[str,
         return {}
     found = {}
     rows = read_table(path, ("case_id",), optional=("group_id", "stratum"), notes=notes)
-    patients = TableColumn.of(rows, "group_id", path, notes).ids("patient")
+    named = {number: row["group_id"] for number, row in rows if row.get("group_id")}
+    patients = TableColumn(path, "group_id", named, notes).ids("patient")
     for number, row in rows:
         name = respell_path(root, row["case_id"])
         if name not in cases and not (is_healthy(name.partition("/")[0]) and any(root.glob(f"{escape(name)}*"))):

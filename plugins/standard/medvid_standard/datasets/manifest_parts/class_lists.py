@@ -23,7 +23,7 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import FILE, SPLITS, 
 from medvid_standard.datasets.masks.mask_names import split_words
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.formats.detect import reader_by_name
-from medvid_standard.tables import Table, TableColumn, read_label_file
+from medvid_standard.tables import Table, read_label_file
 from medvid_standard.tables.text import decode
 
 _ENDINGS = (".csv", ".tsv", ".txt")
@@ -181,7 +181,7 @@ def _name_classes(rows: list[Row], table: Table, config: ManifestConfig) -> tupl
     """Give each class one spelling. Numbers get names if all have one, unless the user or model knows the numbers."""
     new = NewData.get_current()
     known = config.labels or config.classes or (new.list_classes("classification", "ordinal") if new else ())
-    column = TableColumn.of(enumerate((row.cells for row in rows), 1), "label", table.path, table.notes)
+    column = replace(table, rows=[(number, row.cells) for number, row in enumerate(rows, 1)]).column("label")
     labels = set(column.texts.values())
     names = _find_class_names(rows, table)
     if not all(label.isdecimal() and label in names and label not in known for label in labels):

@@ -7,6 +7,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from medvid.media import frames as frame_files
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
@@ -89,11 +90,6 @@ def find_frames(pictures: Mapping[int, Path], video: Source, where: str) -> dict
     for picture in pictures.values():
         if picture.stem not in frames:
             raise DataError(f"{where}: {picture.name!r} names no frame of the clip. {advice}")
-        if picture.is_file() and read_size(picture) != size:
+        if picture.is_file() and frame_files.size(str(picture)) != size:
             raise DataError(f"{where}: {picture.name} has another size than the clip, as after cropping. {advice}")
     return {row: frames[picture.stem] for row, picture in pictures.items()}
-
-
-def read_size(picture: Path) -> tuple[int, int]:
-    """Return the height and width of a picture."""
-    return image_size(Source(reader="frames", paths=(str(picture),)))
