@@ -762,7 +762,7 @@ def test_manifest_of_visits(visits):
     assert images[:, 5, 5, 1].tolist() == [10, 12, 50, 51, 90, 92, 92, 11]
     with pytest.raises(DataError, match=r"Frame 8 was requested from the history that starts with .*a\.avi"):
         read_images(source, [0, 8])
-    with pytest.raises(DataError, match=r"^Frames -1 to 0 were requested"):
+    with pytest.raises(DataError, match=r"^Frame -1 was requested"):
         read_images(source, [-1, 0])
 
 
