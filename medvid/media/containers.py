@@ -4,8 +4,6 @@ MP4 and MOV, Matroska and WebM, and AVI carry an index: their frames are listed 
 may show no picture. So are those of GIF files. All others are decoded once.
 """
 
-from __future__ import annotations
-
 import errno
 import functools
 import itertools
@@ -16,12 +14,15 @@ from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import av
 import av.error
+from av.container import InputContainer
+from av.packet import Packet
 from av.stream import Disposition
 from av.video.frame import VideoFrame
+from av.video.stream import VideoStream
 
 from medvid.media import mp4
 from medvid.media.damage import State, state_of
@@ -29,12 +30,6 @@ from medvid.media.files import FileVersion, check_limits
 from medvid.media.timing import UNKNOWN
 from medvid_core import limits
 from medvid_core.errors import DataError, TransientError, find_remedy, quoted, raise_if_unavailable
-
-if TYPE_CHECKING:
-    from av.container import InputContainer
-    from av.packet import Packet
-    from av.video.stream import VideoStream
-
 
 BARE = ("h264", "hevc", "m4v", "mpegvideo")
 """FFmpeg's names for streams without a container."""
@@ -321,10 +316,6 @@ def clock_of(container: InputContainer, stream: VideoStream, file: FileVersion, 
     return list_frames(file).clock
 
 
-def _steps(stamps: Sequence[int]) -> set[int]:
-    return {later - earlier for earlier, later in itertools.pairwise(stamps)}
-
-
 def _all_shown(container: InputContainer, stream: VideoStream) -> bool:
     """Whether each declared frame shows a picture: none was dropped in recording, or lost its reference in trimming."""
     if container.format.name == "avi" and len(stream.index_entries) < stream.frames:
@@ -464,7 +455,7 @@ def _limited(container: InputContainer, stream: VideoStream, path: str) -> Itera
 
 def _usable(stamps: Sequence[int]) -> Sequence[int]:
     """Return time stamps if all are known and they rise, else none."""
-    return stamps if UNKNOWN not in stamps and min(_steps(stamps), default=1) > 0 else ()
+    return stamps if UNKNOWN not in stamps and all(a < b for a, b in itertools.pairwise(stamps)) else ()
 
 
 def _holds_fields(stream: VideoStream, file: FileVersion) -> bool:

@@ -5,8 +5,6 @@ last one ended, also if a video and its mask video alternate, rather than decode
 first frame of the file. No two threads use a cursor at once, so any number of them may read.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import os
@@ -16,21 +14,18 @@ import zlib
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 import av.error
+from av.container import InputContainer
+from av.packet import Packet
+from av.video.frame import VideoFrame
+from av.video.stream import VideoStream
 
 from medvid.media.containers import STREAMS, decode, list_decoded, list_frames, open_file, stream_of, too_short
 from medvid.media.files import FileVersion
 from medvid.media.held import count_bytes
 from medvid.media.timing import UNKNOWN
 from medvid_core.errors import DataError
-
-if TYPE_CHECKING:
-    from av.container import InputContainer
-    from av.packet import Packet
-    from av.video.frame import VideoFrame
-    from av.video.stream import VideoStream
 
 _SEEK_GAP = 8
 """Up to this many frames are decoded and discarded rather than seeking, which restarts the decoding threads."""

@@ -34,8 +34,6 @@ from medvid_core.data.cases import Array, Case, Source
 from medvid_core.data.readers import image_size, portions, read_images, unwrap_thinned
 from medvid_core.errors import DataError
 
-__all__ = ["STREAM", "fan_box", "fan_mask", "find_crop", "looked_at", "parts_of", "sector_of", "solid_part"]
-
 STREAM = "fan"
 """The stream of a case that holds a fan mask: one image, or the numbers of the `Box` around it."""
 

@@ -5,8 +5,6 @@ Each step reads frames, often a few that lie far from a keyframe. The frames are
 usually takes half the memory of RGB. Once the memory is used up, further frames are decoded whenever they are read.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager

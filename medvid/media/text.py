@@ -107,7 +107,7 @@ def iterate_shown(case: Case, frames: Sequence[int]) -> Iterator[Array]:
 
 def read_shown(case: Case, frames: Sequence[int]) -> Array:
     """Return the frames of `iterate_shown` together, [T,H,W,3]."""
-    return read_images(hide_text(case).streams["video"], frames)
+    return np.stack(list(iterate_shown(case, frames)))
 
 
 def hide_text(case: Case) -> Case:

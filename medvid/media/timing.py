@@ -1,7 +1,5 @@
 """From the time stamps of a video to its frame rate and, if that varies, the time of each frame."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple

@@ -7,18 +7,16 @@ the last read ended. A frame decoded from damaged data is an error, never a pict
 A function that takes a path raises a `DataError` if the file is missing, damaged, no video, or without a frame.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import itertools
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import numpy as np
-from av.sidedata.sidedata import SideDataContainer
+from av.sidedata.sidedata import SideData, SideDataContainer
 from av.video.frame import VideoFrame
 from av.video.reformatter import VideoReformatter
 
@@ -50,11 +48,6 @@ from medvid_core.data.readers.info import CineInfo, places_of, stacked
 from medvid_core.data.readers.masks import LEAST_WHITE, grey_if_equal
 from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
-
-if TYPE_CHECKING:
-    from av.sidedata.sidedata import SideData
-
-__all__ = ["frame_times", "iterate", "list_keyframes", "probe", "probe_fps", "read", "upright"]
 
 _MOST_OBLONG = 8
 """No device records pixels whose sides differ by more than this factor."""
