@@ -11,16 +11,7 @@ from scipy import ndimage
 
 from medvid.measuring.reasons import Reason
 from medvid.measuring.shapes import fill_holes, find_box, largest_piece, list_rim
-from medvid.measuring.ventricle import (
-    DISCS,
-    UNKNOWN,
-    Surroundings,
-    average_discs,
-    discs,
-    ejected,
-    is_contradicted,
-    summed_discs,
-)
+from medvid.measuring.ventricle import DISCS, UNKNOWN, Surroundings, average_discs, discs, ejected, summed_discs
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.data.cases import Case
 
@@ -46,6 +37,8 @@ _IN_ONE_PIECE = 0.75
 """Only the largest piece of a mask is measured: it must hold this share of the area."""
 _CUT = 0.4
 """A mask is cut off if it lies along a border for this share of the square root of its area."""
+_AREA_SLACK = 6
+"""By so many points, changes of shape can take an ejection fraction beyond what the areas allow."""
 _SYSTOLE_S = 0.15
 FEWEST_FRAMES = 5
 """No systole is shorter, and no cine has fewer frames."""
@@ -158,8 +151,14 @@ def find_beat(
 
 
 def judge_areas(ends: Floats) -> str:
-    """Say why the discs [2,DISCS+1] at end diastole and end systole cannot both be right; empty if they can."""
-    return Reason.AREAS if is_contradicted(ends) else ""
+    """Say why the discs [2,DISCS+1] at end diastole and end systole cannot both be right; empty if they can.
+
+    The volume falls like the area if a ventricle only shortens, and like its square if it only narrows.
+    """
+    large, small = ends[:, :DISCS].sum(1) * ends[:, DISCS]
+    fraction = ejected(*(summed_discs(each, each) for each in ends))
+    least, most = sorted([ejected(large, small), ejected(large**2, small**2)])
+    return Reason.AREAS if fraction < least - _AREA_SLACK or fraction > most + _AREA_SLACK else ""
 
 
 def _list_beats(volumes: Floats, faults: Sequence[str], interval: float) -> tuple[list[_Ends], int, str]:

@@ -32,8 +32,6 @@ DISCS = 20
 _SIDEWAYS = 0.5
 MOST_ASKEW = math.radians(25)
 """By this angle, the axis in one frame may differ from the known direction of the base."""
-_AREA_SLACK = 6
-"""By so many points, changes of shape can take an ejection fraction beyond what the areas allow."""
 
 
 class Surroundings(NamedTuple):
@@ -128,17 +126,6 @@ def average_discs(beats: Floats) -> Floats:
 def ejected[Volume: (float, Floats)](edv: Volume, esv: Volume) -> Volume:
     """Return the ejection fraction in percent from the volumes at end diastole and end systole."""
     return 100 * (edv - esv) / edv
-
-
-def is_contradicted(ends: Floats) -> bool:
-    """Whether the volumes of the discs [2,DISCS+1] at end diastole and end systole do not fit their areas.
-
-    The volume falls like the area if a ventricle only shortens, and like its square if it only narrows.
-    """
-    large, small = ends[:, :DISCS].sum(1) * ends[:, DISCS]
-    fraction = ejected(*(summed_discs(each, each) for each in ends))
-    limits = sorted([ejected(large, small), ejected(large**2, small**2)])
-    return bool(fraction < limits[0] - _AREA_SLACK or fraction > limits[1] + _AREA_SLACK)
 
 
 def elongation(mask: Bools, spacing: tuple[float, float]) -> float:
