@@ -4,8 +4,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-import numpy as np
-
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.enlarging import classes_at_source
@@ -29,17 +27,14 @@ class FrameBlock(MaskBlock):
     quality: Quality | None = field(default=None, kw_only=True)
     tracks: Sequence[Any] = field(default=(), kw_only=True)
 
-    def classes(self, places: Sequence[int]) -> Array:
-        """Return the class of each pixel of some of these frames, uint8 [m,H,W], in source pixels."""
-        return np.stack([self._classes(place) for place in places])
+    def classes(self, place: int) -> Array:
+        """Return the class of each pixel of one of these frames, uint8 [H,W], in source pixels."""
+        return classes_at_source(self.probabilities[place], self.affine, self.source_size)
 
     def masks(self) -> Iterator[tuple[int, Array]]:
         """Yield number and `classes` [H,W] of each frame; one is resampled at a time, so that large videos fit."""
         for place, frame in enumerate(self.frames):
-            yield frame, self._classes(place)
-
-    def _classes(self, place: int) -> Array:
-        return classes_at_source(self.probabilities[place], self.affine, self.source_size)
+            yield frame, self.classes(place)
 
 
 @dataclass

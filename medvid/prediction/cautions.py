@@ -109,7 +109,7 @@ def unlike_training(info: ModelInfo, case: Case, adaptations: Sequence[Adaptatio
 
 def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: Sequence[Adaptation] = ()) -> list[str]:
     """Return a caution for each part of a case that the model does not see, or cannot use."""
-    adapts, cautions = bool(info.form) if clip.adapt is None else clip.adapt, []
+    cautions = []
     is_limited = clip.windows and any(task_of(output).belongs_to == "clip" for output in info.outputs)
     for video, adaptation in zip_longest(case.videos, adaptations):
         seen = clip.windows * clip.frames * (adaptation or Adaptation()).clip.get("stride", clip.stride)
@@ -120,7 +120,7 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
             )
         cautions += _warn_of_pace(info, video)
         with suppress(DataError):  # the prediction reports a video that cannot be read
-            cautions += [*list_cautions(info, video, adapts), *warn_of_length(info, video)]
+            cautions += [*list_cautions(info, video, info.adapts(clip.adapt)), *warn_of_length(info, video)]
         if has_code(video.notes, GUESSED_FRAMES.code):
             cautions.append(f"{GUESSED_FRAMES.text.capitalize()}.")
     return list(dict.fromkeys(cautions))
@@ -183,8 +183,7 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
     if not info.fps or info.preprocess or _keeps_rate(info):  # for these, see `_warn_of_pace`
         return []
     low, high = min(info.fps), max(info.fps)
-    adapts = bool(info.form) if adapt is None else adapt
-    least, most = (low / info.stride / 1.5, math.inf) if adapts else (low / 3, 3 * high)
+    least, most = (low / info.stride / 1.5, math.inf) if info.adapts(adapt) else (low / 3, 3 * high)
     off = [f"{case.case_id} ({case.fps:.3g})" for case in cases if case.fps and not least <= case.fps <= most]
     if not off:
         return []

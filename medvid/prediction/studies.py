@@ -118,13 +118,9 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
             f"study.pool={chosen['pool']}"
         )
     for each in (model, *model) if isinstance(model, Ensemble) else (model,):
-        set_pooling(each, {**describe(each).pooling, **chosen} if fitted else chosen)
+        pooling = {**describe(each).pooling, **chosen} if fitted else chosen
+        each.medvid = replace(describe(each), pooling=pooling)  # type: ignore[assignment]
     return chosen
-
-
-def set_pooling(model: nn.Module, pooling: Pooling) -> None:
-    """Record in a model how its answers are pooled."""
-    model.medvid = replace(describe(model), pooling=pooling)  # type: ignore[assignment]
 
 
 def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:

@@ -9,9 +9,8 @@ from typing import Any
 from medvid.formatting import UNDEFINED, counted
 from medvid.measuring import gate
 from medvid.measuring.heart import Heartbeat
-from medvid.prediction.colours import foreground, palette, to_hex
 from medvid.prediction.outcome import Prediction
-from medvid.reports.names import name_structure
+from medvid.reports.names import list_colours
 from medvid_core import Value
 from medvid_core.data.cases import Assessment
 from medvid_core.io.json import read_json, write_json
@@ -72,8 +71,7 @@ class Card:
     @property
     def legend(self) -> dict[str, str]:
         """The colour of each class of the masks but the background, by its name."""
-        colours = palette(len(self.classes))
-        return {name_structure(name): to_hex(colours[value]) for value, name in foreground(self.classes).items()}
+        return list_colours(self.classes)
 
     def write(self, folder: Path) -> None:
         """Keep it for the page of this command, and of later ones with the same folder."""

@@ -10,8 +10,7 @@ from PIL import Image
 
 from medvid.formatting import as_float, counted, metric_name, number
 from medvid.measuring.reasons import BY_CAMUS
-from medvid.prediction.colours import foreground, palette, to_hex
-from medvid.reports.names import name_measured, name_structure
+from medvid.reports.names import name_measured
 from medvid.reports.playback import render_playback
 from medvid.reports.render.draw import as_webp, data_uri
 from medvid.reports.render.video import read_picture
@@ -127,14 +126,6 @@ def list_extremes(run: RunData) -> list[Picture]:
             words = [rank.capitalize() if len(run.scored) > 1 else "", entry.get("phase"), _describe_result(entry)]
             pictures.append((data_uri(as_webp(frame), "image/webp"), " · ".join(filter(None, words))))
     return pictures
-
-
-def list_colours(run: RunData) -> dict[str, str]:
-    """Return the colour of each class of masks but the background, by its full name."""
-    if not run.mask_classes:
-        return {}
-    colours = palette(len(run.mask_classes))
-    return {name_structure(label): to_hex(colours[value]) for value, label in foreground(run.mask_classes).items()}
 
 
 def _has_masks(entry: Entry) -> bool:

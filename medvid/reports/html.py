@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 
 from medvid.reports import curves, history
 from medvid.reports.cases import tabulate_cases
-from medvid.reports.embed import list_clips, list_colours, list_extremes
+from medvid.reports.embed import list_clips, list_extremes
 from medvid.reports.measurements import tabulate_measured
+from medvid.reports.names import list_colours
 from medvid.reports.predictions import show_predictions, write_confusions
 from medvid.reports.render.pages import render
 from medvid.reports.robustness import show_changes
@@ -67,7 +68,7 @@ def _write_page(name: str, run: RunData, **values: object) -> Path:
         synthetic=run.stored.synthetic,
         summary=render_summary(run, list_extremes(run)),
         clips=clips,
-        colours=list_colours(run),
+        colours=list_colours(run.mask_classes),
         timelines=any(clip.playback for clip in clips),
         predictions=show_predictions(run),
         changes=show_changes(run),

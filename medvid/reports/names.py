@@ -1,9 +1,11 @@
 """Classes and numbers as a clinician calls them, with their units."""
 
 import re
+from collections.abc import Sequence
 
 from medvid.formatting import joined, metric_name, name_quantity
 from medvid.measuring.vocabulary import term
+from medvid.prediction.colours import foreground, palette, to_hex
 from medvid.reports.rundata import RunData
 from medvid_core.tasks import task_of
 
@@ -22,6 +24,12 @@ def name_structure(label: str) -> str:
     """Return the name of a class of masks, spelt out if the vocabulary knows it."""
     known = term(label, "structure")
     return f"{known.meaning} ({label})" if known and known.meaning.lower() != label.lower() else label
+
+
+def list_colours(classes: Sequence[str]) -> dict[str, str]:
+    """Return the colour of each class of masks but the background, by its full name."""
+    colours = palette(len(classes))
+    return {name_structure(label): to_hex(colours[value]) for value, label in foreground(classes).items()}
 
 
 def name_number(run: RunData, column: str) -> str:

@@ -104,8 +104,7 @@ def frames_of(blocks: Iterable[FrameBlock], case: Case, wanted: range) -> Iterat
         if block.frames[0] >= wanted.stop:
             return
         kept = {number: place for place, number in enumerate(block.frames) if number in wanted}
-        masks = (block.classes([place])[0] for place in kept.values())
-        yield from _join_frames(case, list(kept), masks, block.source_size)
+        yield from _join_frames(case, list(kept), map(block.classes, kept.values()), block.source_size)
 
 
 def _join_frames(
@@ -191,7 +190,7 @@ def _write_captions(
     still(case, scored, outputs, shown).save(picture, compress_level=_PNG_LEVEL)
     entry = {**_entry(case, video, picture, shown, writer.fps), "shows": "captions"}
     if timelines:
-        write_playback(playback, case, timelines, describe_video(video, case, scored, shown))
+        write_playback(playback, case, timelines, describe_video(video, case, shown))
         entry |= {"poster": len(shown) // 2, "timeline": playback.name}
     return entry
 
@@ -273,7 +272,7 @@ def write_predicted(predicted: Predicted) -> None:
     if scored is not None and not masks_of(predicted.outputs):
         case = leading(case, scored)
     is_long = needs_no_drawing and case.frames > _LONG_VIDEO
-    if is_long and scored and timelines and (video := copy_recording(folder / RECORDING, case, scored)):
+    if is_long and scored and timelines and (video := copy_recording(folder / RECORDING, case)):
         (image,) = iterate_shown(case, [case.frames // 2])
         _write_poster(image, folder / POSTER, case.shown_aspect)
         write_playback(folder / TIMELINE, case, timelines, video)
@@ -292,7 +291,7 @@ def write_predicted(predicted: Predicted) -> None:
         pictures = draw_captioned(case, scored, predicted.outputs, shown, LONGEST if is_long else LARGEST, more)
         _write_drawn(folder, case, shown, pictures, poster=shown[0])
     if timelines:
-        video = describe_video(folder / VIDEO, case, scored, shown)
+        video = describe_video(folder / VIDEO, case, shown)
         write_playback(folder / TIMELINE, case, timelines, video if case.frames > 1 else video | {"file": ""})
 
 

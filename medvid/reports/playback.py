@@ -17,7 +17,6 @@ from medvid.reports.render.timeline import choose_cards, render_cards, render_ti
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.io.json import read_json, write_json
-from medvid_core.metrics import ScoredCase
 
 TIMELINE = "timeline.json"
 RECORDING = "recording.mp4"
@@ -53,21 +52,19 @@ def make_player(locate: Locate, video: str, poster: str) -> Player:
     return Player(plain_video and address, locate(POSTER), plain_video, locate(PLAIN_POSTER))
 
 
-def describe_video(
-    path: Path, case: Case, scored: ScoredCase | None, frames: Sequence[int], times_s: Sequence[float] = ()
-) -> dict[str, Any]:
+def describe_video(path: Path, case: Case, frames: Sequence[int], times_s: Sequence[float] = ()) -> dict[str, Any]:
     """Return the ``video`` for `write_playback`; see `time_frames`."""
     is_time_lapse = len(frames) < case.frames
-    return {"file": path.name, "times": time_frames(case, scored, frames, times_s), "is_time_lapse": is_time_lapse}
+    return {"file": path.name, "times": time_frames(case, frames, times_s), "is_time_lapse": is_time_lapse}
 
 
-def copy_recording(path: Path, case: Case, scored: ScoredCase) -> dict[str, Any]:
+def copy_recording(path: Path, case: Case) -> dict[str, Any]:
     """Copy a plain video file that shows no text, and describe it; empty if that is not possible."""
     source = hide_text(case).streams["video"]
     times = frame_times(source.paths[0]) if source.reader == "video" else ()
     if len(times) != case.frames or not copy_for_browser(source.paths[0], path):
         return {}
-    return describe_video(path, case, scored, range(case.frames), times)  # a manifest may set another rate
+    return describe_video(path, case, range(case.frames), times)  # a manifest may set another rate
 
 
 def write_playback(path: Path, case: Case, timelines: Sequence[Timeline], video: dict[str, Any]) -> None:

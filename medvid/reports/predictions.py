@@ -20,7 +20,7 @@ from medvid.reports.names import name_measured
 from medvid.reports.render import figures
 from medvid.reports.render.tables import Table
 from medvid.reports.rundata import Row, RunData
-from medvid.statistics.agreement import agreement
+from medvid.statistics.agreement import agreement, list_pairs
 from medvid.system.file_names import safe_names
 from medvid_core.arrays import Floats, Integers
 from medvid_core.io.tables import write_rows
@@ -86,12 +86,10 @@ def _plot_agreement(run: RunData, names: Sequence[str]) -> list[Markup]:
     """Return predicted against true, and the agreement, for some of these numbers."""
     found = []
     for name in names:
-        column = f"{name}/true"
-        pairs = [(as_float(row.get(column)), as_float(row.get(f"{name}/predicted"))) for row in run.scored]
-        known = [pair for pair in pairs if np.isfinite(pair).all()]
-        if known:
-            title = name_measured(run, name, " from masks")
-            found.append(figures.render_agreement(title, *np.array(known, np.float64).T))
+        pairs = list_pairs(name, run.scored)
+        known = pairs[np.isfinite(pairs).all(1)]
+        if len(known):
+            found.append(figures.render_agreement(name_measured(run, name, " from masks"), *known.T))
     return found
 
 

@@ -276,13 +276,17 @@ def _read_files(run: StoredRun, record: Mapping[str, Any]) -> RunData:
         splits = run.splits
     except DataError:
         splits = {}
+    try:
+        overlays = parse_json(_read_text(run / "overlays" / "index.json"))
+    except ValueError:
+        overlays = []
     return RunData(
         directory=run.path,
         record=record,
         log=run.log,
         splits=splits,
         config=_read_text(run / run.CONFIG),
-        overlays=_read_json(run / "overlays" / "index.json", list),
+        overlays=overlays if isinstance(overlays, list) else [],
     )
 
 
@@ -306,15 +310,6 @@ def run_data(scored: Scored, overlays: Sequence[Mapping[str, Any]] = ()) -> RunD
 
 def _read_text(path: Path) -> str:
     return path.read_text("utf-8", errors="replace") if path.exists() else ""
-
-
-def _read_json(path: Path, kind: type) -> Any:
-    """Read a JSON file of the expected type; empty if it is missing or of another type."""
-    try:
-        found = parse_json(_read_text(path) or "null")
-    except ValueError:
-        found = None
-    return found if isinstance(found, kind) else kind()
 
 
 def _typed(row: Mapping[str | None, Any], text: Collection[str]) -> Row:

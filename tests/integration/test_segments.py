@@ -315,7 +315,7 @@ def test_a_users_own_segments_csv_is_no_prediction(tmp_path):
 
 def test_the_page_of_an_hour_gets_few_times():
     case = medvid.Case(case_id="a", group_id="a", frames=90_000, fps=25.0, streams={})
-    positions, times = time_frames(case, score(None, fps=25), range(case.frames))
+    positions, times = time_frames(case, range(case.frames))
     assert positions == times
     assert (len(times), times[0], times[-1]) == (1001, 0, 3600)
 

@@ -1,6 +1,5 @@
 """What the charts of a prediction show. Pages draw them from a template, and `Prediction.plot` with Matplotlib."""
 
-import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
@@ -10,6 +9,7 @@ from numpy.typing import ArrayLike
 
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.forecasts import Forecast
+from medvid.statistics.segments import segments
 from medvid_core.arrays import Floats
 
 MOST_NAMES = 12
@@ -79,10 +79,8 @@ def make_frame_chart(
         lines += [_mark_frames("end diastole", diastoles, "dashed"), _mark_frames("end systole", systoles, "dotted")]
     if cuts:
         lines.append(Line("the picture changes", "grey", np.subtract(cuts, 0.5), width=2))
-    spans = []
-    for _, run in itertools.groupby(enumerate(doubtful), lambda pair: pair[1] - pair[0]):
-        frames = [frame for _, frame in run]
-        spans.append((frames[0] - 0.5, frames[-1] + 0.5))
+    _, starts, ends = segments(np.bincount(np.array(doubtful, int)), left_out=0)
+    spans = list(zip(starts - 0.5, ends - 0.5, strict=True))
     return Chart("frame", label, lines, {"doubtful": spans} if spans else {})
 
 

@@ -114,7 +114,7 @@ class LesionLister(Stage[LiveFrame]):
         lesion = earlier = self._present.get(track)
         if track.best == frame.number:
             number = earlier.number if earlier else self._count + 1
-            (mask,) = frame.masks.classes([0])
+            mask = frame.masks.classes(0)
             lesion = measure_lesion(number, track, mask, self._output, self._video, frame.adaptation.outline) or earlier
         if lesion is None:  # it lies outside the sector, and may still enter it
             track.best_rank = ()

@@ -7,10 +7,10 @@ from time import perf_counter, time
 
 from medvid.fitting.session import Session
 from medvid.reports import curves
-from medvid.reports.embed import list_colours
 from medvid.reports.history import describe_training, list_plan
 from medvid.reports.live.notebook import NotebookOutput
 from medvid.reports.live.snapshots import TrainingPictures, ValidationPictures
+from medvid.reports.names import list_colours
 from medvid.reports.render.pages import render
 from medvid.reports.rundata import RunData
 from medvid.reports.summary import list_notices
@@ -114,7 +114,7 @@ class LiveReport:
             notes=list_notices(run),
             synthetic=run.stored.synthetic,
             status=status,
-            colours=list_colours(run),
+            colours=list_colours(run.mask_classes),
             validation={name: list(steps.values()) for name, steps in self.cases.history.items() if steps},
             training=self.clips.clips,
             curves=self.curves,

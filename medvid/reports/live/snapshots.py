@@ -18,6 +18,7 @@ from medvid.reports.embed import Picture
 from medvid.reports.overlay import draw_still, frames_of, name_phases
 from medvid.reports.render.captions import lines, marked
 from medvid.reports.render.draw import as_webp, data_uri, fitted_size
+from medvid.reports.render.figures import few
 from medvid.reports.studies import leading
 from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.sampling import ClipKey
@@ -48,7 +49,7 @@ class TrainingPictures:
         dataset.clips, dataset.skip_encoder = replace(plan, config=replace(plan.config, black_out=True)), 0
         cases = list(dataset.cases)
         dataset.cases = cases
-        for item in _spread(len(dataset.items), _CLIPS):
+        for item in few(len(dataset.items), _CLIPS).tolist():
             with suppress(DataError):  # training reports a clip that cannot be read
                 number = dataset.items[item].case
                 is_composed = plan.framing is not None and ":" in cases[number].streams["video"].reader
@@ -96,7 +97,7 @@ class ValidationPictures:
         self.session, self.file = session, session.run.directory / "overlays" / "validation.json"
         own = session.list_cases_to_score("val")[:: session.accelerator.num_processes]  # what this process scores
         count = _CASES if session.config.evaluate.overlays else 0
-        self.cases = {own[place].case_id: own[place] for place in _spread(len(own), count)}
+        self.cases = {own[place].case_id: own[place] for place in few(len(own), count)}
         self.blocks: dict[str, FrameBlock] = {}
         self.waiting: list[tuple[int, CaseRow]] = []
         self.history: dict[str, dict[str, Picture]] = {}
@@ -148,11 +149,6 @@ class ValidationPictures:
         return _encode(image), " · ".join([f"step {step}", *words])
 
 
-def _spread(length: int, count: int) -> list[int]:
-    """Return up to ``count`` evenly spaced places in a sequence."""
-    return [round(place) for place in np.linspace(0, length - 1, min(count, length))]
-
-
 def _choose_frame(case: Case) -> int:
     return sorted(case.annotated)[(len(case.annotated) - 1) // 2] if case.annotated else case.frames // 2
 
@@ -162,7 +158,7 @@ def _choose_frames(sample: Sample) -> list[int]:
     marks = [sample["mask_labelled"], *sample["frame_targets_present"].values()]
     real = np.flatnonzero(sample["frame_real"]).tolist()
     labelled = [frame for frame in real if any(mark[frame].any() for mark in marks)]
-    chosen = dict.fromkeys(frames[place] for frames in (labelled, real) for place in _spread(len(frames), _FRAMES))
+    chosen = dict.fromkeys(frames[place] for frames in (labelled, real) for place in few(len(frames), _FRAMES))
     return sorted(list(chosen)[:_FRAMES])
 
 

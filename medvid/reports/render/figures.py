@@ -207,11 +207,9 @@ def bland_altman_plot(true: Floats, predicted: Floats, title: str, alt: str, qua
     bias, half = bias_and_half_width(predicted, true)
 
     def draw(axes: Axes) -> None:
-        from matplotlib.transforms import blended_transform_factory
-
         axes.plot(mean[kept], difference[kept], "o", ms=5.5, color=ACCENT, alpha=0.75, mec="none")
         axes.axhline(0, color=INK, linewidth=0.8, linestyle=(0, (1, 3)))
-        beside = blended_transform_factory(axes.transAxes, axes.transData)
+        beside = axes.get_yaxis_transform()
         for value, name, style in (
             (bias + half, "+1.96 SD", "--"),
             (bias, "bias", "-"),
@@ -271,7 +269,7 @@ def breakdown_plot(
         jitter = np.random.default_rng(0)
         for row, (values, (value, low, high)) in enumerate(zip(cases, intervals, strict=True)):
             known = values[~np.isnan(values)]
-            known = known[few(len(known))] if len(known) else known
+            known = known[few(len(known))]
             heights = row + jitter.uniform(-0.16, 0.16, len(known))
             axes.plot(known, heights, "o", ms=4.5, color=ACCENT, alpha=0.5, mec="none")
             axes.plot([low, high], [row, row], color=INK, linewidth=1.8)
@@ -316,7 +314,7 @@ def score_points(scores: Floats, abnormal: Bools, title: str, alt: str) -> str:
         kinds = ((False, "normal", _NORMAL), (True, "abnormal", _ABNORMAL))
         for row, (positive, _, colour) in enumerate(kinds):
             part = scores[abnormal == positive]
-            draw_points(axes, row, part[few(len(part))].tolist() if len(part) else [], colour, jitter)
+            draw_points(axes, row, part[few(len(part))].tolist(), colour, jitter)
         counts = [int((abnormal == positive).sum()) for positive in (False, True)]
         axes.set_yticks([0, 1], [f"normal\n(n = {counts[0]})", f"abnormal\n(n = {counts[1]})"])
         axes.set(title=title, xlabel="score", ylim=(1.6, -0.6))

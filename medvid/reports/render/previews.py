@@ -18,7 +18,6 @@ from medvid.reports.render.video import shown_fps, shown_times
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
-from medvid_core.metrics import ScoredCase
 
 TIME_LAPSE_FPS = 5.0
 _FEWEST_KEYFRAMES = 20
@@ -39,7 +38,7 @@ def choose_preview_frames(case: Case, timelines: Sequence[Timeline], count: int)
 
 
 def time_frames(
-    case: Case, scored: ScoredCase | None, frames: Sequence[int], video_times_s: Sequence[float] = ()
+    case: Case, frames: Sequence[int], video_times_s: Sequence[float] = ()
 ) -> tuple[list[float], list[float]]:
     """Return the positions of some frames and of the end on a timeline, and the times at which a video shows them.
 
@@ -51,8 +50,7 @@ def time_frames(
         video_times_s = video_times_s or [stamp / 1000 for stamp in shown_times(case.times_s, case.fps)]
     times = np.array(video_times_s) if video_times_s else np.arange(len(frames)) / fps
     places = np.linspace(0, len(frames) - 1, min(len(frames), _MOST_TIMES)).round().astype(int)
-    clock = FrameClock(scored, case.frames, case.source_frames) if scored else FrameClock.from_case(case)
-    positions = clock.positions[[*np.take(frames, places), case.frames]]
+    positions = FrameClock.from_case(case).positions[[*np.take(frames, places), case.frames]]
     return positions.round(3).tolist(), np.append(times[places], times[-1] + 1 / fps).round(3).tolist()
 
 

@@ -59,7 +59,7 @@ def test_frames_are_resized_to_the_bit(source):
 @pytest.mark.parametrize(("count", "size"), [(1, (50, 37)), (3, (50, 37)), (3, (7, 9))])
 def test_masks_return_to_the_source_as_in_medvid(count, size):
     maps = torch.rand(2, count, 16, 16, generator=torch.Generator().manual_seed(0))
-    wanted = FrameBlock([0, 1], maps, resize_affine(size, (16, 16)), size).classes([0, 1])
+    wanted = np.stack([mask for _, mask in FrameBlock([0, 1], maps, resize_affine(size, (16, 16)), size).masks()])
     assert np.array_equal(predict.classes(maps.numpy(), size), wanted)
 
 

@@ -33,5 +33,5 @@ def test_a_recording_that_shows_a_name_is_not_copied(tmp_path):
         for _ in range(3):
             file.mux(stream.encode(av.VideoFrame.from_ndarray(banner(), format="rgb24")))
         file.mux(stream.encode())
-    assert copy_recording(tmp_path / "copy.mp4", locate(tmp_path, "a.mp4").case("a"), None) == {}
+    assert copy_recording(tmp_path / "copy.mp4", locate(tmp_path, "a.mp4").case("a")) == {}
     assert not (tmp_path / "copy.mp4").exists()

@@ -78,7 +78,7 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         requires=_requires(info),
         needs=needs,
         masks=data.get("training_masks", {}),
-        remembers_patients=find_abilities(loaded.model).remembers_patients,
+        remembers_patients=predictor.abilities.remembers_patients,
         method=summarise_method(record["method"]) if "method" in record else "",
     )
     _describe(folder, facts)

@@ -83,7 +83,7 @@ def run(arguments: argparse.Namespace) -> None:
     frames, at_rate = (Limits.frames, FRAMES_AT_RATE) if arguments.max_frames is None else (arguments.max_frames, None)
     limits = Limits(arguments.max_megabytes, frames, arguments.max_side, wait)
     if importlib.util.find_spec("gradio") is None:
-        raise ConfigError(f"serve needs Gradio. Type: {install_line()}")
+        raise ConfigError(f"serve needs Gradio. Type: {install_command('medvid-deploy[serve]')}")
     from medvid_deploy.serve.api.routes import OPENAPI
     from medvid_deploy.serve.server import serve
 
@@ -110,8 +110,3 @@ def run(arguments: argparse.Namespace) -> None:
             frames_at_rate=at_rate,
             precision=arguments.precision,
         )
-
-
-def install_line() -> str:
-    """Return the command that adds the page's libraries to this environment."""
-    return install_command("medvid-deploy[serve]")

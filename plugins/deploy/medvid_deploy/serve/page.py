@@ -81,7 +81,9 @@ def build(trial: Trial, top: str) -> Any:
             earlier = latest[0].unwanted if latest else threading.Event()
             visit = _begin_visit(latest, (upload or {}).get("orig_name"))
             try:
-                clip = _take(upload, trial)
+                if not upload:
+                    raise DataError("The upload has not arrived. Drop the clip again.")
+                clip = take(Path(upload["path"]), limits)  # the guard has checked this path
             except MedvidError as error:
                 yield None, latest, visit.add_name(view.render_problem(str(error))), gr.Row(visible=False)
                 return
@@ -153,13 +155,6 @@ def with_prompt(prompts: Prompts, gesture: Any, name: str, inside: bool) -> Prom
         raise DataError("That was neither a point nor a box. Drop the clip again.") from error
     kept = [old for old in prompts if "box" not in old or (old["frame"], old["class"]) != (entry["frame"], name)]
     return (*kept, entry | {"box": [left, top, right, bottom]})
-
-
-def _take(upload: Mapping[str, Any] | None, trial: Trial) -> Clip:
-    """Take an upload off the disk; the guard has checked its path."""
-    if not upload:
-        raise DataError("The upload has not arrived. Drop the clip again.")
-    return take(Path(upload["path"]), trial.limits)
 
 
 def _begin_visit(latest: list[Visit], name: object) -> Visit:

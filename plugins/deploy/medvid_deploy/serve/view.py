@@ -67,7 +67,7 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
         colours={name: to_hex(palette(len(classes))[value]) for value, name in foreground(classes).items()},
         timelines=map(render_timeline, timelines),
         segments=[_show_segments(case, timeline, card.doubt) for timeline in timelines if choose_cards(timeline)],
-        playback=time_frames(case, predicted.scored, range(case.frames)) if is_playable else None,
+        playback=time_frames(case, range(case.frames)) if is_playable else None,
         curves=_plot_curves(predicted),
     )
 

@@ -80,7 +80,7 @@ def test_what_lies_outside_a_sector_is_no_candidate():
     detections = {0: (torch.ones(1, 8, 8), np.eye(3))}
     block = FrameBlock([0], torch.ones(1, 1, 8, 8), torch.eye(3), (8, 8), detections=detections)
     restored = restore_block(block, Adaptation(outline=((0, 0), (3, 0), (3, 7), (0, 7))))
-    assert restored.detections[0][0][0].tolist() == restored.classes([0])[0].tolist() == [[1] * 4 + [0] * 4] * 8
+    assert restored.detections[0][0][0].tolist() == restored.classes(0).tolist() == [[1] * 4 + [0] * 4] * 8
 
 
 def test_a_still_has_false_alarms_but_no_minutes():

@@ -68,7 +68,7 @@ def test_masks_computed_along_outlines_are_the_same(threads, request, monkeypatc
         maps = logits.sigmoid() if count == 1 else logits.softmax(1)
         affine = crop_affine(Box(0, 0, *source), size)
         wanted = plain_classes(to_source(maps, affine, source))
-        np.testing.assert_array_equal(FrameBlock([0], maps, affine, source).classes([0]), wanted, f"trial {trial}")
+        np.testing.assert_array_equal(FrameBlock([0], maps, affine, source).classes(0)[None], wanted, f"trial {trial}")
         along_outlines += enlarging._along_outlines(maps[0], source) is not None
     assert along_outlines > 45
 
