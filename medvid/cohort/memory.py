@@ -1,7 +1,7 @@
 """What a run remembers of its cases, so that it recognises their recordings and patients under any name."""
 
-import dataclasses
 import hashlib
+import itertools
 import json
 import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -46,12 +46,8 @@ class Remembered:
     aliases: str = ""
     sketch: str = ""
 
-    def to_dict(self) -> dict[str, Any]:
-        """Return plain data."""
-        return dict(vars(self))
 
-
-_USUAL = tuple((name, type(value)) for name, value in Remembered("", "").to_dict().items())
+_USUAL = tuple((name, type(value)) for name, value in vars(Remembered("", "")).items())
 
 
 @dataclass(frozen=True)
@@ -73,43 +69,27 @@ class Memory:
     key: str | None = None
 
     @classmethod
-    def of(cls, cases: Iterable[Case], clips: Mapping[str, int], synthetic: bool = False) -> Memory:
-        """Remember the cases of a run, and how many clips an epoch has of each, by case id."""
-        memory = cls._new(synthetic)
-        found = {name: Remembered(*fields) for name, *fields in memory._rows(list(cases), clips)}
-        return dataclasses.replace(memory, cases=found)
-
-    @classmethod
     def json_of(cls, cases: Sequence[Case], clips: Mapping[str, int], synthetic: bool = False) -> Iterator[str]:
-        """Yield the JSON of the memory `of` some cases, in pieces: there may be millions."""
-        memory, separator = cls._new(synthetic), ""
-        yield f'{{"salt": "{memory.salt}", "cases": {{'
-        for name, recording, patient, study, count, public, aliases, sketch in memory._rows(cases, clips):
-            yield (
-                f'{separator}{quote(str(name))}: {{"recording": "{recording}", "patient": "{patient}", '
-                f'"study": "{study}", "clips": {count}, "public_name": {quote(public or "")}, '
-                f'"aliases": "{aliases}", "sketch": "{sketch}"}}'
-            )
-            separator = ", "
-        yield f'}}, "key": {json.dumps(memory.key)}}}'
-
-    @classmethod
-    def _new(cls, synthetic: bool) -> Memory:
-        return cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
-
-    def _rows(self, cases: Sequence[Case], clips: Mapping[str, int]) -> Iterator[tuple[Any, ...]]:
-        """Yield the id of each case, followed by the fields of `Remembered`."""
+        """Yield the JSON of a new memory in pieces, as there may be millions of cases. ``clips`` is by case id."""
+        memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
+        separator = ""
         numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
-        for start in range(0, len(cases), _AT_ONCE):
-            some = cases[start : start + _AT_ONCE]
-            recordings = _salted(self.salt, [case.recording for case in some])
-            patients = self._hidden("patient", [case.group_id for case in some])
-            studies = self._hidden("study", [case.study_uid for case in some])
-            aliases = self._hide_aliases(some)
-            for case, recording, hidden, study in zip(some, recordings, patients, studies, strict=True):
+        yield f'{{"salt": "{memory.salt}", "cases": {{'
+        for some in itertools.batched(cases, _AT_ONCE, strict=False):
+            patients = memory._hidden("patient", [case.group_id for case in some])
+            studies = memory._hidden("study", [case.study_uid for case in some])
+            hidden_aliases = memory._hide_aliases(some)
+            for (case, recording), hidden, study in zip(memory._with_recordings(some), patients, studies, strict=True):
                 patient = hidden or f"#{numbers.setdefault(case.group_id, len(numbers))}"
-                further = case.public_name, " ".join(map(aliases.__getitem__, case.aliases)), keep_probes(case.sketch)
-                yield case.case_id, recording, patient, study, clips.get(case.case_id, 0), *further
+                aliases = " ".join(map(hidden_aliases.__getitem__, case.aliases))
+                yield (
+                    f'{separator}{quote(str(case.case_id))}: {{"recording": "{recording}", "patient": "{patient}", '
+                    f'"study": "{study}", "clips": {clips.get(case.case_id, 0)}, '
+                    f'"public_name": {quote(case.public_name or "")}, '
+                    f'"aliases": "{aliases}", "sketch": "{keep_probes(case.sketch)}"}}'
+                )
+                separator = ", "
+        yield f'}}, "key": {json.dumps(memory.key)}}}'
 
     def _hide_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
         """Map each alias of some cases to how it is remembered."""
@@ -117,21 +97,26 @@ class Memory:
         return dict(zip(aliases, self._hidden("patient", aliases), strict=True))
 
     def hash_texts(self, texts: Iterable[str]) -> list[str]:
-        """Return texts as this run remembers the fingerprints of recordings."""
-        return _salted(self.salt, texts)
+        """Return the salted hash of each text, as this run remembers recordings; empty for an empty text."""
+        keyed, found = hashlib.blake2b(key=bytes.fromhex(self.salt), digest_size=16), []
+        for text in texts:
+            if text:
+                (digest := keyed.copy()).update(text.encode())
+            found.append(digest.hexdigest() if text else "")
+        return found
 
     def _hidden(self, domain: str, names: Sequence[str]) -> list[str]:
         """Return ids as they are remembered."""
         if self.key == "":
             return [""] * len(names)
         distinct = list(dict.fromkeys(names))
-        hashes = _salted(self.salt, distinct if self.key in (None, SYNTHETIC) else pseudonyms(domain, distinct))
+        hashes = self.hash_texts(distinct if self.key in (None, SYNTHETIC) else pseudonyms(domain, distinct))
         return list(map(dict(zip(distinct, hashes, strict=True)).__getitem__, names))
 
     def _with_recordings(self, cases: Iterable[Case]) -> Iterator[tuple[Case, str]]:
         """Yield each case with its recording as it is remembered."""
         cases = list(cases)
-        return zip(cases, _salted(self.salt, [case.recording for case in cases]), strict=True)
+        return zip(cases, self.hash_texts([case.recording for case in cases]), strict=True)
 
     @property
     def _locked(self) -> bool:
@@ -152,7 +137,7 @@ class Memory:
     def to_dict(self, with_sketches: bool = True) -> dict[str, Any]:
         """Return plain data."""
         dropped = {} if with_sketches else {"sketch": ""}
-        return {**vars(self), "cases": {name: each.to_dict() | dropped for name, each in self.cases.items()}}
+        return {**vars(self), "cases": {name: vars(each) | dropped for name, each in self.cases.items()}}
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Memory:
@@ -255,13 +240,3 @@ def _remembered(data: Any) -> Remembered:
     """Return `restored` for one of perhaps millions of cases."""
     usual = type(data) is dict and tuple(zip(data, map(type, data.values()), strict=True)) == _USUAL
     return Remembered(*data.values()) if usual else restored(Remembered, data)
-
-
-def _salted(salt: str, texts: Iterable[str]) -> list[str]:
-    """Return the keyed hash of each text; empty for an empty text."""
-    keyed, found = hashlib.blake2b(key=bytes.fromhex(salt), digest_size=16), []
-    for text in texts:
-        if text:
-            (digest := keyed.copy()).update(text.encode())
-        found.append(digest.hexdigest() if text else "")
-    return found

@@ -24,6 +24,10 @@ from medvid_core import DataError
 from medvid_core.data.cases import Case, Index, Source
 
 
+def remember(cases, clips):
+    return Memory.from_dict(json.loads("".join(Memory.json_of(cases, clips))))
+
+
 def write_video(path: Path, seed=0, title="", flat=False, frames=6) -> Path:
     rng = np.random.default_rng(seed)
     with av.open(str(path), "w") as out:
@@ -217,10 +221,10 @@ def test_dicom_files_of_one_study_are_one_patient(tmp_path):
 def test_a_memory_survives_its_file_and_a_damaged_one_is_named(tmp_path):
     Image.fromarray(np.arange(64, dtype=np.uint8).reshape(8, 8)).save(tmp_path / "a.png")
     (only,) = identify(index_of(case(tmp_path / "a.png", frames=1))).cases
-    memory = Memory.of([only], {"a": 3})
+    memory = remember([only], {"a": 3})
     again = Memory.from_dict(json.loads(json.dumps(memory.to_dict())))
     assert again == memory
     assert again.same_recordings([replace(only, case_id="b")]) == {"b": "a"}
-    assert Memory.of([only], {}).cases["a"].recording != memory.cases["a"].recording
+    assert remember([only], {}).cases["a"].recording != memory.cases["a"].recording
     with pytest.raises(DataError, match="is damaged"):
         Memory.from_dict({"cases": {}})

@@ -165,10 +165,17 @@ def test_columns_are_written_as_their_single_values(values):
 @pytest.mark.parametrize("key", ["", "synthetic"])
 @pytest.mark.parametrize("count", [0, 25])
 def test_a_memory_is_written_as_its_plain_data(monkeypatch, key, count):
-    monkeypatch.setattr(Memory, "_new", classmethod(lambda cls, _: cls("ab" * 32, {}, key)))
+    monkeypatch.setattr("medvid.cohort.memory.secrets.token_hex", lambda size: "ab" * size)
+    monkeypatch.setattr("medvid.cohort.memory.key_fingerprint", lambda: key)
     some, clips = cases(2, count), {"é3": 2}
     some[::2] = [replace_fields(case, recording=case.case_id, study_uid="1.2", public_name='"ü') for case in some[::2]]
-    wanted = json.dumps(Memory.of(some, clips).to_dict())
+    memory = Memory.from_dict(json.loads("".join(Memory.json_of(some, clips))))
+    assert (memory.salt, memory.key) == ("ab" * 32, key)
+    assert [(name, each.recording, each.clips, each.public_name) for name, each in memory.cases.items()] == [
+        (case.case_id, *memory.hash_texts([case.recording]), clips.get(case.case_id, 0), case.public_name)
+        for case in some
+    ]
+    wanted = json.dumps(memory.to_dict())
     monkeypatch.setattr("medvid.cohort.memory._AT_ONCE", 4)
     assert "".join(Memory.json_of(some, clips)) == wanted
 

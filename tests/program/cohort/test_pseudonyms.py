@@ -16,6 +16,10 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.errors import ConfigError
 
 
+def remember(cases, clips):
+    return Memory.from_dict(json.loads("".join(Memory.json_of(cases, clips))))
+
+
 @pytest.fixture
 def home(tmp_path, monkeypatch):
     for name in ("MEDVID_KEY_FILE", "XDG_CONFIG_HOME", "APPDATA"):
@@ -88,7 +92,7 @@ def cases(*patients):
 
 def test_a_home_that_cannot_be_written(home, monkeypatch):
     home.touch()  # permissions do not stop root
-    memory = Memory.of(cases("ann", "bob", "ann"), {})
+    memory = remember(cases("ann", "bob", "ann"), {})
     assert [each.patient for each in memory.cases.values()] == ["#0", "#1", "#0"]
     assert "without a pseudonym key" in memory.key_notes([])[0]
     with pytest.raises(ConfigError, match="Set MEDVID_KEY_FILE"):
@@ -98,7 +102,7 @@ def test_a_home_that_cannot_be_written(home, monkeypatch):
 
 
 def test_a_run_alone_does_not_confirm_a_guessed_id(change_key):
-    memory, guess = Memory.of(cases("ann"), {}).to_dict(), cases("bob", "ann")
+    memory, guess = remember(cases("ann"), {}).to_dict(), cases("bob", "ann")
     assert Memory.from_dict(memory).same_patients(guess, ["c0"], False) == {"c1"}
     change_key()
     for claimed in (memory["key"], key_fingerprint(), None):

@@ -110,7 +110,7 @@ def test_a_file_of_folds_may_name_cases_as_the_user_does(export, tmp_path):
 
 def test_a_run_that_kept_a_patients_number_knows_its_pseudonym(tmp_path):
     path = write_cine(tmp_path / "a", PatientID="884001")
-    memory = Memory.of([case_of(path, "first", group_id="884001")], {})
+    memory = Memory.from_dict(json.loads("".join(Memory.json_of([case_of(path, "first", group_id="884001")], {}))))
     later = conceal_ids(Index(cases=(case_of(path, "later", group_id="884001"),), outputs=())).cases
     assert is_pseudonym(later[0].group_id)
     assert memory.same_patients(later, ["first"], named=False) == {"later"}
