@@ -4,7 +4,7 @@ import os
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import MISSING, fields, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,7 @@ from medvid.cohort.memory import Memory
 from medvid.cohort.new_data import NewData
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.datasets import datasets_for, located
-from medvid.settings.defaults import default_settings
+from medvid.settings.defaults import default_settings, read_defaults
 from medvid.settings.layers import EXCEPTIONS
 from medvid.settings.parsing import as_word, format_value, parse_overrides, quoted_setting, read_config_file
 from medvid.settings.resolved import ResolvedConfig
@@ -96,12 +96,8 @@ class Inheritance:
                 config = composed.config.dataset.config
                 dropped = self._of_run.keys() & getattr(config, "OF_FOLDER", ())
                 new.inherit(*(name for name in self._of_run if name not in dropped))
-                defaults = {
-                    each.name: each.default_factory() if each.default_factory is not MISSING else each.default
-                    for each in fields(config)
-                    if each.name in dropped
-                }
-                composed = _replace_settings(composed, defaults)
+                defaults = read_defaults(type(config))
+                composed = _replace_settings(composed, {name: defaults[name] for name in dropped & defaults.keys()})
             index = read(composed)
         if new.assumed:
             note = f"taken from the model or its run, since the files do not say: {_spell(new.assumed)}"

@@ -52,11 +52,8 @@ class NewData:
     @contextmanager
     def read_as(new: NewData | None) -> Iterator[None]:
         """Read data for this model until the block ends or, with None, as for training."""
-        token = _CURRENT.set(new)
-        try:
+        with _CURRENT.set(new):
             yield
-        finally:
-            _CURRENT.reset(token)
 
     @staticmethod
     def list_videos(spec: DatasetSpec, root: Path | str | None, settings: object) -> Index:

@@ -20,9 +20,10 @@ def default_settings(chosen: Settings) -> dict[str, Any]:
             with suppress(MedvidError, ImportError):  # the tables of a run can be read without its plugins
                 spec: Any = plugins.registry().find(section.replace("preprocess", "preprocessor"), name).spec
                 classes[section] = resolve(spec.config)
-    return flatten(with_lists({**TOP_LEVEL, **{section: _defaults(config) for section, config in classes.items()}}))
+    return flatten(with_lists({**TOP_LEVEL, **{name: read_defaults(config) for name, config in classes.items()}}))
 
 
-def _defaults(config: type) -> dict[str, Any]:
+def read_defaults(config: type) -> dict[str, Any]:
+    """Return the default of each setting of a section's class."""
     fields = dataclasses.fields(config)
     return {each.name: each.default_factory() if callable(each.default_factory) else each.default for each in fields}

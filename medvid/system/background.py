@@ -190,12 +190,9 @@ _READER: contextvars.ContextVar[_Reader | None] = contextvars.ContextVar("reader
 @contextmanager
 def in_this_order(cases: Sequence[Case]) -> Iterator[None]:
     """Announce the cases that the enclosed code will read, so that `read_ahead` goes on from each video to the next."""
-    with Worker("medvid-ahead") as worker:
-        token = _READER.set(_Reader(worker, [video for case in cases for video in case.videos]))
-        try:
-            yield
-        finally:
-            _READER.reset(token)
+    videos = [video for case in cases for video in case.videos]
+    with Worker("medvid-ahead") as worker, _READER.set(_Reader(worker, videos)):
+        yield
 
 
 def read_ahead[T](video: Case, way: object, reads: Reads[T]) -> Iterator[T]:

@@ -43,11 +43,8 @@ _COMMAND: ContextVar[list[str]] = ContextVar("command")
 @contextmanager
 def record_command_as(words: list[str]) -> Iterator[None]:
     """Let a call from Python be recorded as the command line that does the same."""
-    token = _COMMAND.set(words)
-    try:
+    with _COMMAND.set(words):
         yield
-    finally:
-        _COMMAND.reset(token)
 
 
 def get_command_line() -> list[str]:

@@ -8,7 +8,6 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from medvid_core.errors import quoted
 from medvid_core.installer import CORE, pip_command, read_own_metadata, shorten_path
@@ -117,13 +116,11 @@ def install_command(*requirements: str) -> str:
 
 def _source(name: str, extras: str = "") -> list[str]:
     """Return the words that name a missing package: in the core's git repository or checkout, or among wheels."""
-    from urllib.request import url2pathname  # slow to import
-
     origin = parse_json(read_own_metadata("direct_url.json") or "{}")
     folder = f"plugins/{PACKAGES[name].folder}"
     if "vcs_info" in origin:
         return [quoted(f"{name}{extras} @ git+{origin['url']}@{origin['vcs_info']['commit_id']}#subdirectory={folder}")]
-    if "dir_info" in origin and (place := Path(url2pathname(urlsplit(origin["url"]).path), folder)).is_dir():
+    if "dir_info" in origin and (place := Path.from_uri(origin["url"]) / folder).is_dir():
         return [("-e " if origin["dir_info"].get("editable") else "") + quoted(f"{shorten_path(place)}{extras}")]
     return ["--find-links FOLDER_OF_WHEELS", quoted(f"{name}{extras}")]  # installers do not record that folder
 

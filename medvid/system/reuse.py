@@ -14,11 +14,8 @@ def indexed_once() -> Iterator[None]:
 
     Beside the index of a data set, that is its root, its layout, and its listing with the videos without annotation.
     """
-    token = _KNOWN.set(_KNOWN.get([]))
-    try:
+    with _KNOWN.set(_KNOWN.get([])):
         yield
-    finally:
-        _KNOWN.reset(token)
 
 
 def reused[T](key: object, make: Callable[[], T]) -> T:

@@ -196,16 +196,11 @@ def _read(test: str | Path, name: str, parse: Callable[[bytes], Any]) -> Any:
 
 def stream(name: str, shape: tuple[int, ...], scale: float, offset: float = 0.0) -> Tensor:
     """Return numbers in ``offset ± scale``, the same everywhere: SplitMix64, seeded with the CRC of the name."""
-    mask = np.uint64(0xFFFFFFFFFFFFFFFF)
-    count = int(np.prod(shape))
-    with np.errstate(over="ignore"):
-        z = np.uint64(zlib.crc32(name.encode())) + np.arange(1, count + 1, dtype=np.uint64) * np.uint64(
-            0x9E3779B97F4A7C15
-        )
-        z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9) & mask
-        z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB) & mask
-        z ^= z >> np.uint64(31)
-    values = (z >> np.uint64(11)).astype(np.float64) * 2.0**-52 - 1
+    z = zlib.crc32(name.encode()) + np.arange(1, int(np.prod(shape)) + 1, dtype=np.uint64) * 0x9E3779B97F4A7C15
+    z = (z ^ (z >> 30)) * 0xBF58476D1CE4E5B9
+    z = (z ^ (z >> 27)) * 0x94D049BB133111EB
+    z ^= z >> 31
+    values = (z >> 11).astype(np.float64) * 2.0**-52 - 1
     return torch.from_numpy((values * scale + offset).astype(np.float32).reshape(shape))
 
 
