@@ -25,7 +25,7 @@ from medvid_core.data.sampling import window
 from medvid_core.losses.base import Loss
 from medvid_core.models.build import create_model
 from medvid_core.plugins import Provided, Registry, registry
-from medvid_core.specs import ClipSpec, LossSpec, ModelSpec, OutputSpec, PreprocessorSpec, resolve
+from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, PreprocessorSpec, resolve
 from medvid_core.tasks import task_of
 
 __all__ = ["DRAWN_STREAMS", "make_case", "read_video"]
@@ -215,15 +215,10 @@ def make_sample(
     return load_sample(case, indices, real, ClipPlan(clip, spec, steps))
 
 
-def output_shape(output: OutputSpec, batch: Batch) -> tuple[int, ...]:
-    """Return the shape that the contract requires for an output of this task."""
-    return task_of(output).shape(output, tuple(batch["video"].shape))
-
-
 def random_outputs(output: OutputSpec, batch: Batch, seed: int = 0, scale: float = 2.0) -> dict[str, Tensor]:
     """Return random predictions that require gradients; anomaly scores are positive, as they may be errors."""
     generator = torch.Generator().manual_seed(seed)
-    values = scale * torch.randn(output_shape(output, batch), generator=generator)
+    values = scale * torch.randn(task_of(output).shape(output, tuple(batch["video"].shape)), generator=generator)
     if output.task == "anomaly":
         values = values.abs()
     return {output.name: values.requires_grad_()}
@@ -307,14 +302,9 @@ class ModelUnderTest:
         frames, size = frames or self.frames, size or self.size
         return collate([make_sample(n, self.output, frames, size, spec, steps, present) for n in range(clips)])
 
-    def loss_spec(self) -> LossSpec | None:
-        """Return its recipe's loss, or None if that is not made for this output's task."""
-        spec = self.composed.loss
-        return spec if self.output.task in spec.tasks else None
-
-    def loss(self, spec: LossSpec) -> Loss:
+    def loss(self) -> Loss:
         """Build its recipe's loss."""
-        loss: Loss = resolve(spec.build)(self.composed.config.loss.config, (self.output,))
+        loss: Loss = resolve(self.composed.loss.build)(self.composed.config.loss.config, (self.output,))
         return loss
 
 

@@ -15,20 +15,12 @@ from medvid_core import plugins
 from medvid_core.errors import PluginError, did_you_mean
 from medvid_core.plugins import GROUP, KINDS, Problem, Provided, Registry, normalise
 from medvid_core.specs import (
-    BaselineSpec,
     CommandSpec,
-    DatasetSpec,
-    LossSpec,
-    MetricSpec,
     ModelSpec,
     OutputSpec,
-    PoolingSpec,
     PreprocessorSpec,
     ReaderSpec,
     Spec,
-    TaskSpec,
-    TrackerSpec,
-    WriterSpec,
 )
 
 HEAVY = ("torch", "torchvision", "monai", "timm", "transformers", "av", "cv2")
@@ -151,22 +143,14 @@ def references(spec: Spec) -> Iterator[tuple[str, str]]:
 
 
 def required_references(spec: Spec) -> tuple[str, ...]:
-    """Return the fields of a spec that must name something."""
-    work = "prepare" if isinstance(spec, PreprocessorSpec) and spec.prepare else "run"
-    return {
-        ModelSpec: ("build", "config"),
-        DatasetSpec: ("index", "config"),
-        LossSpec: ("build", "config"),
-        MetricSpec: ("build",),
-        TaskSpec: ("task",),
-        CommandSpec: ("add_arguments", "run"),
-        ReaderSpec: ("probe", "size", "read", "read_raw"),
-        WriterSpec: ("build",),
-        TrackerSpec: ("build",),
-        PoolingSpec: ("predict",),
-        BaselineSpec: ("build",),
-        PreprocessorSpec: (work, "config"),
-    }[type(spec)]
+    """Return the fields of a spec that must name something, or the functions that its module must have."""
+    if isinstance(spec, CommandSpec):
+        return "add_arguments", "run"
+    if isinstance(spec, ReaderSpec):
+        return "probe", "size", "read", "read_raw"
+    if isinstance(spec, PreprocessorSpec):
+        return "prepare" if spec.prepare else "run", "config"
+    return tuple(name for name in ("build", "index", "task", "predict", "config") if hasattr(spec, name))
 
 
 @functools.cache

@@ -101,7 +101,7 @@ def test_a_baseline_learns_a_few_clips_by_heart(model, settings):
     output, steps = model.output, STEPS
     torch.manual_seed(0)
     network = create_model(model.spec.name, outputs=(output,), preset="tiny", **settings)
-    batch, loss = model.batch(len(RADII)), model.loss(model.loss_spec())
+    batch, loss = model.batch(len(RADII)), model.loss()
     if output.task == "segmentation":
         batch, steps = with_discs(batch, max(2, len(output.classes))), MASK_STEPS
     # that of the two-stream networks is for their 3D trunks

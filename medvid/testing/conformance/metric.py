@@ -32,9 +32,13 @@ class MetricUnderTest:
 
     @cached_property
     def metric(self) -> Any:
-        """The metric itself; the check is skipped if it refuses the output."""
+        """The metric itself."""
+        return self.of((self.output,))
+
+    def of(self, outputs: tuple[OutputSpec, ...]) -> Any:
+        """Build the metric for these outputs; the check is skipped if it refuses them."""
         try:
-            return build_metric(self.spec, (self.output,))
+            return build_metric(self.spec, outputs)
         except ConfigError as error:
             pytest.skip(f"refuses this output: {error}")
 
@@ -140,22 +144,9 @@ class MetricOfMasks(MetricUnderTest):
 class MetricOfCases(MetricUnderTest):
     """A metric for anything but masks; a case is a `ScoredCase`."""
 
-    @cached_property
-    def wanted(self) -> OutputSpec:
-        """The output, with mean and spread of a regression."""
-        return described(self.output)
-
-    @cached_property
-    def metric(self) -> Any:
-        """The metric itself; the check is skipped if it refuses the output."""
-        return self.of((self.wanted,))
-
     def of(self, outputs: tuple[OutputSpec, ...]) -> CaseMetric:
-        """Build the metric for these outputs; the check is skipped if it refuses them."""
-        try:
-            built = build_metric(self.spec, outputs)
-        except ConfigError as error:
-            pytest.skip(f"refuses this output: {error}")
+        """Build the metric, which must be one of cases."""
+        built = super().of(outputs)
         kind = type(built).__name__
         assert isinstance(built, CaseMetric), f"{self.spec.name} builds a {kind}: for {self.output.task} a CaseMetric"
         return built
@@ -172,15 +163,15 @@ class MetricOfCases(MetricUnderTest):
 
     def perfect(self) -> list[ScoredCase]:
         """Return perfectly predicted cases."""
-        return perfect(self.wanted)
+        return perfect(self.output)
 
     def opposite(self) -> list[ScoredCase]:
         """Return the same cases, wrong everywhere."""
-        return opposite(self.wanted)
+        return opposite(self.output)
 
     def chance(self, seed: int) -> list[ScoredCase]:
         """Return the same cases, predicted at random."""
-        return chance(self.wanted, seed)
+        return chance(self.output, seed)
 
     def blank(self) -> list[ScoredCase]:
         """Return the same cases, with every score at zero."""
@@ -189,7 +180,7 @@ class MetricOfCases(MetricUnderTest):
 
     def varied(self) -> list[ScoredCase]:
         """Return cases, some predicted better than others."""
-        return chance(self.wanted, 7)
+        return chance(self.output, 7)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -202,7 +193,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         if isinstance(entry.spec, MetricSpec)
         for task in entry.spec.tasks
         for output in outputs_of(task)
-        for metric in [(MetricOfMasks if task == "segmentation" else MetricOfCases)(entry.spec, output)]
+        for metric in [(MetricOfMasks if task == "segmentation" else MetricOfCases)(entry.spec, described(output))]
         if isinstance(metric, kinds[wanted])
     ]
     ids = [f"{metric.spec.name}-{metric.output.task}-{len(metric.output.classes)}" for metric in metrics]
@@ -229,9 +220,9 @@ def test_names_are_its_own(under_test: MetricUnderTest) -> None:
     strangers = [name for name in (*row, *summary) if name.split("/")[0] != metric.name]
     assert not strangers, f"the columns {', '.join(strangers)} are not called {metric.name}/…"
     if isinstance(under_test, MetricOfCases):
-        two = under_test.of((under_test.wanted, replace(under_test.wanted, name="other")))
+        two = under_test.of((under_test.output, replace(under_test.output, name="other")))
         names = list(two.summarise([_with_other(case) for case in cases]))
-        nameless = [name for name in names if name.split("/")[1:2] not in ([under_test.wanted.name], ["other"])]
+        nameless = [name for name in names if name.split("/")[1:2] not in ([under_test.output.name], ["other"])]
         assert names, "of two outputs the summary is empty"
         assert not nameless, f"of two outputs the columns {', '.join(nameless)} do not say which output they belong to"
 
@@ -317,7 +308,7 @@ def test_unlabelled_pixels_do_not_count(of_masks: MetricOfMasks) -> None:
 
 def test_unknown_targets_spoil_nothing(of_cases: MetricOfCases) -> None:
     """For no case, one case or cases without target the value is a number or NaN; the latter change nothing."""
-    cases, blank = of_cases.varied(), unknown(of_cases.wanted)
+    cases, blank = of_cases.varied(), unknown(of_cases.output)
     for few in ([], cases[:1], cases[1:2], blank):
         for name, value in of_cases.summary(few).items():
             assert not math.isinf(value), f"{name} of {len(few)} case(s) is {value}"

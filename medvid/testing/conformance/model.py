@@ -23,10 +23,11 @@ from medvid_core.config.model import get_preset_settings
 from medvid_core.contract import check_logits
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, few
+from medvid_core.losses.base import Loss
 from medvid_core.models.build import build_model, create_model, describe, load_model, save_model
 from medvid_core.models.info import ModelInfo
 from medvid_core.optional_methods import find_methods
-from medvid_core.specs import LossSpec, ModelSpec, OutputSpec
+from medvid_core.specs import ModelSpec, OutputSpec
 from medvid_core.tasks import task_of
 
 pytestmark = pytest.mark.usefixtures("single_thread")
@@ -50,11 +51,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     metafunc.parametrize("model", models, ids=ids)
 
 
-def _loss_spec(model: ModelUnderTest) -> LossSpec:
-    spec = model.loss_spec()
-    if spec is None:
+def _build_loss(model: ModelUnderTest) -> Loss:
+    if model.output.task not in model.composed.loss.tasks:
         pytest.skip(f"the recipe's loss {model.composed.loss.name!r} is not made for {model.output.task}")
-    return spec
+    return model.loss()
 
 
 def _assert_equal(left: dict[str, Tensor], right: dict[str, Tensor], what: str) -> None:
@@ -252,7 +252,7 @@ def test_padding_does_not_change_the_loss(model: ModelUnderTest) -> None:
     frames = max(2, model.frames)
     batch = all_labelled(model.batch(frames=frames, present=frames - 1))
     outputs = random_outputs(model.output, batch)
-    loss = make_repeatable(model.loss(_loss_spec(model)), outputs, batch, model.build())
+    loss = make_repeatable(_build_loss(model), outputs, batch, model.build())
     other = with_other_padding(batch)
     assert loss is not None
     _assert_close(loss.counts(batch), loss.counts(other), "counts with other padding")
@@ -278,7 +278,7 @@ def _assert_logits(output: OutputSpec, outputs: Mapping[str, Tensor]) -> None:
 
 def test_overfits_two_clips(model: ModelUnderTest) -> None:
     """On two clips, 60 steps of Adam halve a supervised loss (to 60 % for instants); and outputs are logits."""
-    loss = model.loss(_loss_spec(model))
+    loss = _build_loss(model)
     network, batch = model.build().train(), model.batch(2)
     lr = float(get_preset_settings(model.spec, "tiny").get("optimizer.lr", OVERFIT_LR))
     optimizer = torch.optim.Adam(

@@ -34,11 +34,8 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("configured", list(with_config.values()), ids=list(with_config))
     if "preset" in metafunc.fixturenames:
         pairs = [(entry, preset) for entry in subject.of_kind("model") for preset in PRESETS]
-        metafunc.parametrize(
-            ("subject_", "model", "preset"),
-            [(subject, *pair) for pair in pairs],
-            ids=[f"{entry.spec.name}-{preset}" for entry, preset in pairs],
-        )
+        ids = [f"{entry.spec.name}-{preset}" for entry, preset in pairs]
+        metafunc.parametrize(("model", "preset"), pairs, ids=ids)
 
 
 def test_import_is_light(module_name: str) -> None:
@@ -127,10 +124,10 @@ def test_card_is_filled(provided: Provided) -> None:
     assert terms, f"give {provided.distribution} a licence (license in pyproject.toml), or {provided.spec.name} one"
 
 
-def test_preset_composes(subject_: Subject, model: Provided, preset: str) -> None:
+def test_preset_composes(model: Provided, preset: str) -> None:
     """The presets tiny, small and full make a valid configuration."""
     assert isinstance(model.spec, ModelSpec)
-    composed = compose(subject_.registry, model.full_name, overrides=[f"preset={preset}"])
+    composed = compose(registry(), model.full_name, overrides=[f"preset={preset}"])
     multiple, size = model.spec.clip.multiple, composed.config.clip.size
     assert not any(side % multiple for side in size), f"clip.size={size} is not a multiple of {multiple}"
 

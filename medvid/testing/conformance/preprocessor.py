@@ -18,20 +18,19 @@ from medvid.testing.worker import RunElsewhere
 from medvid_core.config.sections import build_section
 from medvid_core.data.cases import Case, Sample
 from medvid_core.data.readers import read_images, read_stream
-from medvid_core.plugins import Registry
+from medvid_core.plugins import registry
 from medvid_core.specs import PreprocessorSpec, resolve
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Try every check on each preprocessor."""
-    subject = subject_of(metafunc)
     kind = "prepare" if "walk" in metafunc.fixturenames else "run"
-    specs = [entry.spec for entry in subject.of_kind("preprocessor") if getattr(entry.spec, kind)]
-    metafunc.parametrize(("registry", "spec"), [(subject.registry, s) for s in specs], ids=[s.name for s in specs])
+    specs = [entry.spec for entry in subject_of(metafunc).of_kind("preprocessor") if getattr(entry.spec, kind)]
+    metafunc.parametrize("spec", specs, ids=[s.name for s in specs])
 
 
-def _sample(registry: Registry, spec: PreprocessorSpec, frames: int) -> Sample:
-    steps = plan_steps(registry, spec.requires)
+def _sample(spec: PreprocessorSpec, frames: int) -> Sample:
+    steps = plan_steps(registry(), spec.requires)
     return make_sample(0, outputs_of("segmentation")[0], frames, (32, 40), steps=steps)
 
 
@@ -41,9 +40,9 @@ def _run(spec: PreprocessorSpec, sample: Sample) -> Sample:
 
 
 @pytest.mark.parametrize("frames", [1, 4])
-def test_gives_what_it_promises(registry: Registry, spec: PreprocessorSpec, frames: int) -> None:
+def test_gives_what_it_promises(spec: PreprocessorSpec, frames: int) -> None:
     """Every stream it provides exists and is a finite tensor, even for a single frame."""
-    derived = _run(spec, _sample(registry, spec, frames))
+    derived = _run(spec, _sample(spec, frames))
     assert isinstance(derived, dict), f"{spec.name} returned a {type(derived).__name__}, expected the sample"
     for stream in spec.provides:
         assert stream in derived, f"{spec.name} promises the stream {stream!r} and gives {sorted(derived)}"
@@ -52,9 +51,9 @@ def test_gives_what_it_promises(registry: Registry, spec: PreprocessorSpec, fram
         assert value.isfinite().all(), f"the stream {stream!r} is not finite"
 
 
-def test_leaves_the_rest_alone(registry: Registry, spec: PreprocessorSpec) -> None:
+def test_leaves_the_rest_alone(spec: PreprocessorSpec) -> None:
     """Streams it does not provide stay as they were."""
-    sample = _sample(registry, spec, 4)
+    sample = _sample(spec, 4)
     before = {name: value.clone() for name, value in sample.items() if isinstance(value, Tensor)}
     derived = _run(spec, sample)
     for name, value in before.items():
@@ -63,9 +62,9 @@ def test_leaves_the_rest_alone(registry: Registry, spec: PreprocessorSpec) -> No
             assert torch.equal(derived[name].nan_to_num(), value.nan_to_num()), f"{spec.name} changes {name!r}"
 
 
-def test_reaches_a_spawned_worker(registry: Registry, spec: PreprocessorSpec, spawned: RunElsewhere) -> None:
+def test_reaches_a_spawned_worker(spec: PreprocessorSpec, spawned: RunElsewhere) -> None:
     """A spawned loading process can run it."""
-    derived = spawned(_run, spec, _sample(registry, spec, 4))
+    derived = spawned(_run, spec, _sample(spec, 4))
     assert set(spec.provides) <= set(derived)
 
 
@@ -75,19 +74,17 @@ def walk() -> Case:
     return make_walk()
 
 
-def _prepared(registry: Registry, spec: PreprocessorSpec, walk: Case, folder: Path) -> PreparedCases:
+def _prepared(spec: PreprocessorSpec, walk: Case, folder: Path) -> PreparedCases:
     config = build_section(spec.config, "preprocess", spec.trial)
-    name = next(entry.full_name for entry in registry.provided["preprocessor"] if entry.spec is spec)
+    name = next(entry.full_name for entry in registry().provided["preprocessor"] if entry.spec is spec)
     preparation: Preparation = resolve(spec.prepare)(name, config, spec.provides)
     assert set(preparation.provides) == set(spec.provides), f"{spec.name} promises {spec.provides}"
     return preparation.prepare([walk], str(folder), create_accelerator(), Progress(enabled=False))
 
 
-def test_prepared_streams_are_of_their_kind(
-    registry: Registry, spec: PreprocessorSpec, walk: Case, tmp_path: Path
-) -> None:
+def test_prepared_streams_are_of_their_kind(spec: PreprocessorSpec, walk: Case, tmp_path: Path) -> None:
     """Streams cover every frame at its size and are finite, but for points; the original frames are known."""
-    case = _prepared(registry, spec, walk, tmp_path).cases[walk.case_id]
+    case = _prepared(spec, walk, tmp_path).cases[walk.case_id]
     assert case.frames >= 1
     frames = range(case.frames)
     size = read_images(case.streams["video"], frames).shape[1:3]
@@ -105,12 +102,12 @@ def test_prepared_streams_are_of_their_kind(
     assert list(shown) == sorted(shown), "time runs backwards"
 
 
-def test_prepared_videos_are_kept(registry: Registry, spec: PreprocessorSpec, walk: Case, tmp_path: Path) -> None:
+def test_prepared_videos_are_kept(spec: PreprocessorSpec, walk: Case, tmp_path: Path) -> None:
     """The same video is not computed twice; if it is computed again, the result is the same, bit for bit."""
-    first, second = (_prepared(registry, spec, walk, tmp_path / "a") for _ in range(2))
+    first, second = (_prepared(spec, walk, tmp_path / "a") for _ in range(2))
     assert second.record["computed"] == 0, "its settings are not the same the second time"
     assert second.cases == first.cases
-    again = _prepared(registry, spec, walk, tmp_path / "b")
+    again = _prepared(spec, walk, tmp_path / "b")
     for stream in spec.provides:
         paths = [Path(found.cases[walk.case_id].streams[stream].paths[0]) for found in (first, again)]
         assert paths[0].read_bytes() == paths[1].read_bytes(), f"the stream {stream!r} differs the second time"
