@@ -23,9 +23,6 @@ PICKLED = (".pth", ".pt", ".ckpt", ".bin", ".pyth")
 CONTAINERS = ("state_dict", "model", "model_state", "module", "weights")
 """Keys under which training scripts keep a state dict beside other things."""
 
-_Names = list[Callable[..., Any] | tuple[Callable[..., Any], str]]
-"""Names that a pickled file may use, as PyTorch takes them."""
-
 
 class _Unread:
     """Stands in for a NumPy number and its type, which are ignored: only tensors are wanted."""
@@ -35,10 +32,11 @@ class _Unread:
     def __setstate__(self, _: object) -> None: ...
 
 
-_NUMPY: _Names = [
-    (_Unread, name) for name in ("numpy.dtype", "numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar")
+_ALLOWED: list[Callable[..., Any] | tuple[Callable[..., Any], str]] = [
+    *((_Unread, name) for name in ("numpy.dtype", "numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar")),
+    argparse.Namespace,
 ]
-"""Names under which NumPy 2 and 1 pickle numbers, such as the current loss that training scripts store."""
+"""What a pickled file may import. Under the first three names, NumPy 2 and 1 store numbers, such as a loss."""
 
 
 def downloads() -> Path:
@@ -71,8 +69,7 @@ def read_state(path: Path | str) -> dict[str, Tensor]:
         raise CheckpointError(
             f"{path} is not a weights file medvid reads; it reads .safetensors and {', '.join(PICKLED)}."
         )
-    names: _Names = [*_NUMPY, argparse.Namespace]
-    return _state_dict(_read_pickled(path, names), path)
+    return _state_dict(_read_pickled(path), path)
 
 
 @contextmanager
@@ -93,15 +90,14 @@ def _reading(path: Path, fault: str) -> Iterator[None]:
         raise CheckpointError(f"{path} {fault}: {reason.rstrip('.')}. Fetch or save it again.") from error
 
 
-def _read_pickled(path: Path, allowed: _Names) -> Any:
+def _read_pickled(path: Path) -> Any:
     _check_archive(path)
-    wanted = _forbidden_names(path, allowed)
-    if wanted:
+    if wanted := _forbidden_names(path):
         raise CheckpointError(
             f"{path} asks to import {', '.join(wanted)}, which medvid does not do when it reads weights; nothing was "
             "executed. Save the bare state dict as .safetensors where you trust the file, and import that."
         )
-    with _reading(path, "cannot be read as PyTorch weights"), torch.serialization.safe_globals(allowed):
+    with _reading(path, "cannot be read as PyTorch weights"), torch.serialization.safe_globals(_ALLOWED):
         large = path.stat().st_size > 2**30 and zipfile.is_zipfile(path)  # mostly an optimiser's state
         return torch.load(path, map_location="cpu", weights_only=True, mmap=large)
 
@@ -120,9 +116,9 @@ def _check_archive(path: Path) -> None:
                 raise zipfile.BadZipFile(f"the checksum of {damaged} is wrong")
 
 
-def _forbidden_names(path: Path, allowed: _Names) -> list[str]:
-    """Names the file would import beyond what PyTorch and the caller allow; empty if that cannot be determined."""
-    with suppress(Exception), torch.serialization.safe_globals(allowed):
+def _forbidden_names(path: Path) -> list[str]:
+    """Names the file would import beyond what PyTorch and medvid allow; empty if that cannot be determined."""
+    with suppress(Exception), torch.serialization.safe_globals(_ALLOWED):
         return sorted(torch.serialization.get_unsafe_globals_in_checkpoint(path))
     return []  # not a zip archive, or damaged: reading it will say so
 

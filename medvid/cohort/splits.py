@@ -17,7 +17,7 @@ from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
 from medvid.cohort.lineage import Lineage, find_earlier_test
 from medvid.cohort.parts import Splits, find_classes, list_classes
-from medvid.cohort.strata import PatientPool, groups_of, kinship, separate_patients
+from medvid.cohort.strata import PatientPool, groups_of, separate_patients
 from medvid.faults import summarise_failures
 from medvid.runs.flaws import Flaw
 from medvid.settings.resolved import ResolvedConfig
@@ -173,9 +173,12 @@ def split_usable_cases(
 def _explain_missing_test(cases: Sequence[Case], contents: Sequence[Content], config: SplitConfig) -> DataError:
     """Say why no group can be held out."""
     if len(groups := set(groups_of(cases, config))) == 1:
-        shared = kinship(cases[0], cases[-1])
+        first, last = cases[0], cases[-1]
+        shared = "of the same study" if first.study_uid and first.study_uid == last.study_uid else "of one patient"
+        if first.recording and first.recording == last.recording:
+            shared = "the same recording"
         return DataError(
-            f"All {len(cases)} cases are {shared or 'of one patient'} (group {cases[0].group_id!r}), so that none can "
+            f"All {len(cases)} cases are {shared} (group {first.group_id!r}), so that none can "
             "be held out for the test. Add other patients, hold none out (split.test=0), or divide the clips of this "
             "one (split.group=none), knowing that the result says nothing about other patients."
         )

@@ -249,13 +249,6 @@ def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Ca
     return separated
 
 
-def kinship(one: Case, other: Case) -> str:
-    """Return, in words, why two cases must stay together; empty if they only share the id of their patient."""
-    if one.recording and one.recording == other.recording:
-        return "the same recording"
-    return "of the same study" if one.study_uid and one.study_uid == other.study_uid else ""
-
-
 def groups_of(cases: Sequence[Case], config: SplitConfig) -> list[str]:
     """Return what stays together: the patient of each case, or with ``group=none`` the recording alone."""
     return [(case.recording or case.case_id) if config.group == "none" else case.group_id for case in cases]

@@ -18,10 +18,6 @@ _CHARACTERS_A_VALUE = 100
 MOST_BYTES = limits.YAML_NODES * _CHARACTERS_A_VALUE
 
 
-class TooLargeError(yaml.MarkedYAMLError):  # type: ignore[misc]
-    """A document that exceeds `limits.NESTING` or `limits.YAML_NODES`."""
-
-
 class _Loader(yaml.SafeLoader):  # type: ignore[misc]
     """Stops at the first value past a limit, and expands no alias to find out.
 
@@ -39,7 +35,8 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
         event = self.peek_event()
         if isinstance(event, yaml.AliasEvent):
             if event.anchor in self.anchors and event.anchor not in self._anchored:
-                raise TooLargeError(problem=f"the alias *{event.anchor} contains itself", problem_mark=event.start_mark)
+                problem = f"the alias *{event.anchor} contains itself"
+                raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
             self._count(*self._anchored.get(event.anchor, (0, 0)), event)
             return super().compose_node(parent, index)
         before, deepest, self._deepest = self._values, self._deepest, self._level
@@ -64,7 +61,7 @@ class _Loader(yaml.SafeLoader):  # type: ignore[misc]
             problem = f"it holds too many values: the limit is {limits.YAML_NODES:,}, with aliases expanded"
         else:
             return
-        raise TooLargeError(problem=problem, problem_mark=event.start_mark)
+        raise yaml.MarkedYAMLError(problem=problem, problem_mark=event.start_mark)
 
 
 class _ValueLoader(_Loader):
@@ -123,7 +120,7 @@ def parse_yaml(text: str | bytes) -> tuple[Any, set[str]]:
     """Return what a YAML text holds, and those of its texts that are marked with ``!!str``.
 
     Raises:
-        yaml.YAMLError: it is not YAML, holds other objects, or is too large (`TooLargeError`).
+        yaml.YAMLError: it is not YAML, holds other objects, or is too large.
     """
     loader = _ValueLoader(text)
     try:

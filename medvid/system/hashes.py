@@ -12,7 +12,7 @@ import hashlib
 import itertools
 import json
 import operator
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import Enum
 from json.encoder import encode_basestring_ascii as quote
 from pathlib import Path
@@ -45,8 +45,6 @@ class Digested:
 
 def hash_of(value: Any) -> str:
     """Return a hash of plain data (see `plain`): equal data have equal hashes, whatever the order of mappings."""
-    if isinstance(value, Iterator):
-        return hash_of_texts(map(text_of, value))
     return hashlib.sha256(_json(plain(value)).encode()).hexdigest()
 
 

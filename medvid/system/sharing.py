@@ -39,7 +39,8 @@ class SharedList[T](list[T]):
     def pack(self) -> None:
         """Put the items into shared memory, unless they are there already or are few."""
         if self._packed is None and len(self) >= FEWEST:
-            self._packed = _Packed.of(list(self))
+            with collector_paused():
+                self._packed = _Packed(_shared(_blocks(list(self))), len(self))
             _spare_forks()
 
     @overload
@@ -67,12 +68,6 @@ class _Packed[T](Sequence[T]):
         self._bytes = np.frombuffer(memory.buffer, np.uint8)
         self._offsets = self._bytes[-8 * (math.ceil(length / _BLOCK) + 1) :].view(np.int64)
         self._latest: tuple[int, list[T]] = -1, []
-
-    @staticmethod
-    def of(items: list[T]) -> _Packed[T]:
-        """Pack some items."""
-        with collector_paused():
-            return _Packed(_shared(_blocks(items)), len(items))
 
     def __len__(self) -> int:
         return self.length

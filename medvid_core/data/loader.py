@@ -380,7 +380,7 @@ def _describe_clip(case: Case, indices: Integers) -> Sample:
         "case_id": case.case_id,
         "group_id": case.group_id,
         "fps": torch.tensor(case.fps if case.fps is not None else math.nan, dtype=torch.float32),
-        "time_s": select_frame_times(case, indices) - (float(case.visit_time) if case.history else 0.0),
+        "time_s": torch.from_numpy(case.times_of(indices)) - (float(case.visit_time) if case.history else 0.0),
         "spacing": torch.tensor(case.spacing or (math.nan, math.nan), dtype=torch.float32),
     }
 
@@ -401,8 +401,3 @@ def pack_history(known: Sequence[tuple[float, float]], next_s: float) -> Tensor:
 def select_frame_values(values: Sequence[float], indices: Integers, real: Bools) -> Tensor:
     """From one value for each frame of a video, return those of a clip as float [T], with NaN for padding."""
     return torch.from_numpy(np.where(real, np.asarray(values, np.float32)[indices], np.float32(math.nan)))
-
-
-def select_frame_times(case: Case, indices: Integers) -> Tensor:
-    """Return when the frames of a clip were taken, in seconds, float64 [T] (they may span years); NaN where unknown."""
-    return torch.from_numpy(case.times_of(indices))

@@ -16,18 +16,13 @@ def read_last(output: OutputSpec, row: Cells) -> Floats | None:
     """Read the previous measurements; None if there are none, as for everything but numbers."""
     if f"last/{ends(output)[0]}" not in row:
         return None
-    values = of_numbers(output, row, "last")
+    values = numbers(row, "last", ends(output))
     return None if np.isnan(values).all() else values
 
 
 def ends(output: OutputSpec) -> list[str]:
     """Return the endings of the columns of numbers; a single column is named after the output."""
     return [f"{output.name}/{label}" for label in output.classes] if len(output.classes) > 1 else [output.name]
-
-
-def of_numbers(output: OutputSpec, row: Cells, kind: str) -> Floats:
-    """Read all numbers of an output, of one kind: ``true``, ``predicted`` or ``last``."""
-    return numbers(row, kind, ends(output))
 
 
 def number(cell: str) -> float:

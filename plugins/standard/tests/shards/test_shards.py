@@ -22,7 +22,7 @@ from medvid import open_dataset
 from medvid.cohort.index import open_data
 from medvid.media.fan import check_fans, fan_box
 from medvid.settings.composition import compose
-from medvid.system.hashes import hash_of, plain
+from medvid.system.hashes import hash_of, hash_of_texts, plain, text_of
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import sampling
 from medvid_core.data.cases import Case, Index, Source
@@ -508,4 +508,4 @@ def test_an_epoch_is_shuffled_once_and_not_at_every_step(monkeypatch):
 
 @pytest.mark.parametrize("items", [[], [1], [{"b": (1, 2.5), "a": None}, "é", np.arange(3)]])
 def test_items_hashed_one_by_one_have_the_hash_of_their_list(items):
-    assert hash_of(iter(items)) == hash_of(items) == hash_of(plain(items))
+    assert hash_of_texts(map(text_of, items)) == hash_of(items) == hash_of(plain(items))

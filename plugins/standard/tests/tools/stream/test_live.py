@@ -12,7 +12,6 @@ from PIL import Image
 from pydicom import uid
 from pydicom.dataset import FileDataset, FileMetaDataset
 
-from medvid_core.data.loader import select_frame_times
 from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 from medvid_standard.datasets.layouts.unlabelled import listed
@@ -98,7 +97,7 @@ def test_a_file_streams_what_it_holds(tmp_path, kind):
     np.testing.assert_array_equal(
         np.stack([frame.image for frame in found]), read_images(case.streams["video"], range(FRAMES))
     )
-    times = select_frame_times(case, np.arange(FRAMES)).tolist()
+    times = case.times_of(np.arange(FRAMES)).tolist()
     assert [frame.time_s for frame in found] == pytest.approx(times)
 
 
