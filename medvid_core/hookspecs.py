@@ -31,8 +31,6 @@ if TYPE_CHECKING:  # they import NumPy, which `medvid-run --help` does without
     from medvid_core.cases import Case
     from medvid_core.measurements import Measurements
 
-__all__ = ["hookimpl"]
-
 PROJECT = "medvid"
 hookspec = pluggy.HookspecMarker(PROJECT)
 hookimpl = pluggy.HookimplMarker(PROJECT)

@@ -3,8 +3,6 @@
 docs/reference/file-formats.md lists them.
 """
 
-__all__ = ["FRAMES", "FRAME_PIXELS"]
-
 FRAME_PIXELS = 36_000_000
 """Pixels of one frame or mask: just above those of 8K video, 8192 x 4320."""
 

@@ -27,8 +27,6 @@ from medvid_core.errors import ConfigError, MedvidError, PluginError, ReportErro
 from medvid_core.remedies import MOST_NAMES
 from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, read_signature, resolve
 
-__all__ = ["Registry", "normalise", "registry"]
-
 GROUP = "medvid.plugins"
 
 KINDS: Mapping[str, tuple[str, type[Spec]]] = {

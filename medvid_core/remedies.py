@@ -11,8 +11,6 @@ from pathlib import Path
 
 from medvid_core.errors import quoted
 
-__all__ = ["for_path"]
-
 _OPTIONS = ("config", "data", "device", "out", "resume", "weights")
 """Options that are easily taken for settings."""
 _OTHER_NAMES = {"learning_rate": "lr", "num_workers": "workers"}

@@ -26,8 +26,6 @@ from medvid_core.errors import MedvidError, PluginError, StoppedError, did_you_m
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import CommandSpec, load_module
 
-__all__ = ["main"]
-
 _OWN = {
     "train": "train, evaluate and report a model (the default command)",
     "evaluate": "score a trained model on a data set",

@@ -28,8 +28,6 @@ from medvid_core.plugins import Provided, Registry, registry
 from medvid_core.specs import ClipSpec, ModelSpec, OutputSpec, PreprocessorSpec, resolve
 from medvid_core.tasks import task_of
 
-__all__ = ["DRAWN_STREAMS", "make_case", "read_video"]
-
 TINY = ("preset=tiny",)
 
 

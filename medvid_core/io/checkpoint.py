@@ -20,8 +20,6 @@ from medvid_core.io.versions import upgraded
 if TYPE_CHECKING:
     from torch import Tensor
 
-__all__ = ["peek", "read", "write"]
-
 HEADER = "medvid"
 FORMAT = 1
 

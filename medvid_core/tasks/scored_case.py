@@ -6,8 +6,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from medvid_core.arrays import Floats as Floats
-from medvid_core.arrays import Integers as Integers
+from medvid_core.arrays import Floats
 
 PLACE = ":place"
 """After the name of an anomaly score: where each frame is most abnormal, as x and y [T,2] in the recording's pixels."""

@@ -11,8 +11,8 @@ from medvid_cnn_mamba.config import CNNConfig, CNNGRUConfig, CNNMambaConfig, CNN
 from medvid_cnn_mamba.network import build_cnn, build_cnn_gru, build_cnn_mamba, build_cnn_tcn, build_cnn_transformer
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
 from medvid_cnn_mamba.network.video import _by_visit
+from medvid_core.cases import LATEST
 from medvid_core.contract import Outputs
-from medvid_core.data.cases import LATEST
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers.heads import Ordinal, Pool
