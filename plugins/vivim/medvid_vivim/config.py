@@ -284,15 +284,11 @@ def from_upstream(arguments: Mapping[str, Any]) -> VivimConfig:
             raise ConfigError(
                 f"The original Vivim has no argument {name!r}.{did_you_mean(name, known)} It has: {', '.join(known)}."
             )
-    inert = [name for name, default in UPSTREAM_INERT.items() if _differs(arguments.get(name, default), default)]
+    given = {name: tuple(value) if isinstance(value, list) else value for name, value in arguments.items()}
+    inert = [name for name, usual in UPSTREAM_INERT.items() if usual is not None and given.get(name, usual) != usual]
     if inert:
         warnings.warn(f"Without effect in the original Vivim, so ignored: {', '.join(inert)}.", stacklevel=2)
     widths = tuple(int(width) for width in arguments.get("feat_size", ()))
     return VivimConfig(
         widths=() if widths == VARIANTS["mit_b3"][1] else widths, edge=bool(arguments.get("with_edge", False)), frames=5
     )
-
-
-def _differs(value: Any, default: Any) -> bool:
-    value = tuple(value) if isinstance(value, list) else value
-    return default is not None and bool(value != default)

@@ -519,9 +519,11 @@ FIXTURES: Fixtures = {
     "segformer_layer, low variance": lambda: layer_rows(
         "layer_lowvar_segformer_d32_h2_sr2", SegformerLayer(32, 2, 2), _segformer
     ),
-    "mamba_layer": lambda: layer_rows("mamba_layer_d32_T5_6x4", MambaLayer(32), lambda layer, x: layer(x)),
+    "mamba_layer": lambda: layer_rows(
+        "mamba_layer_d32_T5_6x4", MambaLayer(VivimConfig(), 32), lambda layer, x: layer(x)
+    ),
     "mamba_layer, low variance": lambda: layer_rows(
-        "layer_lowvar_mamba_d32", MambaLayer(32), lambda layer, x: layer(x)
+        "layer_lowvar_mamba_d32", MambaLayer(VivimConfig(), 32), lambda layer, x: layer(x)
     ),
     "tiny network, binary with edge": lambda: tiny_rows("edge_binary"),
     "tiny network, multi-class": lambda: tiny_rows("multiclass"),

@@ -61,22 +61,17 @@ class Regressor:
         Both are resized to 672x1344 and cut into 18 tiles; the result is the mean, over tiles and channels, of the
         length of the four numbers.
         """
+        self.weights = {name: value.to(predicted.device) for name, value in self.weights.items()}  # copies only once
         # in half precision the result would be lost: the first layer sums 100,352 products
         with torch.autocast(predicted.device.type, enabled=False):
             tiles = torch.stack([_tiles(predicted.float()), _tiles(true.float())], 3)  # [M,18,C,2,224*224]
             x = tiles.flatten(0, 2).flatten(1)
             for layer in (0, 2, 4):
-                weight, bias = (self._at(f"fc.{layer}.{kind}", x) for kind in ("weight", "bias"))
+                weight, bias = (self.weights[f"fc.{layer}.{kind}"] for kind in ("weight", "bias"))
                 x = F.linear(x if layer == 0 else x.relu(), weight, bias)
             lengths = x.norm(dim=1)
         mean: Tensor = lengths.view(len(predicted), GRID[0] * GRID[1] * predicted.shape[1]).mean(1)
         return mean
-
-    def _at(self, name: str, like: Tensor) -> Tensor:
-        """A weight, moved once to the device that uses it."""
-        if self.weights[name].device != like.device:
-            self.weights[name] = self.weights[name].to(like.device)
-        return self.weights[name]
 
 
 def _tiles(maps: Tensor) -> Tensor:

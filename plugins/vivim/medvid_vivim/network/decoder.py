@@ -7,6 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid_standard.layers import resized
 from medvid_vivim.network.segformer import init_segformer
 
 
@@ -88,23 +89,17 @@ class Decoder(nn.Module):
         """Projected, resized, perhaps dropped, fused."""
         maps = []
         for x, layer in zip(stages, self.linear_c, strict=True):
-            y = F.interpolate(layer(x), size=stages[0].shape[2:], mode="bilinear", align_corners=False)
+            y = resized(layer(x), stages[0])
             is_dropped = self.training and self.map_dropout and torch.rand(()) < 0.5
             maps.append(F.dropout(y, self.map_dropout) if is_dropped else y)
         return cast(Tensor, self.linear_fuse(torch.cat(maps[::-1], 1)))
 
     def _fused_first(self, stages: Sequence[Tensor]) -> Tensor:
         """Fused before resizing; including the batch norm if that can be folded."""
-        grid = stages[0].shape[2:]
         weights, bias = self._fused()
-        fused = None
-        for x, weight in zip(stages, weights, strict=True):
-            y = F.conv2d(x, weight[:, :, None, None], bias if fused is None else None)
-            if fused is None:
-                fused = y
-            else:
-                fused += F.interpolate(y, size=grid, mode="bilinear", align_corners=False)
-        assert fused is not None
+        fused = F.conv2d(stages[0], weights[0][:, :, None, None], bias)
+        for x, weight in zip(stages[1:], weights[1:], strict=True):
+            fused += resized(F.conv2d(x, weight[:, :, None, None]), fused)
         return fused
 
     def _fused(self) -> tuple[list[Tensor], Tensor]:

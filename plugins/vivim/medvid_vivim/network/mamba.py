@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from medvid_core.errors import ConfigError
 from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv
 from medvid_standard.layers import AliasedModule, TemporalStage
-from medvid_vivim.config import SCANS, VivimConfig
+from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.segformer import EPS, DropPath, drop_path_rate, on_grid
 
 Grid = tuple[int, int, int]
@@ -65,26 +65,16 @@ class ClipAttention(nn.Module):
 class MambaLayer(nn.Module):
     """x + Mixer(LN x), then x + DetailFFN(LN x), over the tokens of a whole clip in (t, row, column) order."""
 
-    def __init__(
-        self,
-        width: int,
-        state_size: int = 16,
-        conv_width: int = 4,
-        expansion: int = 2,
-        frames: int | None = None,
-        drop_path: float = 0.0,
-        scan_backend: str = "auto",
-        scans: Sequence[str] = SCANS,
-        mixer: str = "mamba",
-    ) -> None:
+    def __init__(self, config: VivimConfig, width: int, drop_path: float = 0.0) -> None:
         super().__init__()
         self.width = width
         self.norm1 = nn.LayerNorm(width, eps=EPS)
-        self.mamba: nn.Module = (
-            ClipAttention(width)
-            if mixer == "attention"
-            else SpatioTemporalMixer(width, state_size, conv_width, expansion, None, frames, scan_backend, scans)
-        )
+        self.mamba: nn.Module
+        if config.mixer == "attention":
+            self.mamba = ClipAttention(width)
+        else:
+            sizes = (config.state_size, config.conv_width, config.expansion)
+            self.mamba = SpatioTemporalMixer(width, *sizes, None, config.frames, config.scan_backend, config.scans)
         self.drop_path = DropPath(drop_path)
         self.norm2 = nn.LayerNorm(width, eps=EPS)
         self.mlp = DetailFFN(width)
@@ -112,7 +102,7 @@ def mamba_stages(config: VivimConfig, widths: Sequence[int]) -> nn.ModuleList:
     return nn.ModuleList(
         nn.Sequential(
             *(
-                nn.Sequential(_mamba_layer(config, width, drop_path_rate(rate, _rate_at(config, stage, layer), layers)))
+                nn.Sequential(MambaLayer(config, width, drop_path_rate(rate, _rate_at(config, stage, layer), layers)))
                 for layer in range(config.mamba_depths[stage])
             )
         )
@@ -167,20 +157,6 @@ def _rate_at(config: VivimConfig, stage: int, layer: int) -> int:
     if config.mamba_drop_path_by == "stage":
         return min(stage, sum(config.mamba_depths) - 1)
     return sum(config.mamba_depths[:stage]) + layer
-
-
-def _mamba_layer(config: VivimConfig, width: int, drop_path: float) -> MambaLayer:
-    return MambaLayer(
-        width,
-        config.state_size,
-        config.conv_width,
-        config.expansion,
-        config.frames,
-        drop_path,
-        config.scan_backend,
-        config.scans,
-        config.mixer,
-    )
 
 
 def init_mamba(module: nn.Module) -> None:

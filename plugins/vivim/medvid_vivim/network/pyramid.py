@@ -128,8 +128,7 @@ class PyramidVivim(nn.Module):
         return logits
 
     def _segment(self, video: Tensor, real: Tensor) -> Tensor:
-        logits = resized(self.out(self._encode(video, real)).contiguous(), video)
-        return logits.view(*video.shape[:2], *logits.shape[1:])
+        return resize_to_clips(self.out(self._encode(video, real)), video)
 
     def _encode(self, video: Tensor, real: Tensor) -> Tensor:
         levels = self.encoder(video.flatten(0, 1))
@@ -143,3 +142,9 @@ class PyramidVivim(nn.Module):
         if self.motion is not None:
             features = add_to_frames(features, self.motion(torch.unflatten(features, 0, real.shape), real))
         return features
+
+
+def resize_to_clips(logits: Tensor, video: Tensor) -> Tensor:
+    """[B*T,K,h,w] -> [B,T,K,H,W] of the video."""
+    logits = resized(logits.contiguous(), video)
+    return logits.view(*video.shape[:2], *logits.shape[1:])

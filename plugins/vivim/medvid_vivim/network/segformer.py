@@ -200,5 +200,4 @@ def init_segformer(module: nn.Module) -> None:
     else:
         return
     if module.bias is not None:
-        with torch.no_grad():
-            module.bias.zero_()
+        nn.init.zeros_(module.bias)

@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from typing import Any, NoReturn
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
@@ -14,7 +13,7 @@ from medvid_vivim.config import TO_VARIANT, VivimConfig
 from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import Details, Outlines
 from medvid_vivim.network.mamba import mamba_stages, over_clips
-from medvid_vivim.network.pyramid import PyramidVivim
+from medvid_vivim.network.pyramid import PyramidVivim, resize_to_clips
 from medvid_vivim.network.segformer import MixTransformer
 
 EDGE_OUTPUT = "edge"
@@ -105,13 +104,13 @@ class Vivim(nn.Module):
         video: Tensor = batch["video"]
         fused, finest, details = self._encode(video)
         coarse = self.out(fused)
-        logits = _resized(coarse, video)
+        logits = resize_to_clips(coarse, video)
         if details is not None:
             real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
-            logits = logits + _resized(self.outlines(coarse, fused, details, real), video)
+            logits = logits + resize_to_clips(self.outlines(coarse, fused, details, real), video)
         outputs = {self.output_name: logits}
         if self.config.edge:
-            outputs[EDGE_OUTPUT] = _resized(self.edgeocr_cls_head(finest), video)
+            outputs[EDGE_OUTPUT] = resize_to_clips(self.edgeocr_cls_head(finest), video)
         return outputs
 
     def features(self, video: Video) -> Tensor:
@@ -144,12 +143,6 @@ def _edge_head(config: VivimConfig) -> nn.Module:
         nn.ReLU(),
         nn.Conv2d(width, 2, 1),
     )
-
-
-def _resized(logits: Tensor, video: Tensor) -> Tensor:
-    """[B*T,K,h,w] -> [B,T,K,H,W] of the video."""
-    logits = F.interpolate(logits.contiguous(), size=video.shape[3:], mode="bilinear", align_corners=False)
-    return logits.view(*video.shape[:2], *logits.shape[1:])
 
 
 def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | PyramidVivim:
