@@ -1,5 +1,7 @@
 """What this distribution offers. Imports no torch."""
 
+from dataclasses import replace
+
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
 
@@ -190,17 +192,15 @@ def _sam2(variant: str, *, depth: int, megabytes: int) -> Weights:
 
 def _medsam2(name: str, file: str, trained_on: str) -> Weights:
     base = _sam2("tiny", depth=12, megabytes=156)
-    return Weights(
+    return replace(
+        base,
         name=name,
-        source=base.source,
         file=file,
         url=f"{_MEDSAM2}/resolve/main/{file}",
         page=_MEDSAM2,
-        megabytes=base.megabytes,
         terms="research and education only (CC-BY-SA-4.0 on the model card)",
         restricted=True,
         trained_on=trained_on,
-        keys=base.keys,
         settings={**base.settings, "model.image_size": 512, "clip.size": (512, 512)},
     )
 
@@ -317,7 +317,7 @@ def medvid_models() -> list[ModelSpec]:
         ModelSpec(
             name="sam2-video",
             tasks=("segmentation",),
-            build="medvid_medivista_sam.sam2:build_sam2_video",
+            build="medvid_medivista_sam.sam2:SAM2Video",
             config="medvid_medivista_sam.sam2_config:SAM2Config",
             implies="medvid_medivista_sam.sam2_config:implies",
             recognises="medvid_medivista_sam.sam2_importer:recognises",
@@ -359,7 +359,7 @@ def medvid_models() -> list[ModelSpec]:
         ModelSpec(
             name="sam3-video",
             tasks=("segmentation",),
-            build="medvid_medivista_sam.sam3:build_sam3_video",
+            build="medvid_medivista_sam.sam3:SAM3Video",
             config="medvid_medivista_sam.sam3_config:SAM3Config",
             implies="medvid_medivista_sam.sam3_config:implies",
             clip=ClipSpec(frames=16, size=(1008, 1008), mean=(0.5, 0.5, 0.5), std=(0.5, 0.5, 0.5)),

@@ -66,10 +66,15 @@ class SAM2Video(nn.Module):
 
     **Memory.** Frames are resized one at a time, on the clip's own device: it may be on the CPU while the network is on
     a GPU. Only past frames that SAM 2 can still use are kept.
+
+    Raises:
+        ConfigError: other tasks, several outputs, no weights, or transformers is not installed.
+        CheckpointError: the folder lacks a file, or is not such a checkpoint.
     """
 
-    def __init__(self, config: SAM2Config, output: OutputSpec) -> None:
+    def __init__(self, config: SAM2Config, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
+        output = wrapping.one_segmentation(outputs, "SAM 2")
         self.output_name = output.name
         self.classes = len(output.classes)
         self.prompt_from = config.prompt_from
@@ -104,28 +109,20 @@ class SAM2Video(nn.Module):
         return {self.output_name: connected.to(video.device)}
 
     def follow(
-        self,
-        image: Callable[[int], Tensor],
-        frames: Sequence[int],
-        prompts: Sequence[Prompt],
-        *,
-        length: int | None = None,
-        nearest: int = NEAREST,
+        self, image: Callable[[int], Tensor], frames: Sequence[int], prompts: Sequence[Prompt]
     ) -> Iterator[Followed]:
         """Follow prompted objects through a video in one direction, with one memory and without gradients.
 
         A frame is computed when its result is requested, and is encoded once for all objects. A prompted frame is
         encoded when the first frame attends to it, and again at its visit if an object has no prompt there. Of past
-        frames a fixed number is remembered, and of each prompt less than 1 MB.
+        frames a fixed number is remembered, and of each prompt less than 1 MB. A frame attends to at most `NEAREST`
+        prompted frames of an object.
 
         Args:
             image: returns the frame of a number, uint8 [H,W,3] in RGB.
             frames: the frames to visit, rising or falling. SAM 2 takes them as neighbours even if they skip some.
             prompts: as for a clip, in pixels of ``image``, on any frames of the video. ``class`` is any number that
                 names an object. An empty mask says that the object is absent.
-            length: the number of frames in the video. It matters only below 16, where SAM 2 scales time by it.
-            nearest: the most prompted frames of an object that a frame attends to. Each costs as much as a
-                remembered frame.
 
         Raises:
             DataError: there is no prompt or an invalid one, ``frames`` are out of order, or a frame is not such a
@@ -133,15 +130,12 @@ class SAM2Video(nn.Module):
         """
         if not prompts:
             raise DataError("SAM 2 follows only prompted objects. Give it a mask, a box or a point.")
-        if nearest < 1:
-            raise DataError(f"nearest={nearest} must be at least 1.")
         reverse = len(frames) > 1 and frames[1] < frames[0]
         if any(a == b or (b < a) != reverse for a, b in itertools.pairwise(frames)):
             raise DataError("The frames to follow must rise or fall. Follow each direction in a call of its own.")
         prompted = {prompt["frame"] for prompt in prompts}
-        for frame in (*prompted, *frames[:1], *frames[-1:]):
-            if frame < 0 or (length is not None and frame >= length):
-                raise DataError(f"The video has no frame {frame}.")
+        if (earliest := min([*prompted, *frames])) < 0:
+            raise DataError(f"The video has no frame {earliest}.")
         if not len(frames):
             return iter(())
         picture = lru_cache(1)(lambda frame: _picture(image(frame), frame))
@@ -153,7 +147,7 @@ class SAM2Video(nn.Module):
 
         side = self.net.image_size
         mean, std = ([255 * value for value in values] for values in (_MEAN, _STD))
-        timeline = _timeline(frames, prompted, length, self.net.config.max_object_pointers_in_encoder)
+        timeline = _timeline(frames, prompted, self.net.config.max_object_pointers_in_encoder)
 
         def normalised(frame: int) -> Tensor:
             image: Tensor = normalize(resize(picture(frame), [side, side]).contiguous().float(), mean, std)
@@ -161,7 +155,7 @@ class SAM2Video(nn.Module):
 
         images = Images(normalised, timeline, side, self.net.dtype)
         placed = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
-        tracker = Tracker(self.net, images, placed, size, nearest)
+        tracker = Tracker(self.net, images, placed, size, NEAREST)
         step = torch.inference_mode()(tracker.step)
         return (replace(step(bisect_left(timeline, n), list(tracker.first), reverse), frame=n) for n in frames)
 
@@ -230,10 +224,10 @@ def _picture(image: Tensor, frame: int) -> Tensor:
     return image.permute(2, 0, 1)
 
 
-def _timeline(frames: Sequence[int], prompted: Collection[int], length: int | None, least: int) -> Sequence[int]:
-    """The frames of a video without those that a visit skips; ``least``: so many follow if the length is unknown."""
+def _timeline(frames: Sequence[int], prompted: Collection[int], least: int) -> Sequence[int]:
+    """The frames of a video without those that a visit skips; its length is unknown, so ``least`` more follow."""
     low, high = sorted((frames[0], frames[-1]))
-    end = max(high, *prompted) + 1 + least if length is None else length
+    end = max(high, *prompted) + 1 + least
     if high - low + 1 == len(frames):
         return range(end)
     return sorted({*range(low), *frames, *prompted, *range(high, end)})
@@ -275,13 +269,3 @@ def prompts_from(masks: Mapping[int, Tensor], objects: Sequence[int], kind: str)
             prompt |= {"points": [[float(column), float(row)]], "labels": [1]}
         prompts.append(prompt)
     return prompts
-
-
-def build_sam2_video(config: SAM2Config, outputs: tuple[OutputSpec, ...]) -> SAM2Video:
-    """Build SAM 2 for one segmentation output.
-
-    Raises:
-        ConfigError: other tasks, several outputs, no weights, or transformers is not installed.
-        CheckpointError: the folder lacks a file, or is not such a checkpoint.
-    """
-    return SAM2Video(config, wrapping.one_segmentation(outputs, "SAM 2"))

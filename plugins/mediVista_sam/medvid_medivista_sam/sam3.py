@@ -41,10 +41,15 @@ class SAM3Video(nn.Module):
 
     The library's tracking has no gradients. So in training mode the detector works alone, frame by frame, and only it
     learns. This is not Meta's recipe, which needs a mask for each object.
+
+    Raises:
+        ConfigError: other outputs, words that do not fit the classes, no ``model.weights``, or no transformers.
+        CheckpointError: the folder lacks a file, or is not such a checkpoint.
     """
 
-    def __init__(self, config: SAM3Config, output: OutputSpec) -> None:
+    def __init__(self, config: SAM3Config, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
+        output = wrapping.one_segmentation(outputs, "SAM 3")
         self.output_name = output.name
         self.background = len(output.classes) > 1
         self.words = _words(config.words, output.classes[1:] if self.background else output.classes)
@@ -204,13 +209,3 @@ def _library() -> Any:
     import transformers
 
     return transformers
-
-
-def build_sam3_video(config: SAM3Config, outputs: tuple[OutputSpec, ...]) -> SAM3Video:
-    """Build SAM 3 for one segmentation output.
-
-    Raises:
-        ConfigError: other outputs, words that do not fit the classes, no ``model.weights``, or no transformers.
-        CheckpointError: the folder lacks a file, or is not such a checkpoint.
-    """
-    return SAM3Video(config, wrapping.one_segmentation(outputs, "SAM 3"))

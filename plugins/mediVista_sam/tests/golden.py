@@ -206,7 +206,7 @@ class ReleasedCrossFrame(nn.Module):
 def block_rows() -> Iterator[Row]:
     """The block by itself, with layer norms that small inputs tell apart, and the intended cross-frame attention."""
     data = read("medivista_block_4x4")
-    block = SpatioTemporalBlock(32, 4, cross_frame=True)
+    block = SpatioTemporalBlock(MediViSTAConfig(variant="tiny"), 0)
     weights = part(renamed(data.weights, FIRST_VERSION, "image_encoder.blocks.0."), "image_encoder.blocks.0.")
     missing, unexpected = block.load_state_dict(weights, strict=False)
     assert (missing, unexpected) == (["cross_norm.weight", "cross_norm.bias"], [])
@@ -341,7 +341,7 @@ def sam_rows() -> Iterator[Row]:
     seen: list[Tensor] = []
     hooks = [b.register_forward_hook(lambda _, inputs, y: seen.append(y[0])) for b in model.image_encoder.blocks]
     with torch.no_grad():
-        embeddings = model.image_encoder.encode(images, Clip(2, 1))
+        embeddings = model.image_encoder.levels(images, Clip(2, 1))[1]
     for hook in hooks:
         hook.remove()
     for index, got in enumerate(seen):

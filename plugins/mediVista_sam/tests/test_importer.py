@@ -267,7 +267,7 @@ def test_transformers_gives_all_of_sam(left_out):
     plain = plain_sam().eval()
     import_hf(state, plain)
     image = torch.randn(1, 3, 128, 128)
-    embedding = plain.image_encoder.encode(image, Clip(1, 1))
+    embedding = plain.image_encoder.levels(image, Clip(1, 1))[1]
     torch.testing.assert_close(embedding, net.get_image_embeddings(image), rtol=1e-4, atol=1e-4)
     torch.testing.assert_close(plain.prompt_encoder.positions(8, 8), net.get_image_wide_positional_embeddings())
     model = medivista("fusion")

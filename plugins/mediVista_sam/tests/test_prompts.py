@@ -16,6 +16,7 @@ from medvid_medivista_sam.network.prompting import (
     carried_prompt,
     check_prompts,
     drawn_prompts,
+    find_box,
     log_odds,
     mask_odds,
 )
@@ -109,7 +110,10 @@ def test_carried_prompt():
     assert prompt["box"].tolist() == [5, 2, 6, 3]
     assert prompt["odds"].min() == -CERTAIN
     assert prompt["odds"].max() == 3
-    assert carried_prompt(-odds.abs())["box"] is None
+    assert prompt["boxed"]
+    assert not carried_prompt(-odds.abs())["boxed"]
+    assert torch.equal(find_box(odds > 0), prompt["box"])
+    assert find_box(odds.isnan()) is None
 
 
 def test_a_mask_says_for_certain():

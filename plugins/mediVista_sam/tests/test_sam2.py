@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import sam2_tracking, wrapping
-from medvid_medivista_sam.sam2 import ABSENT, build_sam2_video, prompts_from
+from medvid_medivista_sam.sam2 import ABSENT, SAM2Video, prompts_from
 from medvid_medivista_sam.sam2_config import SAM2Config
 
 pytest.importorskip("transformers")
@@ -33,7 +33,7 @@ def one_thread():
 def folder(tmp_path_factory):
     """A checkpoint as the library writes it, of a network whose every part has an effect."""
     path = tmp_path_factory.mktemp("sam2") / "checkpoint"
-    trained_a_little(build_sam2_video(SAM2Config(weights="random"), (ONE,))).net.save_pretrained(path)
+    trained_a_little(SAM2Video(SAM2Config(weights="random"), (ONE,))).net.save_pretrained(path)
     return path
 
 
@@ -53,12 +53,12 @@ def trained_a_little(model):
 
 @pytest.fixture(scope="module")
 def one(folder):
-    return build_sam2_video(SAM2Config(weights=str(folder)), (ONE,)).eval()
+    return SAM2Video(SAM2Config(weights=str(folder)), (ONE,)).eval()
 
 
 @pytest.fixture(scope="module")
 def three(folder):
-    return build_sam2_video(SAM2Config(weights=str(folder)), (THREE,)).eval()
+    return SAM2Video(SAM2Config(weights=str(folder)), (THREE,)).eval()
 
 
 def video(frames=6, height=40, width=56, clips=1, seed=0):
@@ -221,10 +221,11 @@ def test_follow_equals_the_library_from_its_own_pictures(one, frames):
             assert each.quality.item() == pytest.approx(predicted[-1][..., 1:].max().item(), abs=1e-4)
 
 
-def test_follow_encodes_a_frame_once_and_attends_to_the_nearest_prompts(one):
+def test_follow_encodes_a_frame_once_and_attends_to_the_nearest_prompts(one, monkeypatch):
+    monkeypatch.setattr("medvid_medivista_sam.sam2.NEAREST", 2)
     film, asked = pictures(30), []
     prompts = [{"class": k, "frame": n, "mask": square(left=n + k)} for n in range(0, 30, 3) for k in (7, 2)]
-    found = list(one.follow(lambda n: asked.append(n) or film[n], [12, 13, 14], prompts, nearest=2))
+    found = list(one.follow(lambda n: asked.append(n) or film[n], [12, 13, 14], prompts))
     assert asked == [12, 15, 13, 14]
     assert found[0].objects == (2, 7)
     assert (found[0].present.tolist(), found[0].quality.tolist()) == ([10, 10], [1, 1])
@@ -252,7 +253,7 @@ def test_follow_knows_an_absent_object(one):
     [
         ({"prompts": []}, "only prompted objects"),
         ({"frames": [0, 2, 1]}, "must rise or fall"),
-        ({"length": 2}, "no frame 2"),
+        ({"frames": [-1, 0]}, "no frame -1"),
         ({"image": lambda n: torch.zeros(3, 40, 56)}, r"Frame 0 is torch.float32 \[3, 40, 56\]"),
         ({"prompts": [{"class": 1, "frame": 0, "mask": square(41)}]}, r"its mask is \[41, 56\]"),
     ],
@@ -368,7 +369,7 @@ def annotated(clips=1, frames=4):
 )
 def test_annotation_prompts(folder, kind, first, second):
     """Without prompts each class is pointed out on the first annotated frame that shows it."""
-    model = build_sam2_video(SAM2Config(weights=str(folder), prompt_from=kind), (THREE,)).eval()
+    model = SAM2Video(SAM2Config(weights=str(folder), prompt_from=kind), (THREE,)).eval()
     clip = video(4)
     with torch.inference_mode():
         found = model({"video": clip, "mask": annotated()})["mask"][0]
@@ -466,7 +467,7 @@ def test_clips_do_not_depend_on_each_other(three):
 @pytest.mark.parametrize("kind", ["mask", "box", "point"])
 def test_training_reaches_encoder_memory_and_decoder(folder, kind):
     """What the other frames lose is felt by all but the heads that decide; dropout stays off."""
-    model = build_sam2_video(SAM2Config(weights=str(folder), prompt_from=kind), (THREE,)).train()
+    model = SAM2Video(SAM2Config(weights=str(folder), prompt_from=kind), (THREE,)).train()
     batch = {"video": video(4), "mask": annotated()}
     first = model(batch)["mask"]
     assert torch.equal(first, model(batch)["mask"])
@@ -483,7 +484,7 @@ def test_training_reaches_encoder_memory_and_decoder(folder, kind):
 @pytest.mark.slow
 def test_learns(folder):
     """A few steps on a clip halve the loss of the frames that were not prompted."""
-    model = build_sam2_video(SAM2Config(weights=str(folder)), (ONE,)).train()
+    model = SAM2Video(SAM2Config(weights=str(folder)), (ONE,)).train()
     clip = video(3)
     clip[:, :, :, square()] += 3
     batch = {"video": clip, "mask": square().long().expand(1, 3, 40, 56)}
@@ -503,7 +504,7 @@ def test_learns(folder):
 def test_tiny_network_sees_its_objects(output):
     """Untrained as it is, it hides nothing: else it could not be trained either."""
     torch.manual_seed(0)
-    model = build_sam2_video(SAM2Config(weights="random"), (output,)).eval()
+    model = SAM2Video(SAM2Config(weights="random"), (output,)).eval()
     found = run(model, video(), {"class": 1, "frame": 0, "mask": square()})
     assert (found[:, -1 if output is ONE else 1] > ABSENT / 2).all()
 
@@ -524,14 +525,14 @@ def test_nothing_is_fetched(folder, monkeypatch):
 
     monkeypatch.setattr(socket.socket, "connect", refuse)
     monkeypatch.setattr(socket, "getaddrinfo", refuse)
-    build_sam2_video(SAM2Config(weights=str(folder)), (ONE,))
+    SAM2Video(SAM2Config(weights=str(folder)), (ONE,))
     with pytest.raises(CheckpointError, match=r"there is no config.json and no model.safetensors"):
-        build_sam2_video(SAM2Config(weights="facebook/sam2.1-hiera-tiny"), (ONE,))
+        SAM2Video(SAM2Config(weights="facebook/sam2.1-hiera-tiny"), (ONE,))
 
 
 def test_builds_on_the_meta_device(folder, one):
     with torch.device("meta"):
-        model = build_sam2_video(SAM2Config(weights=str(folder)), (ONE,))
+        model = SAM2Video(SAM2Config(weights=str(folder)), (ONE,))
     assert {value.device.type for value in model.state_dict().values()} == {"meta"}
     assert {n: v.shape for n, v in model.state_dict().items()} == {n: v.shape for n, v in one.state_dict().items()}
 
@@ -539,7 +540,7 @@ def test_builds_on_the_meta_device(folder, one):
 @pytest.mark.parametrize("side", [SIDE, 128])
 def test_a_folder_at_any_size_equals_the_untouched_library(folder, side):
     """Our savings change no bit, and every grid follows the size: one that did not would give other shapes."""
-    ours = build_sam2_video(SAM2Config(weights=str(folder), image_size=side), (ONE,)).eval()
+    ours = SAM2Video(SAM2Config(weights=str(folder), image_size=side), (ONE,)).eval()
     theirs = library().Sam2VideoModel(copy.deepcopy(ours.net.config)).eval()
     theirs.load_state_dict(ours.net.state_dict())
     assert theirs.prompt_encoder.input_image_size == side
@@ -553,7 +554,7 @@ def test_a_folder_at_any_size_equals_the_untouched_library(folder, side):
 def test_weights_by_name_must_be_on_this_machine(tmp_path, monkeypatch):
     monkeypatch.setenv("TORCH_HOME", str(tmp_path))
     with pytest.raises(CheckpointError, match=r"has not been downloaded.*--weights sam2.1-small"):
-        build_sam2_video(SAM2Config(weights="sam2.1-small"), (ONE,))
+        SAM2Video(SAM2Config(weights="sam2.1-small"), (ONE,))
 
 
 def test_published_sizes():
@@ -565,14 +566,14 @@ def test_published_sizes():
 
 def test_no_weights_is_refused():
     with pytest.raises(ConfigError, match=r"needs weights. Use --weights medsam2.*model.weights=FOLDER"):
-        build_sam2_video(SAM2Config(), (ONE,))
+        SAM2Video(SAM2Config(), (ONE,))
 
 
 def test_folder_that_is_not_there_is_refused(tmp_path):
     with pytest.raises(
         CheckpointError, match=r"no config.json and no model.safetensors.*e.g. those of facebook/sam2.1"
     ):
-        build_sam2_video(SAM2Config(weights=str(tmp_path / "absent")), (ONE,))
+        SAM2Video(SAM2Config(weights=str(tmp_path / "absent")), (ONE,))
 
 
 def test_pickled_weights_are_refused(folder, tmp_path):
@@ -585,14 +586,14 @@ def test_pickled_weights_are_refused(folder, tmp_path):
     (tmp_path / "config.json").write_bytes((folder / "config.json").read_bytes())
     torch.save({"trap": Trap()}, tmp_path / "pytorch_model.bin")
     with pytest.raises(CheckpointError, match=r"there is no model.safetensors.*no pickled weights"):
-        build_sam2_video(SAM2Config(weights=str(tmp_path)), (ONE,))
+        SAM2Video(SAM2Config(weights=str(tmp_path)), (ONE,))
 
 
 def test_damaged_weights_are_refused(folder, tmp_path):
     (tmp_path / "config.json").write_bytes((folder / "config.json").read_bytes())
     (tmp_path / "model.safetensors").write_bytes((folder / "model.safetensors").read_bytes()[:-1000])
     with pytest.raises(CheckpointError, match="cannot be read as SAM 2 for video"):
-        build_sam2_video(SAM2Config(weights=str(tmp_path)), (ONE,))
+        SAM2Video(SAM2Config(weights=str(tmp_path)), (ONE,))
 
 
 def test_weights_of_something_else_are_refused(folder, tmp_path):
@@ -605,7 +606,7 @@ def test_weights_of_something_else_are_refused(folder, tmp_path):
     save_file(kept, tmp_path / "model.safetensors", metadata={"format": "pt"})
     number = len(state) - len(kept)
     with pytest.raises(CheckpointError, match=rf"lacks {number} entries of SAM 2 for video, e.g. memory_encoder\."):
-        build_sam2_video(SAM2Config(weights=str(tmp_path)), (ONE,))
+        SAM2Video(SAM2Config(weights=str(tmp_path)), (ONE,))
 
 
 def test_transformers_that_is_not_there_is_asked_for(monkeypatch):
@@ -615,7 +616,7 @@ def test_transformers_that_is_not_there_is_asked_for(monkeypatch):
     with pytest.raises(
         ConfigError, match=r'needs transformers 5 or later, .*pip install .*"medvid-medivista-sam\[sam2\]"'
     ):
-        build_sam2_video(SAM2Config(weights="random"), (ONE,))
+        SAM2Video(SAM2Config(weights="random"), (ONE,))
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
@@ -629,7 +630,7 @@ def test_a_broken_torchaudio_is_named(monkeypatch, wrapped):
     with monkeypatch.context() as patch:
         patch.setattr("importlib.import_module", fail)
         with pytest.raises(ConfigError, match=r"compiled with different CUDA .* pip install .*-U torchaudio$"):
-            build_sam2_video(SAM2Config(weights="random"), (ONE,))
+            SAM2Video(SAM2Config(weights="random"), (ONE,))
 
 
 @pytest.mark.parametrize(
@@ -637,7 +638,7 @@ def test_a_broken_torchaudio_is_named(monkeypatch, wrapped):
 )
 def test_other_outputs_are_refused(outputs):
     with pytest.raises(ConfigError, match="exactly one segmentation"):
-        build_sam2_video(SAM2Config(weights="random"), outputs)
+        SAM2Video(SAM2Config(weights="random"), outputs)
 
 
 def test_prompt_kind_is_checked():

@@ -7,12 +7,15 @@ import torch.nn.functional as F
 from timm.layers import Mlp
 from torch import Tensor, nn
 
+from medvid_medivista_sam.config import MediViSTAConfig
 from medvid_medivista_sam.network.attention import Change, Clip, CrossFrameAttention, FrameAttention, TemporalAttention
 from medvid_standard.layers import AliasedModule
 
 MLP_RATIO = 4
 ADAPTER_SCALE = 0.5
 ADAPTER_RATIO = 4
+RELEASED_EPS, SAM_EPS = 1e-5, 1e-6
+"""The first version's code has PyTorch's default in its layer norms, SAM a smaller one."""
 
 
 class SamBlock(nn.Module):
@@ -23,10 +26,10 @@ class SamBlock(nn.Module):
         heads: attention heads.
         window: side of the attention's windows in tokens; 0: the whole frame.
         grid: side of the grid the relative positions are stored for; None: there are none.
-        eps: of the layer norms; SAM's is 1e-6.
+        eps: of the layer norms.
     """
 
-    def __init__(self, dim: int, heads: int, window: int = 0, grid: int | None = None, eps: float = 1e-6) -> None:
+    def __init__(self, dim: int, heads: int, window: int = 0, grid: int | None = None, eps: float = SAM_EPS) -> None:
         super().__init__()
         self.width = dim
         self.window = window
@@ -67,44 +70,30 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
     attention follow.
 
     Args:
-        dim: channels D.
-        heads: attention heads.
-        window: side of the attention's windows in tokens; 0: the whole frame.
-        grid: side of the grid the relative positions are stored for; None: there are none.
-        eps: of the layer norms.
-        temporal: whether there is temporal attention.
-        cross_frame: whether there is cross-frame attention.
-        adapter: whether there is an adapter.
-        mlp_residual: whether there is a skip connection around the feed-forward layer.
+        config: its sizes, and which of the parts it has.
+        index: its place in SAM's encoder; with ``sam_positions``, that decides whether it attends within windows.
     """
 
     ALIASES: ClassVar = {"temporal": "temporal_attn"}
 
-    def __init__(
-        self,
-        dim: int,
-        heads: int,
-        window: int = 0,
-        grid: int | None = None,
-        eps: float = 1e-5,
-        *,
-        temporal: bool = True,
-        cross_frame: bool = False,
-        adapter: bool = True,
-        mlp_residual: bool = False,
-    ) -> None:
-        super().__init__(dim, heads, window, grid, eps)
-        self.cross_frame = cross_frame
-        self.mlp_residual = mlp_residual
+    def __init__(self, config: MediViSTAConfig, index: int) -> None:
+        dim, heads = config.shape.dim, config.shape.heads
+        if config.sam_positions:
+            window = 0 if index in config.shape.global_blocks else config.shape.window
+            super().__init__(dim, heads, window, config.stored_grid)
+        else:
+            super().__init__(dim, heads, eps=RELEASED_EPS)
+        self.cross_frame = config.cross_frame and config.wiring != "released"
+        self.mlp_residual = config.mlp_residual
         self.temporal_attn: nn.Module | None = None
-        if temporal:
-            self.temporal_norm = nn.LayerNorm(dim, eps=eps)
+        if config.temporal:
+            self.temporal_norm = nn.LayerNorm(dim, eps=self.norm1.eps)
             self.temporal_attn = TemporalAttention(dim, heads)
             self.temporal_fc = nn.Linear(dim, dim)
-        if cross_frame:
-            self.cross_norm = nn.LayerNorm(dim, eps=eps)
+        if self.cross_frame:
+            self.cross_norm = nn.LayerNorm(dim, eps=self.norm1.eps)
             self.cross_attn = CrossFrameAttention(dim, heads)
-        self.adapter = Adapter(dim) if adapter else None
+        self.adapter = Adapter(dim) if config.adapter else None
 
     @torch.no_grad()
     def start_as_identity(self) -> None:

@@ -22,9 +22,6 @@ SAM_MEAN = (123.675, 116.28, 103.53)
 SAM_STD = (58.395, 57.12, 57.375)
 """Mean and standard deviation per channel that SAM's encoder expects for frames in 0..255."""
 
-RELEASED_EPS, SAM_EPS = 1e-5, 1e-6
-"""The first version's code has PyTorch's default in its layer norms, SAM a smaller one."""
-
 
 def patch_embedding(channels: int, dim: int, grid: int, patch: int) -> nn.Module:
     """Patches to tokens: [M,C,H,W] -> [M,H/patch,W/patch,D]."""
@@ -50,28 +47,14 @@ class VideoEncoder(nn.Module):
     def __init__(self, config: MediViSTAConfig) -> None:
         super().__init__()
         shape = self.shape = config.shape
-        released = config.wiring == "released"
-        self.sam_positions = config.sam_positions and not released
+        self.sam_positions = config.sam_positions
         self.stem = Stem(shape.dim)
         if self.sam_positions:
             grid = config.stored_grid
             self.patch_embed = patch_embedding(1, shape.dim, grid, PATCH)
             self.pos_embed = nn.Parameter(torch.zeros(1, grid, grid, shape.dim))
-        indexes = range(shape.depth - 1 if released else 0, shape.depth)
-        self.blocks = nn.ModuleList(
-            SpatioTemporalBlock(
-                shape.dim,
-                shape.heads,
-                shape.window if self.sam_positions and index not in shape.global_blocks else 0,
-                config.stored_grid if self.sam_positions else None,
-                SAM_EPS if self.sam_positions else RELEASED_EPS,
-                temporal=config.temporal,
-                cross_frame=config.cross_frame and not released,
-                adapter=config.adapter,
-                mlp_residual=config.mlp_residual,
-            )
-            for index in indexes
-        )
+        first = shape.depth - 1 if config.wiring == "released" else 0
+        self.blocks = nn.ModuleList(SpatioTemporalBlock(config, index) for index in range(first, shape.depth))
         if config.start == "quick":
             for block in self.blocks:
                 cast(SpatioTemporalBlock, block).start_as_identity()
@@ -138,16 +121,12 @@ class SamEncoder(nn.Module):
         """Grey frames [M,1,H,W] in 0..1 -> embedding [M,256,H/16,W/16]."""
         image = normalised(frames)
         branch = None if self.branch is None else self.branch(image, frames, checkpointing)
-        return self.encode(image, clip, branch, checkpointing)
-
-    def encode(self, image: Tensor, clip: Clip, branch: Tensor | None = None, checkpointing: bool = False) -> Tensor:
-        """Images [M,3,H,W], normalised as SAM expects, and features [M,h,w,D] of the branch -> embedding."""
         return self.levels(image, clip, branch, checkpointing)[1]
 
     def levels(
         self, image: Tensor, clip: Clip, branch: Tensor | None = None, checkpointing: bool = False
     ) -> tuple[Tensor, Tensor]:
-        """As `encode`, but return the tokens [M,h,w,D] after half of the blocks before the embedding."""
+        """Normalised images [M,3,H,W] and the branch [M,h,w,D] -> the tokens halfway [M,h,w,D], and the embedding."""
         x = self.patch_embed(image).contiguous()  # sums keep the layout, and every norm would copy a permuted one
         x = x + resized_positions(self.pos_embed, x.shape[1:3])
         halfway = x

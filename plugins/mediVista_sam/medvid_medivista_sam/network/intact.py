@@ -12,15 +12,16 @@ from medvid_core import send
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig, count_channels
 from medvid_medivista_sam.network.attention import AttentionStage, Clip
+from medvid_medivista_sam.network.blocks import SAM_EPS
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.detail import DetailPath
-from medvid_medivista_sam.network.encoder import EMBEDDING, SAM_EPS, SamEncoder, normalised
+from medvid_medivista_sam.network.encoder import EMBEDDING, SamEncoder, normalised
 from medvid_medivista_sam.network.jitter import Jitter
 from medvid_medivista_sam.network.layers import run
 from medvid_medivista_sam.network.model import Features, MediViSTA
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
-from medvid_medivista_sam.network.prompting import Prompt, carried_prompt
+from medvid_medivista_sam.network.prompting import Prompt, find_box
 from medvid_medivista_sam.network.stem import Skips
 from medvid_medivista_sam.network.up_path import transposed_convs
 from medvid_standard.prepare import CachedFeatures, ClipPlan
@@ -196,7 +197,7 @@ class IntactSam(MediViSTA):
 
     def _prompted(self, one: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
         if prompt.get("mask") is not None and prompt.get("box") is None:  # SAM follows a mask alone poorly
-            prompt = {**prompt, "box": carried_prompt(torch.as_tensor(prompt["mask"]).float() - 0.5)["box"]}
+            prompt = {**prompt, "box": find_box(torch.as_tensor(prompt["mask"]).float() > 0.5)}
         places = self.prompt_encoder.positions(*one.image.shape[2:])
         mask = self.mask_decoder.mask(one, places, *self._encoded(one, prompt), prompt.get("boxed"))
         return unprompted + _at_frame_size(mask)[0, 0]

@@ -3,15 +3,13 @@
 import itertools
 import math
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
-
-_Norm = nn.modules.batchnorm._BatchNorm
 
 
 class MLP(nn.Module):
@@ -82,20 +80,13 @@ def resized_positions(table: Tensor, grid: tuple[int, int]) -> Tensor:
 @contextmanager
 def _norms_with(module: nn.Module, **values: Any) -> Iterator[None]:
     """Temporarily set attributes of all batch norms in a module to other values."""
-    norms = [norm for norm in module.modules() if isinstance(norm, _Norm)]
-    before = [{name: getattr(norm, name) for name in values} for norm in norms]
-
-    def give(norm: nn.Module, attributes: dict[str, Any]) -> None:
-        for name, value in attributes.items():
-            setattr(norm, name, value)
-
-    for norm in norms:
-        give(norm, values)
-    try:
+    with ExitStack() as restoring:
+        for norm in module.modules():
+            if isinstance(norm, nn.modules.batchnorm._BatchNorm):
+                for name, value in values.items():
+                    restoring.callback(setattr, norm, name, getattr(norm, name))
+                    setattr(norm, name, value)
         yield
-    finally:
-        for norm, own in zip(norms, before, strict=True):
-            give(norm, own)
 
 
 def stored_statistics(module: nn.Module) -> AbstractContextManager[None]:
@@ -103,21 +94,16 @@ def stored_statistics(module: nn.Module) -> AbstractContextManager[None]:
     return _norms_with(module, training=False)
 
 
-def recomputed(module: nn.Module, *inputs: Any) -> Any:
-    """Run a module and keep only its inputs; intermediate results are recomputed in the backward pass.
+def run(module: nn.Module, checkpointing: bool, *inputs: Any) -> Any:
+    """Run a module. With ``checkpointing``, only its inputs are kept, and the backward pass recomputes the rest.
 
     Batch norms update their statistics once per batch, not again in the second pass.
     """
+    if not (checkpointing and torch.is_grad_enabled()):
+        return module(*inputs)
     return checkpoint(
         module,
         *inputs,
         use_reentrant=False,
         context_fn=lambda: (nullcontext(), _norms_with(module, momentum=0.0, num_batches_tracked=None)),
     )
-
-
-def run(module: nn.Module, checkpointing: bool, *inputs: Any) -> Any:
-    """Run a module, through `recomputed` if requested and gradients are enabled."""
-    if checkpointing and torch.is_grad_enabled():
-        return recomputed(module, *inputs)
-    return module(*inputs)

@@ -1,7 +1,7 @@
 """MediViSTA-SAM: clips in, masks of every frame out, with or without prompts."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -17,8 +17,8 @@ from medvid_medivista_sam.network.layers import stored_statistics
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import (
     Prompt,
-    carried_on_device,
     carried_order,
+    carried_prompt,
     check_prompts,
     drawn_prompts,
     log_odds,
@@ -142,20 +142,13 @@ class MediViSTA(nn.Module):
             Logits [M,K,H,W].
         """
         height, width = features.image.shape[2:]
-        return cast(
-            Tensor,
-            self.mask_decoder(
-                features.image,
-                self.prompt_encoder.positions(height, width),
-                self.prompt_encoder.sparse((PATCH * height, PATCH * width)) if sparse is None else sparse,
-                self.prompt_encoder.dense((height, width)) if dense is None else dense,
-                features.skips,
-                # a pass for a prompt has one frame, and its batch norms would behave differently later, in the backward
-                # pass
-                self.config.checkpointing and sparse is None and dense is None,
-                given,
-            ),
-        )
+        places = self.prompt_encoder.positions(height, width)
+        # a pass for a prompt has one frame, and its batch norms would behave differently later, in the backward pass
+        checkpointing = self.config.checkpointing and sparse is None and dense is None
+        sparse = self.prompt_encoder.sparse((PATCH * height, PATCH * width)) if sparse is None else sparse
+        dense = self.prompt_encoder.dense((height, width)) if dense is None else dense
+        logits: Tensor = self.mask_decoder(features.image, places, sparse, dense, features.skips, checkpointing, given)
+        return logits
 
     def _check_video(self, video: Tensor) -> None:
         channels, height, width = video.shape[2:]
@@ -195,15 +188,13 @@ class MediViSTA(nn.Module):
                 for value in sorted({prompt["class"] for prompt in given}):
                     channel = value if self.classes > 1 else 0
                     prompted = {prompt["frame"]: prompt for prompt in given if prompt["class"] == value}
-                    for frame, prompt in prompted.items():
-                        if "neighbour" in prompt:  # the logits of a frame in the next window
-                            prompt = carried_on_device(log_odds(prompt["neighbour"].to(logits.device), channel))
+                    sources = dict(carried_order(list(prompted), frames))
+                    for frame in (*prompted, *sources):
+                        if frame in sources:
+                            prompt = carried_prompt(log_odds(logits[number, sources[frame]].detach(), channel))
+                        elif "neighbour" in (prompt := prompted[frame]):  # the logits of a frame in the next window
+                            prompt = carried_prompt(log_odds(prompt["neighbour"].to(logits.device), channel))
                         one = features.frame(number * clip.frames + frame)
-                        before = unprompted[number, frame, channel]
-                        logits[number, frame, channel] = self._prompted(one, prompt, channel, before)
-                    for frame, source in carried_order(list(prompted), frames):
-                        one = features.frame(number * clip.frames + frame)
-                        prompt = carried_on_device(log_odds(logits[number, source].detach(), channel))
                         before = unprompted[number, frame, channel]
                         logits[number, frame, channel] = self._prompted(one, prompt, channel, before)
         return logits

@@ -88,10 +88,10 @@ def drawn_prompts(mask: Tensor, usable: Tensor, classes: int, rate: float) -> li
             drawn.append([])
             continue
         frame, number = candidates[int(torch.randint(len(candidates), ()))]
-        inside = (mask[clip, frame] == known[number]).nonzero()  # row, column
+        inside = mask[clip, frame] == known[number]
         prompt: dict[str, Any] = {"class": known[number], "frame": frame}
         if torch.rand(()) < 0.5:
-            pixel = inside[int(torch.randint(len(inside), ()))]
+            pixel = inside.nonzero()[int(torch.randint(int(inside.sum()), ()))]  # row, column
             prompt |= {"points": pixel.flip(0)[None].float(), "labels": torch.ones(1, dtype=torch.long)}
         else:
             prompt["box"] = _box(inside)
@@ -109,8 +109,8 @@ def carried_order(prompted: Sequence[int], frames: Sequence[int]) -> Iterator[tu
         prompted: frames with a prompt, at least one.
         frames: real frames, rising.
     """
-    places = {frame: place for place, frame in enumerate(sorted({*prompted, *frames}))}
-    order = sorted(places, key=places.__getitem__)
+    order = sorted({*prompted, *frames})
+    places = {frame: place for place, frame in enumerate(order)}
 
     def nearest(frame: int) -> int:
         return min(sorted(prompted), key=lambda other: abs(places[other] - places[frame]))
@@ -130,18 +130,16 @@ def log_odds(logits: Tensor, channel: int) -> Tensor:
 def carried_prompt(odds: Tensor) -> Prompt:
     """Prompt for the next frame from the log odds [H,W] in this one: their map, and the box around positive values.
 
-    The map is clipped to the logits of certainty. If nothing is positive there is no box.
+    The map is clipped to the logits of certainty. So that no GPU is waited for, there is always a box, and ``boxed`` []
+    says if it counts.
     """
-    prompt = carried_on_device(odds)
-    return {"odds": prompt["odds"], "box": prompt["box"] if prompt["boxed"] else None}
-
-
-def carried_on_device(odds: Tensor) -> Prompt:
-    """As `carried_prompt`, without waiting for a GPU: there is always a box, and ``boxed`` [] says if it counts."""
     inside = odds > 0
-    lines = inside.any(0).int(), inside.any(1).int()
-    box = [*(line.argmax() for line in lines), *(len(line) - 1 - line.flip(0).argmax() for line in lines)]
-    return {"odds": odds.clamp(-CERTAIN, CERTAIN), "box": torch.stack(box).float(), "boxed": inside.any()}
+    return {"odds": odds.clamp(-CERTAIN, CERTAIN), "box": _box(inside), "boxed": inside.any()}
+
+
+def find_box(inside: Tensor) -> Tensor | None:
+    """Return the box [4] around the pixels of a mask, bool [H,W]; None if it is empty."""
+    return _box(inside) if inside.any() else None
 
 
 def mask_odds(prompt: Prompt, size: tuple[int, int], device: torch.device) -> Tensor | None:
@@ -155,6 +153,6 @@ def mask_odds(prompt: Prompt, size: tuple[int, int], device: torch.device) -> Te
 
 
 def _box(inside: Tensor) -> Tensor:
-    """Box [4] around pixels [N,2] (row, column)."""
-    low, high = inside.amin(0), inside.amax(0)
-    return torch.stack([low[1], low[0], high[1], high[0]]).float()
+    lines = inside.any(0).int(), inside.any(1).int()
+    edges = [*(line.argmax() for line in lines), *(len(line) - 1 - line.flip(0).argmax() for line in lines)]
+    return torch.stack(edges).float()
