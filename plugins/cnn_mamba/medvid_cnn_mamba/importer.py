@@ -1,6 +1,6 @@
 """Weights to start from: timm's for frame encoders, Kinetics and EchoNet-Dynamic's for R(2+1)D-18, our own."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, cast
 
@@ -46,7 +46,8 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     encoder = _encoder(model)
     inside = f"{ENCODER}net."
     renamed = {inside + key: value for key, value in state.items()}
-    dead = {f"{inside}{name}.*": "timm's classifier" for name in _classifiers(encoder.net)}
+    heads = getattr(encoder.net, "pretrained_cfg", {}).get("classifier") or ()
+    dead = {f"{inside}{name}.*": "timm's classifier" for name in ([heads] if isinstance(heads, str) else heads)}
     fresh = [name for name in model.state_dict() if not name.startswith(inside)]
     hint = "model.encoder must name the network of the file, as timm calls it, with frames of three channels."
     return load_strictly(model, renamed, source="timm", dead=dead, fresh=[*fresh, COUNTERS], hint=hint)
@@ -79,12 +80,6 @@ def _encoder(model: nn.Module) -> FrameEncoder:
             "cnn-transformer and cnn-tcn."
         )
     return encoder
-
-
-def _classifiers(net: nn.Module) -> Sequence[str]:
-    """Names of the classifying layers of a timm network."""
-    names = getattr(net, "pretrained_cfg", {}).get("classifier") or ()
-    return (names,) if isinstance(names, str) else tuple(names)
 
 
 def import_other_task(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:

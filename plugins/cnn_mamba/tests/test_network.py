@@ -10,6 +10,7 @@ from torch.utils._pytree import tree_leaves
 from medvid_cnn_mamba.config import CNNConfig, CNNGRUConfig, CNNMambaConfig, CNNTCNConfig, CNNTransformerConfig
 from medvid_cnn_mamba.network import build_cnn, build_cnn_gru, build_cnn_mamba, build_cnn_tcn, build_cnn_transformer
 from medvid_cnn_mamba.network.encoder import FrameEncoder, MotionBranch
+from medvid_cnn_mamba.network.frames import Frames
 from medvid_cnn_mamba.network.video import _by_visit
 from medvid_core.cases import LATEST
 from medvid_core.contract import Outputs
@@ -476,13 +477,15 @@ def test_heads_learn_eight_clips(name):
     assert ((found["odd"] > 0) == frames["odd"].bool()).float().mean() > 0.9
 
 
-def test_frozen_norm_keeps_its_statistics():
-    for frozen in (True, False):
-        encoder = FrameEncoder("test_resnet", frozen_norm=frozen).train()
-        before = {name: x.clone() for name, x in encoder.named_buffers()}
-        encoder(torch.randn(2, 3, 3, 32, 32))
-        assert all(torch.equal(x, before[name]) for name, x in encoder.named_buffers()) is frozen
-        assert encoder.net.training
+@pytest.mark.parametrize("motion_size", [0, 16])
+@pytest.mark.parametrize("frozen", [True, False])
+def test_frozen_norm_keeps_its_statistics(frozen, motion_size):
+    frames = Frames(CNNMambaConfig(encoder="test_resnet", frozen_norm=frozen, motion_size=motion_size)).train()
+    before = {name: x.clone() for name, x in frames.named_buffers()}
+    frames({"video": torch.randn(2, 3, 3, 32, 32)})
+    changed = {name.partition(".")[0] for name, x in frames.named_buffers() if not torch.equal(x, before[name])}
+    assert changed == (set() if frozen else {"encoder", "motion"})
+    assert frames.encoder.net.training
 
 
 def test_transformer_beyond_its_positions_and_with_padding_alone():

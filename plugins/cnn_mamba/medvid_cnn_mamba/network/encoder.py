@@ -11,13 +11,6 @@ from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_core.errors import ConfigError
 
 
-def freeze_norms(net: nn.Module) -> None:
-    """Make batch normalisation use its stored statistics and leave them unchanged."""
-    for module in net.modules():
-        if isinstance(module, nn.modules.batchnorm._BatchNorm):
-            module.eval()
-
-
 def average_pooled(images: Tensor, side: int) -> Tensor:
     """Adaptive average pooling, [N,C,H,W] -> [N,C,side,side], on any device.
 
@@ -37,7 +30,6 @@ class FrameEncoder(nn.Module):
     Args:
         name: any model name of timm, e.g. ``convnextv2_atto``; or `NO_ENCODER`, which has no features.
         drop_path: probability of skipping a residual branch.
-        frozen_norm: keep batch normalisation at its stored statistics: a batch of correlated frames would bias them.
         size: side of a frame in pixels, for a network that is built for one size; 0: timm's own.
         frozen: whether it is left as it is by training.
 
@@ -47,16 +39,9 @@ class FrameEncoder(nn.Module):
 
     net: Any
 
-    def __init__(
-        self,
-        name: str,
-        drop_path: float = 0.0,
-        frozen_norm: bool = False,
-        size: int = 0,
-        frozen: bool = False,
-    ) -> None:
+    def __init__(self, name: str, drop_path: float = 0.0, size: int = 0, frozen: bool = False) -> None:
         super().__init__()
-        self.name, self.frozen_norm, self.frozen = name, frozen_norm, frozen
+        self.name, self.frozen = name, frozen
         if name == NO_ENCODER:
             self.net, self.width = nn.Identity(), 0
             return
@@ -88,10 +73,7 @@ class FrameEncoder(nn.Module):
 
     def train(self, mode: bool = True) -> FrameEncoder:
         """Set the mode; what is frozen stays in evaluation mode."""
-        super().train(mode and not self.frozen)
-        if self.frozen_norm:
-            freeze_norms(self.net)
-        return self
+        return super().train(mode and not self.frozen)
 
     def forward(self, video: Tensor) -> Tensor:
         """[B,T,C,H,W] -> [B,T,D]."""
@@ -115,9 +97,8 @@ class MotionBranch(nn.Module):
 
     SIDE, FIELDS, CONVOLVED = 32, 16, 4
 
-    def __init__(self, width: int = 64, frozen_norm: bool = False) -> None:
+    def __init__(self, width: int) -> None:
         super().__init__()
-        self.frozen_norm = frozen_norm
         widths = (width // 4, width // 2, width)
         layers: list[nn.Module] = []
         for source, target in zip((3, *widths), widths, strict=False):
@@ -125,13 +106,6 @@ class MotionBranch(nn.Module):
             layers += [nn.Conv2d(source, target, 3, stride=2, padding=1), nn.BatchNorm2d(target), nn.GELU()]
         self.net = nn.Sequential(*layers)
         self.width = 3 * self.FIELDS**2 + width * self.CONVOLVED**2
-
-    def train(self, mode: bool = True) -> MotionBranch:
-        """Set the mode; frozen normalisation stays in evaluation mode."""
-        super().train(mode)
-        if self.frozen_norm:
-            freeze_norms(self.net)
-        return self
 
     def forward(self, video: Tensor, before: Tensor | None = None) -> Tensor:
         """Return the features of the change.

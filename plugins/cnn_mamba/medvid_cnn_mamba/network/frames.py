@@ -24,15 +24,14 @@ class Frames(nn.Module):
 
     def __init__(self, config: VideoNetConfig) -> None:
         super().__init__()
-        self.encoder = FrameEncoder(
-            config.encoder, config.drop_path, config.frozen_norm, config.encoder_size, config.frozen
-        )
+        self.encoder = FrameEncoder(config.encoder, config.drop_path, config.encoder_size, config.frozen)
+        self.frozen_norm = config.frozen_norm
         self.motion_size, self.probe_stride = config.motion_size, config.probe_stride
         self.motion: MotionEncoder | MotionBranch | None = None
         if config.motion_size:
-            self.motion = MotionEncoder(config.motion_width, config.motion_size, config.frame_gain, config.frozen_norm)
+            self.motion = MotionEncoder(config.motion_width, config.motion_size, config.frame_gain)
         elif config.motion:
-            self.motion = MotionBranch(config.motion_width, config.frozen_norm)
+            self.motion = MotionBranch(config.motion_width)
         self.gap = nn.Linear(1, config.width) if config.time_gaps else None
         self.project: nn.Sequential | None = None
         if self.encoder.width and not config.probe_stride:
@@ -41,6 +40,14 @@ class Frames(nn.Module):
         if self.project is not None and self.motion is not None:
             # a clip's frames are nearly the same: their content starts at zero, or it would drown the changes
             nn.init.zeros_(cast(nn.Linear, self.project[1]).weight)
+
+    def train(self, mode: bool = True) -> Frames:
+        """Set the mode. With ``frozen_norm``, batch normalisation uses and keeps its stored statistics."""
+        super().train(mode)
+        for module in self.modules():
+            if self.frozen_norm and isinstance(module, nn.modules.batchnorm._BatchNorm):
+                module.eval()
+        return self
 
     def forward(self, batch: Mapping[str, Any], before: FramesState | None = None) -> tuple[Tensor, Tensor]:
         """Return tokens [B,T,D] of ``video`` [B,T,C,H,W], and the encoder's features that are in them, [B,T,E].

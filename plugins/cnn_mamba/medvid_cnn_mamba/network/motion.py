@@ -3,7 +3,6 @@
 import torch
 from torch import Tensor, nn
 
-from medvid_cnn_mamba.network.encoder import freeze_norms
 from medvid_standard.layers import MotionCues, resize_frames
 
 
@@ -16,30 +15,19 @@ class MotionEncoder(nn.Module):
         width: channels of the last layers.
         side: frames are shrunk to a square of this many pixels.
         frame_gain: see `MotionCues`.
-        frozen_norm: keep batch normalisation at its stored statistics.
     """
 
-    def __init__(self, width: int, side: int, frame_gain: float, frozen_norm: bool) -> None:
+    def __init__(self, width: int, side: int, frame_gain: float) -> None:
         super().__init__()
-        self.side, self.frozen_norm, self.width = side, frozen_norm, width + 2
+        self.side, self.width = side, width + 2
         self.cues = MotionCues(frame_gain)
-        widths, strides = (
-            (3 + MotionCues.ADDED_CHANNELS, max(1, width // 4), max(1, width // 2), width, width),
-            (2, 2, 2, 1),
-        )
+        widths = (3 + MotionCues.ADDED_CHANNELS, max(1, width // 4), max(1, width // 2), width, width)
         layers: list[nn.Module] = []
-        for source, target, stride in zip(widths, widths[1:], strides, strict=False):
+        for source, target, stride in zip(widths, widths[1:], (2, 2, 2, 1), strict=False):
             convolution = nn.Conv2d(source, target, 3, stride, padding=1, bias=False)
             layers += [convolution, nn.BatchNorm2d(target), nn.ReLU(inplace=True)]
         self.net = nn.Sequential(*layers).to(memory_format=torch.channels_last)
         self.norm = nn.BatchNorm1d(width)
-
-    def train(self, mode: bool = True) -> MotionEncoder:
-        """Set the mode; frozen normalisation stays in evaluation mode."""
-        super().train(mode)
-        if self.frozen_norm:
-            freeze_norms(self)
-        return self
 
     def forward(self, video: Tensor, before: Tensor | None = None) -> Tensor:
         """Return features [B,T,D] of frames [B,T,C,H,W]; ``before`` is the frame in front of them [B,C,H,W], if any."""

@@ -53,7 +53,12 @@ class R2Plus1D(nn.Module):
 
     def __init__(self, config: R2Plus1DConfig, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
-        _refuse_frame_tasks(outputs)
+        for output in outputs:
+            if task_of(output).belongs_to == "frame":
+                raise ConfigError(
+                    f"R(2+1)D gives no value for single frames, as output {output.name!r} ({output.task}) needs: each "
+                    "of its values is of several frames at once. Choose another model, or outputs=[…] of whole clips."
+                )
         width = config.width
         self.stem = _separated(3, max(1, 45 * width // 64), width)
         self.layer1 = _stage(width, width, config.blocks[0], 1)
@@ -74,12 +79,3 @@ class R2Plus1D(nn.Module):
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
         """Return every output of a batch with ``video`` [B,T,C,H,W]."""
         return cast(dict[str, Tensor], self.heads(None, self.features(batch["video"])))
-
-
-def _refuse_frame_tasks(outputs: tuple[OutputSpec, ...]) -> None:
-    for output in outputs:
-        if task_of(output).belongs_to == "frame":
-            raise ConfigError(
-                f"R(2+1)D gives no value for single frames, as output {output.name!r} ({output.task}) needs: each of "
-                "its values is of several frames at once. Choose another model, or outputs=[…] of whole clips."
-            )
