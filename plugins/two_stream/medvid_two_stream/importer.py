@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from medvid.runs.weights import normalised_as
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
-from medvid_two_stream.config import CUES, cues_of
+from medvid_two_stream.config import CUES, channels_of, cues_of
 from medvid_two_stream.network.attention import OneStream
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import SlowResNet
@@ -73,7 +73,7 @@ def fitted_stem(weight: Tensor, name: str) -> Tensor:
     """
     cues = cues_of(name)
     if not {"rgb", "masked-rgb"} & set(cues):
-        channels = sum(CUES[cue][1] for cue in cues)
+        channels = channels_of(name)
         shape = (weight.shape[0], channels, *weight.shape[2:])
         return (weight.mean(1, keepdim=True) * 3 / channels).expand(shape).contiguous()
     pieces = [

@@ -21,6 +21,7 @@ from medvid_core.io.tables import read_rows
 from medvid_deploy.serve.clips import Clip
 from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.trial import Trial
+from medvid_two_stream.parts import POSE
 from medvid_two_stream.preprocess import assessing, pose, walker
 from medvid_two_stream.preprocess.following import Trail
 from medvid_two_stream.preprocess.poses import Pose
@@ -32,7 +33,7 @@ _SPEC.loader.exec_module(walkers)
 SHOWS = {"nobody": 40, "stands": 80, "walks": 120, "two": 160}
 """The grey level by which a video tells the stand-in what it shows."""
 
-BY_POSE = f"preprocess.person={pose.PLANNED.name}"
+BY_POSE = f"preprocess.person={POSE.name}"
 QUICK = ["train.max_steps=1", "train.measure=false", "clip.size=[32,32]", "train.workers=0", "evaluate.overlays=0"]
 QUICK += ["evaluate.frames_alone=0", "evaluate.changed_cases=0"]
 
@@ -62,7 +63,7 @@ def checkpoints(tmp_path, monkeypatch):
 @pytest.fixture
 def with_network(checkpoints):
     checkpoints.mkdir(parents=True)
-    (checkpoints / pose.PLANNED.file).write_bytes(b"weights")
+    (checkpoints / POSE.file).write_bytes(b"weights")
 
 
 def write(path, shown, number=0):
@@ -148,7 +149,7 @@ def test_a_planned_model_shows_the_walk_and_gives_no_class_without_one(
         out=tmp_path / "run",
     )
     assert run.record["dataset"]["skipped"] == {"b/v3": "No walk is shown: the person is standing."}
-    assert (run.record["preprocess"]["person"], run.record["preprocess"]["rate"]) == (pose.PLANNED.name, 15)
+    assert (run.record["preprocess"]["person"], run.record["preprocess"]["rate"]) == (POSE.name, 15)
     for shown in ("walks", "stands", "nobody"):
         write(tmp_path / f"new/{shown}.mp4", shown, 1)
     medvid.predict(run, tmp_path / "new", tmp_path / "out", progress=False)
@@ -192,12 +193,12 @@ def test_the_plan_downloads_the_network_or_says_how_to_get_it(served, checkpoint
     with http.server.HTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         url, digest = f"http://127.0.0.1:{server.server_port}/served", hashlib.sha256(b"weights").hexdigest()
-        monkeypatch.setattr(walker, "PLANNED", dataclasses.replace(pose.PLANNED, url=url, sha256=digest))
+        monkeypatch.setattr(walker, "POSE", dataclasses.replace(POSE, url=url, sha256=digest))
         monkeypatch.setenv("no_proxy", "127.0.0.1")
         cases = find_loose_videos(write(tmp_path / "walk.mp4", "walks")).cases
         choice = walker.choose_framing(cases, {}, TrainingRequest().try_fetching([walker.find_missing_network({})]))
         server.shutdown()
     is_there = served == b"weights"
-    assert (checkpoints / pose.PLANNED.file).exists() == is_there
-    assert choice.settings["preprocess.person"] == (pose.PLANNED.name if is_there else "none")
-    assert (f"-o {quoted(checkpoints / pose.PLANNED.file)} {pose.PLANNED.url}" in choice.reason) != is_there
+    assert (checkpoints / POSE.file).exists() == is_there
+    assert choice.settings["preprocess.person"] == (POSE.name if is_there else "none")
+    assert (f"-o {quoted(checkpoints / POSE.file)} {POSE.url}" in choice.reason) != is_there

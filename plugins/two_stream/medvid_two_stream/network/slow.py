@@ -1,5 +1,6 @@
 """The slow pathway of SlowFast (Feichtenhofer et al., ICCV 2019) under PyTorchVideo's parameter names."""
 
+from collections import OrderedDict
 from typing import cast
 
 import torch
@@ -90,20 +91,11 @@ class Block(nn.Module):
         return F.relu(shortcut + self.branch2(x), inplace=True)
 
 
-class Stage(nn.Module):
-    """Residual blocks of one width."""
-
-    def __init__(self, source: int, target: int, blocks: int, frames: int, stride: int) -> None:
-        super().__init__()
-        first = Block(source, target, frames, stride, first=True)
-        rest = (Block(target, target, frames, 1, first=False) for _ in range(blocks - 1))
-        self.res_blocks = nn.ModuleList([first, *rest])
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Apply the blocks one after the other."""
-        for block in self.res_blocks:
-            x = block(x)
-        return x
+def _make_stage(source: int, target: int, blocks: int, frames: int, stride: int) -> nn.Module:
+    """Return residual blocks of one width."""
+    first = Block(source, target, frames, stride, first=True)
+    rest = (Block(target, target, frames, 1, first=False) for _ in range(blocks - 1))
+    return nn.Sequential(OrderedDict(res_blocks=nn.Sequential(first, *rest)))
 
 
 class SlowResNet(Stream):
@@ -128,7 +120,7 @@ class SlowResNet(Stream):
         source = width
         for number, count in enumerate(blocks):
             target = 4 * width * 2**number
-            stages.append(Stage(source, target, count, TEMPORAL_KERNELS[number], SPATIAL_STRIDES[number]))
+            stages.append(_make_stage(source, target, count, TEMPORAL_KERNELS[number], SPATIAL_STRIDES[number]))
             source = target
         self.blocks = nn.ModuleList([Stem(channels, width, 3 if scratch else 1), *stages, head])
         for module in self.modules():

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 from torchvision.models import resnet18, resnet50
 from torchvision.models.video import mvit_v2_s, r2plus1d_18, r3d_18, swin3d_t
+from torchvision.ops import Permute
 
 from medvid_two_stream.config import COMPACT, SLOW_BLOCKS, TORCHVISION_IMAGE, TrunkConfig, channels_of
 from medvid_two_stream.network.compact import WIDTH, CompactNet
@@ -40,22 +41,6 @@ class MViTMaps(nn.Module):
         return torch.unflatten(self.norm(x)[:, 1:].transpose(1, 2), 2, place)
 
 
-class SwinMaps(nn.Module):
-    """torchvision's video Swin transformer up to its pool."""
-
-    def __init__(self, net: Any) -> None:
-        super().__init__()
-        self.patch_embed = net.patch_embed
-        self.pos_drop = net.pos_drop
-        self.features = net.features
-        self.norm = net.norm
-
-    def forward(self, x: Tensor) -> Tensor:
-        """[B,C,T,H,W] -> [B,D,T/2,H/32,W/32]."""
-        features: Tensor = self.norm(self.features(self.pos_drop(self.patch_embed(x))))
-        return features.permute(0, 4, 1, 2, 3)
-
-
 def _with_channels(parent: nn.Module, name: str, channels: int) -> None:
     """Replace a first convolution by one for another number of channels."""
     old = cast(Any, getattr(parent, name))
@@ -86,7 +71,8 @@ def _torchvision_video(trunk: str, channels: int) -> tuple[nn.Module, int, Publi
     if trunk == "swin3d_t":
         net = swin3d_t(weights=None)
         _with_channels(net.patch_embed, "proj", channels)
-        return SwinMaps(net), net.num_features, Published("patch_embed.proj.weight", "head", "body.", *IMAGENET)
+        body = _layers(net, without=("avgpool", "head")).append(Permute([0, 4, 1, 2, 3]))  # its channels come last
+        return body, net.num_features, Published("patch_embed.proj.weight", "head", "body.", *IMAGENET)
     net = {"r3d_18": r3d_18, "r2plus1d_18": r2plus1d_18}[trunk](weights=None)
     _with_channels(net.stem, "0", channels)
     return _layers(net, without=("avgpool", "fc")), 512, Published("stem.0.weight", "fc")

@@ -3,7 +3,7 @@
 A box is x1, y1, x2, y2: the positions of its edges in pixels.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -20,11 +20,6 @@ FITS = 0.3
 _MARGIN = 0.08  # on either side of the person, as a share of the person's height
 _SMOOTH_PLACE_S = 0.2  # the body and its box sway; the square should not
 _SMOOTH_SIZE_S = 0.8
-
-
-def together(boxes: Sequence[Boxes]) -> Boxes:
-    """Return single boxes [4] as one array [N,4]."""
-    return np.array(boxes, np.float64).reshape(-1, 4)
 
 
 def overlaps(a: Boxes, b: Boxes) -> Boxes:

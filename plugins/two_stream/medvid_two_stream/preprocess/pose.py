@@ -1,6 +1,5 @@
 """People, their masks and their joints by BlazePose (Bazarevsky et al. 2020), as MediaPipe publishes it."""
 
-import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,11 +11,12 @@ import numpy as np
 from medvid.system.packages import install_command
 from medvid_core.arrays import Array
 from medvid_core.errors import CheckpointError, ConfigError, DataError
+from medvid_core.io.files import sha256
 from medvid_core.weights import downloads
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream.config import JOINTS
-from medvid_two_stream.parts import POSE, POSE_ADDRESS
-from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, crop, overlaps, together
+from medvid_two_stream.parts import POSE_ADDRESS
+from medvid_two_stream.preprocess.boxes import FITS, Boxes, boxes_within, crop, overlaps
 from medvid_two_stream.preprocess.config import GIVEN, GaitConfig
 from medvid_two_stream.preprocess.pose_process import PoseProcess
 from medvid_two_stream.preprocess.poses import LANDMARKS
@@ -32,9 +32,6 @@ _SIDE = 256
 """The side of the square in which the pose of a tracked person is found, however small the prepared video is."""
 
 _FINER = 3  # masks are drawn so many times as large, for soft edges
-
-PLANNED = POSE
-"""The pose network that plans download."""
 
 
 @dataclass(frozen=True)
@@ -96,11 +93,9 @@ class Landmarker:
         """
         path = self.find()
         _start_network(path)
-        with open(path, "rb") as file:
-            weights = hashlib.file_digest(file, "sha256").hexdigest()
         import mediapipe
 
-        return {"weights": weights, "mediapipe": mediapipe.__version__}
+        return {"weights": sha256(path), "mediapipe": mediapipe.__version__}
 
     def detect(self, image: Array, tracker: int | None = None) -> list[tuple[Any, Array]]:
         """Call `PoseProcess.detect`. DataError: MediaPipe has failed."""
@@ -135,7 +130,7 @@ class Landmarker:
             followed["frames"], followed["squares"], boxes_within(followed, side), strict=True
         ):
             people = self.people(crop(work.read_source([frame])[0], np.array(square), side), around=_AROUND)
-            alike = overlaps(box[None], together([person.box for person in people]))[0]
+            alike = overlaps(box[None], np.reshape([person.box for person in people], (-1, 4)))[0]
             if alike.max(initial=0.0) < FITS:
                 yield None
                 continue

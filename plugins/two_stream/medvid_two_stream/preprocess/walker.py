@@ -16,12 +16,13 @@ from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.plan import Choice
 from medvid_core.specs import Settings, Weights
 from medvid_core.weights import downloads
+from medvid_two_stream.parts import POSE
 from medvid_two_stream.preprocess.assessing import analyse_people, describe_people
 from medvid_two_stream.preprocess.background import Scene
 from medvid_two_stream.preprocess.boxes import Boxes, centres
 from medvid_two_stream.preprocess.config import BACKGROUND, POSES, WHOLE, GaitConfig
 from medvid_two_stream.preprocess.person import is_walk
-from medvid_two_stream.preprocess.pose import PLANNED, Landmarker
+from medvid_two_stream.preprocess.pose import Landmarker
 from medvid_two_stream.preprocess.timing import USUAL_RATE
 from medvid_two_stream.preprocess.tracks import GAP_S, choose, fill, link
 from medvid_two_stream.walk.measures import FEWEST_STEPS
@@ -55,7 +56,7 @@ def choose_framing(
     given = settings.get("preprocess.person")
     if only_measures and given and given not in POSES:
         return None
-    landmarker = Landmarker("person", given or PLANNED.name, "")
+    landmarker = Landmarker("person", given or POSE.name, "")
     obstacle = _find_obstacle(landmarker, (lacking or {}).get(landmarker.name)) if landmarker.name in POSES else ""
     if only_measures and not obstacle:
         return Choice("walker", "a pose network follows the patient", {"preprocess.person": landmarker.name})
@@ -107,9 +108,9 @@ def _spread(cases: Sequence[Case], most: int) -> list[Case]:
 
 def find_missing_network(settings: Settings) -> Weights | None:
     """Return the pose network if `choose_framing` could use it, but its file is missing."""
-    is_wanted = (settings.get("preprocess.person") or PLANNED.name) == PLANNED.name
-    is_missing = is_wanted and not (downloads() / PLANNED.file).is_file()
-    return PLANNED if is_missing and importlib.util.find_spec("mediapipe") else None
+    is_wanted = (settings.get("preprocess.person") or POSE.name) == POSE.name
+    is_missing = is_wanted and not (downloads() / POSE.file).is_file()
+    return POSE if is_missing and importlib.util.find_spec("mediapipe") else None
 
 
 def _find_obstacle(landmarker: Landmarker, failed: CheckpointError | None) -> str:
