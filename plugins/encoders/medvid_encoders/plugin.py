@@ -48,8 +48,8 @@ _BLOCKS = (
 """The repeated blocks of all encoders."""
 
 
-def _card(summary: str, paper: str = "") -> Card:
-    return Card(summary=summary, paper=paper, code_license="Apache-2.0")
+def _card(summary: str) -> Card:
+    return Card(summary=summary, code_license="Apache-2.0")
 
 
 @hookimpl
@@ -175,10 +175,8 @@ def medvid_tasks() -> list[TaskSpec]:
 @hookimpl
 def medvid_losses() -> list[LossSpec]:
     """The loss of pretraining."""
-    build, card = (
-        "medvid_encoders.pretrain.task:ReconstructionLoss",
-        _card("The network's error in reconstructing hidden patches."),
-    )
+    build = "medvid_encoders.pretrain.task:ReconstructionLoss"
+    card = _card("The network's error in reconstructing hidden patches.")
     return [LossSpec(name="reconstruction", tasks=_RECONSTRUCTION, build=build, card=card)]
 
 
