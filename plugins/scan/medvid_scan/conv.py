@@ -7,9 +7,9 @@ from typing import Any, cast
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.utils.flop_counter import register_flop_formula
 
 from medvid_scan.backends import choose_backend, refuse_tangents
+from medvid_scan.scan_op import register_flops
 
 MODULES = {"cpu": "medvid_scan.conv_cpu", "triton": "medvid_scan.conv_triton"}
 
@@ -125,21 +125,10 @@ def _backward(ctx: Any, grad_y: Tensor) -> tuple[Any, ...]:
 torch.library.register_autograd(_conv, _backward, setup_context=_setup_context)
 
 
-@register_flop_formula(torch.ops.medvid.causal_conv)
-def _(x_shape: tuple[int, ...], weight_shape: tuple[int, ...], *rest: Any, **options: Any) -> int:
+def _count_flops(x_shape: tuple[int, ...], weight_shape: tuple[int, ...], *rest: Any) -> int:
     batch, _, length = x_shape
     groups, channels, width = weight_shape
     return 2 * batch * length * groups * channels * width
 
 
-@register_flop_formula(torch.ops.medvid.causal_conv_backward)
-def _(
-    grad_shape: tuple[int, ...],
-    x_shape: tuple[int, ...],
-    weight_shape: tuple[int, ...],
-    *rest: Any,
-    **options: Any,
-) -> int:
-    batch, _, length = x_shape
-    groups, channels, width = weight_shape
-    return 4 * batch * length * groups * channels * width
+register_flops(torch.ops.medvid.causal_conv, torch.ops.medvid.causal_conv_backward, _count_flops, skipped=1)

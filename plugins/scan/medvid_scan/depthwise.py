@@ -8,9 +8,9 @@ from typing import Any, cast
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.utils.flop_counter import register_flop_formula
 
 from medvid_scan.backends import exporting_onnx, has_cpu_kernels, refuse_tangents
+from medvid_scan.scan_op import register_flops
 
 
 def depthwise_conv(x: Tensor, weight: Tensor, bias: Tensor) -> Tensor:
@@ -106,17 +106,8 @@ def _backward(ctx: Any, grad_y: Tensor) -> tuple[Tensor, ...]:
 torch.library.register_autograd(_conv, _backward, setup_context=_setup_context)
 
 
-def _flops(x_shape: tuple[int, ...], weight_shape: tuple[int, ...]) -> int:
+def _count_flops(x_shape: tuple[int, ...], weight_shape: tuple[int, ...], *rest: Any) -> int:
     return 2 * torch.Size(x_shape).numel() * torch.Size(weight_shape[1:]).numel()
 
 
-@register_flop_formula(torch.ops.medvid.depthwise_conv)
-def _(x_shape: tuple[int, ...], weight_shape: tuple[int, ...], *rest: Any, **options: Any) -> int:
-    return _flops(x_shape, weight_shape)
-
-
-@register_flop_formula(torch.ops.medvid.depthwise_conv_backward)
-def _(
-    grad_shape: tuple[int, ...], x_shape: tuple[int, ...], weight_shape: tuple[int, ...], *rest: Any, **options: Any
-) -> int:
-    return 2 * _flops(x_shape, weight_shape)
+register_flops(torch.ops.medvid.depthwise_conv, torch.ops.medvid.depthwise_conv_backward, _count_flops, skipped=1)

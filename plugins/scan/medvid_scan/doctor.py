@@ -5,8 +5,9 @@ import importlib.metadata
 import math
 import platform
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -96,39 +97,6 @@ class Problem:
         )
 
 
-@dataclass(frozen=True)
-class Agreement:
-    """The worst relative error of a backend for one number type, where it occurred, and its limit."""
-
-    error: float
-    limit: float
-    where: str
-
-    @property
-    def ok(self) -> bool:
-        """Whether the error is within the limit, and not NaN."""
-        return self.error <= self.limit
-
-
-@dataclass(frozen=True, kw_only=True)
-class Check:
-    """The findings about a backend on a device.
-
-    Attributes:
-        backend: its name.
-        device: the device.
-        agreements: worst errors, by the name of u's type.
-        problem: what is wrong, in one line; empty if nothing is.
-        speed: speed of forward and backward as a multiple of backend ``torch``; None if not measured.
-    """
-
-    backend: str
-    device: str
-    agreements: Mapping[str, Agreement] = field(default_factory=dict)
-    problem: str = ""
-    speed: float | None = None
-
-
 def versions() -> dict[str, str]:
     """Return the versions of all software that affects the scan."""
     found = {"python": platform.python_version()}
@@ -162,30 +130,32 @@ def pairs() -> list[tuple[str, str]]:
     ]
 
 
-def check(backend: str, device: str) -> Check:
+def check(backend: str, device: str) -> dict[str, Any]:
     """Compare a backend with the definition on `CASES`, in every type it takes, and time it.
 
     Triton's interpreter gets fewer and smaller cases, in float32 only, and is not timed.
+
+    Returns:
+        The findings as ``--json`` prints them: the worst ``errors`` by the name of u's type, any ``problem`` in one
+        line, and the speed of forward and backward together unless there is a problem.
     """
-    agreements: dict[str, Agreement] = {}
+    errors = {}
+    wrong = []
+    speed = None
     try:
         for dtype in [torch.float32] if _simulated(backend) else LIMITS:
             if misfit(backend, torch.device(device), dtype) is None:
-                agreements[_name(dtype)] = _agreement(backend, device, dtype)
-        wrong = [
-            f"{name}: relative error {found.error:.1e} in {found.where}, the limit is {found.limit:.0e}"
-            for name, found in agreements.items()
-            if not found.ok
-        ]
+                name, limit = str(dtype).removeprefix("torch."), LIMITS[dtype]
+                error, where = _compare(backend, device, dtype)
+                worst = error if math.isfinite(error) else None  # JSON has no infinity
+                errors[name] = {"worst": worst, "where": where, "limit": limit}
+                if error > limit:
+                    wrong.append(f"{name}: relative error {error:.1e} in {where}, the limit is {limit:.0e}")
         speed = None if wrong or _simulated(backend) else _speed(backend, device)
-    except Exception as error:  # any error: reporting it is the purpose of this check
-        problem = f"{type(error).__name__}: {' '.join(str(error).split())}"
-        return Check(backend=backend, device=device, agreements=agreements, problem=problem)
-    return Check(backend=backend, device=device, agreements=agreements, problem="; ".join(wrong), speed=speed)
-
-
-def _name(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")
+    except Exception as failure:  # any error: reporting it is the purpose of this check
+        wrong = [f"{type(failure).__name__}: {' '.join(str(failure).split())}"]
+    problem = "; ".join(wrong) or None
+    return {"device": device, "ok": not wrong, "problem": problem, "errors": errors, "speed_relative_to_torch": speed}
 
 
 def random_problem(case: Case, dtype: torch.dtype) -> Problem:
@@ -220,24 +190,24 @@ def random_problem(case: Case, dtype: torch.dtype) -> Problem:
     return Problem(inputs, order if case.order else None, grads[: 1 + case.through_last])
 
 
-def solve(problem: Problem, softplus: bool, backend: str) -> dict[str, Tensor]:
-    """Return y, the last state and the gradient of every input."""
+def differentiate(problem: Problem, compute: Callable[..., Sequence[Tensor]]) -> dict[str, Tensor]:
+    """Return what a function makes of the inputs, which is y and perhaps the last state, and the gradient of each."""
     inputs = {name: x.detach().requires_grad_() for name, x in problem.inputs.items()}
-    y, last = grouped_scan(**inputs, delta_softplus=softplus, order=problem.order, backend=backend)
-    outputs = (y, last)[: len(problem.grads)]
-    grads = torch.autograd.grad(outputs, [*inputs.values()], problem.grads)
-    return {"y": y.detach(), "last state": last.detach()} | _gradients(inputs, grads)
+    outputs = compute(**inputs)
+    grads = torch.autograd.grad(outputs[: len(problem.grads)], [*inputs.values()], problem.grads)
+    found = {name: x.detach() for name, x in zip(("y", "last state"), outputs, strict=False)}
+    return found | {f"the gradient of {name}": grad for name, grad in zip(inputs, grads, strict=True)}
+
+
+def solve(problem: Problem, softplus: bool, backend: str) -> dict[str, Tensor]:
+    """`differentiate` the scan."""
+    scan = functools.partial(grouped_scan, delta_softplus=softplus, order=problem.order, backend=backend)
+    return differentiate(problem, scan)
 
 
 def _convolve(problem: Problem, backend: str) -> dict[str, Tensor]:
-    """Return y and the gradient of every input of the convolution in front of the scan."""
-    inputs = {name: x.detach().requires_grad_() for name, x in problem.inputs.items()}
-    y = conv.grouped_causal_conv(**inputs, order=problem.order, backend=backend)
-    return {"y": y.detach()} | _gradients(inputs, torch.autograd.grad(y, [*inputs.values()], problem.grads))
-
-
-def _gradients(inputs: Mapping[str, Tensor], grads: tuple[Tensor, ...]) -> dict[str, Tensor]:
-    return {f"the gradient of {name}": grad for name, grad in zip(inputs, grads, strict=True)}
+    """`differentiate` the convolution in front of the scan."""
+    return differentiate(problem, lambda **x: [conv.grouped_causal_conv(**x, order=problem.order, backend=backend)])
 
 
 @functools.cache
@@ -264,14 +234,13 @@ def _depthwise(dtype: torch.dtype) -> dict[str, Tensor]:
     """Return y and the gradients of the convolution of tokens: PyTorch's in float64, the kernel's in float32."""
     g = torch.Generator().manual_seed(2)
     shapes = {"x": (2, 3, 7, 5, 17), "weight": (17, 3, 3, 3), "bias": (17,)}
-    inputs = {name: torch.randn(shape, generator=g).to(dtype).requires_grad_() for name, shape in shapes.items()}
-    y = depthwise_conv(**inputs)
-    grads = torch.autograd.grad(y, [*inputs.values()], torch.randn(y.shape, generator=g).to(dtype))
-    return {"y": y.detach()} | _gradients(inputs, grads)
+    inputs = {name: torch.randn(shape, generator=g) for name, shape in shapes.items()}
+    problem = Problem(inputs, None, (torch.randn(shapes["x"], generator=g),))
+    return differentiate(problem.to("cpu", dtype), lambda **x: [depthwise_conv(**x)])
 
 
-def _agreement(backend: str, device: str, dtype: torch.dtype) -> Agreement:
-    """Compare a backend with the definition on all cases."""
+def _compare(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
+    """Compare a backend with the definition on all cases; return the `worst_error`."""
     found = []
     for case in _cases(backend):
         got = solve(random_problem(case, dtype).to(device), case.softplus, backend)
@@ -282,8 +251,7 @@ def _agreement(backend: str, device: str, dtype: torch.dtype) -> Agreement:
     if backend == "cpu" and dtype == torch.float32:  # the only type that our kernel computes in
         wanted = _depthwise(torch.float64)
         found.append(worst_error(_depthwise(torch.float32), wanted, "of the depth-wise convolution"))
-    error, where = max(found)
-    return Agreement(error, LIMITS[dtype], where)
+    return max(found)
 
 
 def _cases(backend: str) -> list[Case]:
@@ -319,16 +287,12 @@ def _speed(backend: str, device: str) -> float:
     started = time.perf_counter()
     for _ in range(5):
         for name in best:
-            best[name] = min(best[name], _seconds(problem, name, device))
+            before = now(device)
+            solve(problem, SPEED.softplus, name)
+            best[name] = min(best[name], now(device) - before)
         if time.perf_counter() - started > ENOUGH_S:
             break
     return best["torch"] / best[backend]
-
-
-def _seconds(problem: Problem, backend: str, device: str) -> float:
-    started = now(device)
-    solve(problem, SPEED.softplus, backend)
-    return now(device) - started
 
 
 def now(device: str) -> float:

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import math
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from medvid_scan.backends import Backend
-    from medvid_scan.doctor import Check
     from medvid_scan.doctor_benchmark import Benchmark
 
 
@@ -36,7 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Run ``doctor``."""
     benchmark = _benchmark(arguments)
-    found = describe(_check_all())
+    found = examine()
     if not arguments.json:
         show(found)
     if benchmark is not None:
@@ -65,25 +63,18 @@ def _benchmark(arguments: argparse.Namespace) -> Benchmark | None:
     return None
 
 
-def _check_all() -> list[Check]:
-    """Check every backend on every device, and report progress."""
-    from medvid_scan import doctor
-
-    checks = []
-    for backend, device in doctor.pairs():
-        print(f"checking {backend} on {device}", file=sys.stderr)
-        checks.append(doctor.check(backend, device))
-    return checks
-
-
-def describe(checks: list[Check]) -> dict[str, Any]:
-    """Return all findings as plain data."""
+def examine() -> dict[str, Any]:
+    """Check every backend on every device, report progress, and return all findings as plain data."""
     import torch
 
     from medvid.system.nvidia import unusable_card
     from medvid_scan import doctor
     from medvid_scan.backends import BACKENDS, absence, choose_backend
 
+    checks: dict[str, list[dict[str, Any]]] = {name: [] for name in BACKENDS}
+    for name, device in doctor.pairs():
+        print(f"checking {name} on {device}", file=sys.stderr)
+        checks[name].append(doctor.check(name, device))
     listing = []
     for name, backend in BACKENDS.items():
         missing = absence(name)
@@ -94,12 +85,12 @@ def describe(checks: list[Check]) -> dict[str, Any]:
                 "present": missing is None,
                 "absence": missing,
                 "install": None if backend.is_installed else _how_to_install(backend),
-                "checks": [_check(check) for check in checks if check.backend == name],
+                "checks": checks[name],
             }
         )
     choices = {device: choose_backend("auto", device) for device in doctor.devices()}
     return {
-        "ok": not any(check.problem for check in checks),
+        "ok": all(check["ok"] for own in checks.values() for check in own),
         "versions": doctor.versions(),
         "threads": torch.get_num_threads(),
         "devices": [
@@ -118,25 +109,8 @@ def _how_to_install(backend: Backend) -> str:
     return backend.install_here if backend.installer else install_command(backend.module)
 
 
-def _check(check: Check) -> dict[str, Any]:
-    return {
-        "device": check.device,
-        "ok": not check.problem,
-        "problem": check.problem or None,
-        "errors": {
-            dtype: {
-                "worst": found.error if math.isfinite(found.error) else None,  # JSON has no infinity
-                "where": found.where,
-                "limit": found.limit,
-            }
-            for dtype, found in check.agreements.items()
-        },
-        "speed_relative_to_torch": check.speed,
-    }
-
-
 def show(found: dict[str, Any]) -> None:
-    """Print what `describe` returned: a table, and below it everything too long for a table."""
+    """Print what `examine` returned: a table, and below it everything too long for a table."""
     from rich.console import Console
 
     console = Console(soft_wrap=True, highlight=False, markup=False, emoji=False)

@@ -249,145 +249,112 @@ def _polynomial(builder: Any, x: Any, coefficients: tuple[float, ...]) -> Any:
     return result
 
 
+def _instructions(typed: Any) -> Callable[[Callable[..., Any]], Any]:
+    """Turn a function that emits LLVM's instructions into one that kernels call, without the argument ``builder``."""
+
+    def decorate(emit: Callable[..., Any]) -> Any:
+        def lower(context: Any, builder: Any, sig: Any, args: Any) -> Any:
+            value = emit(builder, *args)
+            return context.get_dummy_value() if value is None else value
+
+        # Numba reads the name and the parameters, of which it drops the first, from the wrapped function
+        return intrinsic(functools.wraps(emit)(lambda *_: (typed, lower)))
+
+    return decorate
+
+
+def _exchange_blocks(builder: Any, a: Any, b: Any, size: int) -> tuple[Any, Any]:
+    """Return two vectors, after the odd blocks of `size` numbers in a have changed places with the even ones in b."""
+    first = [j if not j & size else LANES + j - size for j in range(LANES)]
+    second = [j + size if not j & size else LANES + j for j in range(LANES)]
+    return _pick(builder, a, b, first), _pick(builder, a, b, second)
+
+
 # -- memory -----------------------------------------------------------------------------------------------------------
 
 
-@intrinsic
-def load(typing: Any, start: Any, index: Any) -> Any:
+@_instructions(lanes(types.int64, types.int64))
+def load(builder: Any, start: Any, index: Any) -> Any:
     """16 successive numbers at address `start` + `index` elements."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        return builder.load(_pointer(builder, args[0], args[1], _VECTOR), align=4)
-
-    return lanes(types.int64, types.int64), emit
+    return builder.load(_pointer(builder, start, index, _VECTOR), align=4)
 
 
-@intrinsic
-def store(typing: Any, start: Any, index: Any, value: Any) -> Any:
+@_instructions(types.void(types.int64, types.int64, lanes))
+def store(builder: Any, start: Any, index: Any, value: Any) -> None:
     """Write 16 successive numbers."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        builder.store(args[2], _pointer(builder, args[0], args[1], _VECTOR), align=4)
-        return context.get_dummy_value()
-
-    return types.void(types.int64, types.int64, lanes), emit
+    builder.store(value, _pointer(builder, start, index, _VECTOR), align=4)
 
 
-@intrinsic
-def get(typing: Any, start: Any, index: Any) -> Any:
+@_instructions(types.float32(types.int64, types.int64))
+def get(builder: Any, start: Any, index: Any) -> Any:
     """One number at address `start` + `index` elements."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        return builder.load(_pointer(builder, args[0], args[1], _FLOAT), align=4)
-
-    return types.float32(types.int64, types.int64), emit
+    return builder.load(_pointer(builder, start, index, _FLOAT), align=4)
 
 
-@intrinsic
-def put(typing: Any, start: Any, index: Any, value: Any) -> Any:
+@_instructions(types.void(types.int64, types.int64, types.float32))
+def put(builder: Any, start: Any, index: Any, value: Any) -> None:
     """Write one number."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        builder.store(args[2], _pointer(builder, args[0], args[1], _FLOAT), align=4)
-        return context.get_dummy_value()
-
-    return types.void(types.int64, types.int64, types.float32), emit
+    builder.store(value, _pointer(builder, start, index, _FLOAT), align=4)
 
 
-@intrinsic
-def get_int(typing: Any, start: Any, index: Any) -> Any:
+@_instructions(types.int64(types.int64, types.int64))
+def get_int(builder: Any, start: Any, index: Any) -> Any:
     """One 32-bit integer at address `start` + `index` elements."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        value = builder.load(_pointer(builder, args[0], args[1], _INT), align=4)
-        return builder.sext(value, ir.IntType(64))
-
-    return types.int64(types.int64, types.int64), emit
+    value = builder.load(_pointer(builder, start, index, _INT), align=4)
+    return builder.sext(value, ir.IntType(64))
 
 
-@intrinsic
-def put_int(typing: Any, start: Any, index: Any, value: Any) -> Any:
+@_instructions(types.void(types.int64, types.int64, types.int64))
+def put_int(builder: Any, start: Any, index: Any, value: Any) -> None:
     """Write one 32-bit integer."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        builder.store(builder.trunc(args[2], _INT), _pointer(builder, args[0], args[1], _INT), align=4)
-        return context.get_dummy_value()
-
-    return types.void(types.int64, types.int64, types.int64), emit
+    builder.store(builder.trunc(value, _INT), _pointer(builder, start, index, _INT), align=4)
 
 
-@intrinsic
-def splat(typing: Any, value: Any) -> Any:
+@_instructions(lanes(types.float32))
+def splat(builder: Any, value: Any) -> Any:
     """16 times the same number."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        first = builder.insert_element(_undefined(_VECTOR), args[0], ir.Constant(_INT, 0))
-        return _pick(builder, first, _undefined(_VECTOR), [0] * LANES)
-
-    return lanes(types.float32), emit
+    first = builder.insert_element(_undefined(_VECTOR), value, ir.Constant(_INT, 0))
+    return _pick(builder, first, _undefined(_VECTOR), [0] * LANES)
 
 
-@intrinsic
-def transpose(typing: Any, source: Any, source_step: Any, target: Any, target_step: Any) -> Any:
+@_instructions(types.void(*[types.int64] * 4))
+def transpose(builder: Any, source: Any, source_step: Any, target: Any, target_step: Any) -> None:
     """Turn 16 rows of 16 numbers into columns.
 
     Row i starts at ``source + i * source_step``, and so for ``target``; addresses in bytes, steps in elements.
     """
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        start, step, target, target_step = args
-        index = [ir.Constant(ir.IntType(64), i) for i in range(LANES)]
-        rows = [builder.load(_pointer(builder, start, builder.mul(i, step), _VECTOR), align=4) for i in index]
-        half = LANES // 2
-        while half:  # swap the off-diagonal blocks of smaller and smaller squares
-            for i in range(LANES):
-                if i & half:
-                    continue
-                upper, lower = rows[i], rows[i + half]
-                rows[i] = _pick(builder, upper, lower, [j if not j & half else LANES + j - half for j in range(LANES)])
-                rows[i + half] = _pick(
-                    builder, upper, lower, [j + half if not j & half else LANES + j for j in range(LANES)]
-                )
-            half //= 2
-        for i, row in zip(index, rows, strict=True):
-            builder.store(row, _pointer(builder, target, builder.mul(i, target_step), _VECTOR), align=4)
-        return context.get_dummy_value()
-
-    return types.void(*[types.int64] * 4), emit
+    index = [ir.Constant(ir.IntType(64), i) for i in range(LANES)]
+    rows = [builder.load(_pointer(builder, source, builder.mul(i, source_step), _VECTOR), align=4) for i in index]
+    half = LANES // 2
+    while half:  # swap the off-diagonal blocks of smaller and smaller squares
+        for i in range(LANES):
+            if not i & half:
+                rows[i], rows[i + half] = _exchange_blocks(builder, rows[i], rows[i + half], half)
+        half //= 2
+    for i, row in zip(index, rows, strict=True):
+        builder.store(row, _pointer(builder, target, builder.mul(i, target_step), _VECTOR), align=4)
 
 
 # -- arithmetic -------------------------------------------------------------------------------------------------------
 
 
-@intrinsic
-def fma(typing: Any, a: Any, b: Any, c: Any) -> Any:
+@_instructions(lanes(lanes, lanes, lanes))
+def fma(builder: Any, a: Any, b: Any, c: Any) -> Any:
     """a * b + c, rounded once if the processor supports it."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        return _fma(builder, *args)
-
-    return lanes(lanes, lanes, lanes), emit
+    return _fma(builder, a, b, c)
 
 
-@intrinsic
-def totals(typing: Any, start: Any) -> Any:
+@_instructions(lanes(types.int64))
+def totals(builder: Any, start: Any) -> Any:
     """For 16 successive vectors at address `start`: element j is the sum of the 16 numbers of vector j."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        index = [ir.Constant(ir.IntType(64), LANES * i) for i in range(LANES)]
-        rows = [builder.load(_pointer(builder, args[0], i, _VECTOR), align=4) for i in index]
-        half = LANES // 2
-        while half:  # merge two vectors into one that holds, block by block, the halves of the first and the second
-            lower = [j if not j & half else LANES + j - half for j in range(LANES)]
-            upper = [j + half if not j & half else LANES + j for j in range(LANES)]
-            rows = [
-                builder.fadd(_pick(builder, a, b, lower), _pick(builder, a, b, upper))
-                for a, b in zip(rows[:half], rows[half:], strict=True)
-            ]
-            half //= 2
-        return rows[0]
-
-    return lanes(types.int64), emit
+    index = [ir.Constant(ir.IntType(64), LANES * i) for i in range(LANES)]
+    rows = [builder.load(_pointer(builder, start, i, _VECTOR), align=4) for i in index]
+    half = LANES // 2
+    while half:  # merge two vectors into one that holds, block by block, the halves of the first and the second
+        pairs = zip(rows[:half], rows[half:], strict=True)
+        rows = [builder.fadd(*_exchange_blocks(builder, a, b, half)) for a, b in pairs]
+        half //= 2
+    return rows[0]
 
 
 _ROUND = 1.5 * 2**23
@@ -406,17 +373,13 @@ def _power(builder: Any, fraction: Any, shifted: Any) -> Any:
     return builder.bitcast(builder.add(builder.bitcast(power, _INTS), exponent), _VECTOR)
 
 
-@intrinsic
-def exp2(typing: Any, x: Any) -> Any:
+@_instructions(lanes(lanes))
+def exp2(builder: Any, x: Any) -> Any:
     """2^x; results from 2^-127 down are 0, from 2^128 up infinity; NaN for NaN."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        # at the limits f is 0 and 2^f is 1, with the exponent of 0 or of infinity
-        x = _smaller(builder, _constant(128.0), _larger(builder, _constant(-127.0), args[0]))
-        shifted = builder.fadd(x, _constant(_ROUND))
-        return _power(builder, builder.fsub(x, builder.fsub(shifted, _constant(_ROUND))), shifted)
-
-    return lanes(lanes), emit
+    # at the limits f is 0 and 2^f is 1, with the exponent of 0 or of infinity
+    x = _smaller(builder, _constant(128.0), _larger(builder, _constant(-127.0), x))
+    shifted = builder.fadd(x, _constant(_ROUND))
+    return _power(builder, builder.fsub(x, builder.fsub(shifted, _constant(_ROUND))), shifted)
 
 
 def _decay(builder: Any, x: Any) -> Any:
@@ -430,39 +393,29 @@ def _decay(builder: Any, x: Any) -> Any:
     return _power(builder, builder.fmul(rest, _constant(LOG2_E)), shifted)
 
 
-@intrinsic
-def softplus(typing: Any, x: Any) -> Any:
+@_instructions(lanes(lanes))
+def softplus(builder: Any, x: Any) -> Any:
     """log(1 + e^x) = max(x, 0) + log1p(w), w = e^-|x|, and log1p(w) = 2 atanh(w / (2 + w)) by a polynomial."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        (x,) = args
-        w = _decay(builder, x)
-        s = builder.fdiv(w, builder.fadd(w, _constant(2.0)))
-        series = _polynomial(
-            builder,
-            builder.fmul(s, s),
-            (
-                1.0,
-                0.333333377501663,
-                0.19999444178303494,
-                0.14308298352281054,
-                0.10715370533506517,
-                0.12144778528249825,
-            ),
-        )
-        return _fma(builder, builder.fadd(s, s), series, _larger(builder, _constant(0.0), x))
-
-    return lanes(lanes), emit
+    w = _decay(builder, x)
+    s = builder.fdiv(w, builder.fadd(w, _constant(2.0)))
+    series = _polynomial(
+        builder,
+        builder.fmul(s, s),
+        (
+            1.0,
+            0.333333377501663,
+            0.19999444178303494,
+            0.14308298352281054,
+            0.10715370533506517,
+            0.12144778528249825,
+        ),
+    )
+    return _fma(builder, builder.fadd(s, s), series, _larger(builder, _constant(0.0), x))
 
 
-@intrinsic
-def sigmoid(typing: Any, x: Any) -> Any:
+@_instructions(lanes(lanes))
+def sigmoid(builder: Any, x: Any) -> Any:
     """1 / (1 + e^-x)."""
-
-    def emit(context: Any, builder: Any, sig: Any, args: Any) -> Any:
-        (x,) = args
-        w = _decay(builder, x)
-        positive = builder.fdiv(_constant(1.0), builder.fadd(_constant(1.0), w))
-        return builder.select(builder.fcmp_ordered("<", x, _constant(0.0)), builder.fmul(w, positive), positive)
-
-    return lanes(lanes), emit
+    w = _decay(builder, x)
+    positive = builder.fdiv(_constant(1.0), builder.fadd(_constant(1.0), w))
+    return builder.select(builder.fcmp_ordered("<", x, _constant(0.0)), builder.fmul(w, positive), positive)

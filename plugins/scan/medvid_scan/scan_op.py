@@ -19,7 +19,8 @@ B*D*L*N is ever held.
 """
 
 import importlib
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -38,12 +39,6 @@ MODULES = {"cpu": "medvid_scan.scan_cpu", "triton": "medvid_scan.scan_triton"}
 
 def _module(backend: str) -> ModuleType:
     return importlib.import_module(MODULES[backend])
-
-
-def _states_shape(u: Tensor, A: Tensor, keep: bool) -> tuple[int, ...]:
-    batch, groups, channels, length = u.shape
-    chunks = -(-length // CHUNK) if keep else 0
-    return (batch, groups, chunks, A.shape[-1], -(-channels // LANES) * LANES)
 
 
 class Scan(NamedTuple):
@@ -103,8 +98,11 @@ def scan(*arguments: Any) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def _outputs(u: Tensor, A: Tensor, keep: bool) -> tuple[Tensor, Tensor, Tensor]:
-    last = u.new_empty(*u.shape[:3], A.shape[-1], dtype=torch.float32)
-    return torch.empty_like(u), last, u.new_empty(_states_shape(u, A, keep), dtype=torch.float32)
+    batch, groups, channels, length = u.shape
+    chunks = -(-length // CHUNK) if keep else 0
+    last = u.new_empty(batch, groups, channels, A.shape[-1], dtype=torch.float32)
+    states = u.new_empty(batch, groups, chunks, A.shape[-1], -(-channels // LANES) * LANES, dtype=torch.float32)
+    return torch.empty_like(u), last, states
 
 
 @torch.library.register_fake(scan)
@@ -159,26 +157,25 @@ torch.library.register_autograd(scan, _backward, setup_context=_setup_context)
 
 def scan_flops(u_shape: tuple[int, ...], states: int) -> int:
     """Floating-point operations of the recurrence, 9 for every element of u and state (Liu et al., VMamba, 2024)."""
-    count = 9 * states
-    for size in u_shape:
-        count *= size
-    return count
+    return 9 * states * math.prod(u_shape)
 
 
-@register_flop_formula(torch.ops.medvid.selective_scan)
-def _(u_shape: tuple[int, ...], delta_shape: Any, A_shape: tuple[int, ...], *rest: Any, **options: Any) -> int:
-    return scan_flops(u_shape, A_shape[-1])
+def register_flops(forward: Any, backward: Any, count: Callable[..., int], skipped: int) -> None:
+    """Tell PyTorch's counter the operations of an operator. As for matrix products, the backward pass counts twice.
+
+    Args:
+        forward: the operator.
+        backward: that of its gradients.
+        count: returns the operations, given the shapes of the arguments of ``forward``.
+        skipped: the number of arguments that ``backward`` has in front of those.
+    """
+    register_flop_formula(forward)(lambda *shapes, **_: count(*shapes))
+    register_flop_formula(backward)(lambda *shapes, **_: 2 * count(*shapes[skipped:]))
 
 
-@register_flop_formula(torch.ops.medvid.selective_scan_backward)
-def _(
-    grad_y: Any,
-    grad_last: Any,
-    states: Any,
-    u_shape: tuple[int, ...],
-    delta: Any,
-    A_shape: tuple[int, ...],
-    *rest: Any,
-    **options: Any,
-) -> int:
-    return 2 * scan_flops(u_shape, A_shape[-1])  # as for matrix products, the backward pass counts twice
+def count_flops(u: tuple[int, ...], delta: Any, A: tuple[int, ...], *rest: Any) -> int:
+    """Return `scan_flops`, given the shapes of a scan's arguments."""
+    return scan_flops(u, A[-1])
+
+
+register_flops(torch.ops.medvid.selective_scan, torch.ops.medvid.selective_scan_backward, count_flops, skipped=3)

@@ -12,6 +12,7 @@ There is no division and no cumulative product over a chunk, so nothing is lost 
 of every sum depends on the shapes alone, so results are the same from run to run and for any number of threads.
 """
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -19,9 +20,8 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.utils.flop_counter import register_flop_formula
 
-from medvid_scan.scan_op import scan_flops
+from medvid_scan.scan_op import count_flops, register_flops
 
 MAX_STEPS = 64
 """Longest chunk S. Longer chunks would push a tile out of the cache."""
@@ -105,9 +105,7 @@ class _Buffer:
         self._flat = like.new_empty(0)
 
     def shaped(self, *shape: int) -> Tensor:
-        size = 1
-        for length in shape:
-            size *= length
+        size = math.prod(shape)
         if self._flat.numel() < size:
             self._flat = self._flat.new_empty(size)
         return self._flat[:size].view(shape)
@@ -250,18 +248,7 @@ def _backward(ctx: Any, grad_y: Tensor, grad_last: Tensor, _: Tensor) -> tuple[T
 
 
 torch.library.register_autograd(_scan, _backward, setup_context=_setup_context)
-
-
-@register_flop_formula(torch.ops.medvid.chunked_scan)
-def _(u_shape: tuple[int, ...], delta_shape: Any, A_shape: tuple[int, ...], *rest: Any, **options: Any) -> int:
-    return scan_flops(u_shape, A_shape[-1])
-
-
-@register_flop_formula(torch.ops.medvid.chunked_scan_backward)
-def _(
-    grad_y: Any, last: Any, entering: Any, u: tuple[int, ...], delta: Any, A: tuple[int, ...], *rest: Any, **_: Any
-) -> int:
-    return 2 * scan_flops(u, A[-1])
+register_flops(torch.ops.medvid.chunked_scan, torch.ops.medvid.chunked_scan_backward, count_flops, skipped=3)
 
 
 def _tile(

@@ -41,12 +41,8 @@ def require_order(order: Tensor | None, groups: int, length: int) -> None:
     if order is None:
         return
     right = order.shape == (groups, length) and order.dtype == torch.int32
-    if right and bool(((order >= 0) & (order < length)).all()):
-        met = torch.zeros(groups, length, dtype=torch.bool).scatter_(1, order.long(), True)
-        right = bool(met.all())
-    else:
-        right = False
-    if not right:
+    inside = right and bool(((order >= 0) & (order < length)).all())
+    if not (inside and torch.zeros(groups, length, dtype=torch.bool).scatter_(1, order.long(), True).all()):
         raise ValueError(f"order must hold a permutation of 0 … {length - 1} for each of {groups} groups, as int32.")
 
 

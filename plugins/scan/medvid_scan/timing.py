@@ -131,7 +131,8 @@ def _measured(row: Row, problem: Problem, wanted: Mapping[str, Tensor], device: 
     """Fill in a row; each kernel gets its inputs in the layout that it is made for."""
     if row.backend == MAMBA_SSM:
         packed = {name: x.contiguous() for name, x in problem.inputs.items()}
-        call = functools.partial(_by_mamba_ssm, Problem(packed, None, (problem.grads[0].contiguous(),)).to(device))
+        problem = Problem(packed, None, (problem.grads[0].contiguous(),))
+        call = functools.partial(doctor.differentiate, problem.to(device), _by_mamba_ssm)
     else:
         call = functools.partial(doctor.solve, problem.to(device), True, row.backend)
     error, _ = doctor.worst_error(call(), wanted, "")
@@ -140,15 +141,11 @@ def _measured(row: Row, problem: Problem, wanted: Mapping[str, Tensor], device: 
     return replace(row, ms=ms, peak_mib=peak_mib(device)).judged(error, LIMITS[row.dtype])
 
 
-def _by_mamba_ssm(problem: Problem) -> dict[str, Tensor]:
-    """`doctor.solve` by mamba-ssm's own function: backend ``mamba_ssm`` would convert and copy the inputs."""
+def _by_mamba_ssm(**inputs: Tensor) -> tuple[Tensor, Tensor]:
+    """Scan by mamba-ssm's own function: backend ``mamba_ssm`` would convert and copy the inputs."""
     from mamba_ssm.ops.selective_scan_interface import selective_scan_fn
 
-    inputs = {name: x.detach().requires_grad_() for name, x in problem.inputs.items()}
     channel_axes = {"u": 1, "delta": 1, "z": 1, "A": 0, "D": 0, "delta_bias": 0}
     flat = inputs | {name: inputs[name].flatten(at, at + 1) for name, at in channel_axes.items() if name in inputs}
     y, last = selective_scan_fn(**flat, delta_softplus=True, return_last_state=True)
-    y = y.view(inputs["u"].shape)
-    grads = torch.autograd.grad(y, [*inputs.values()], problem.grads)
-    found = {"y": y.detach(), "last state": last.detach().unflatten(1, y.shape[1:3])}
-    return found | {f"the gradient of {name}": grad for name, grad in zip(inputs, grads, strict=True)}
+    return y.view(inputs["u"].shape), last.unflatten(1, inputs["u"].shape[1:3])

@@ -155,8 +155,8 @@ def test_every_case_and_the_timing(monkeypatch):
     monkeypatch.setattr(doctor, "CASES", CASES)
     monkeypatch.setattr(doctor, "_speed", SPEED)
     found = doctor.check("torch", "cpu")
-    assert (found.problem, found.speed) == ("", 1.0)
-    assert all(agreement.error < agreement.limit / 2 for agreement in found.agreements.values())
+    assert (found["problem"], found["speed_relative_to_torch"]) == (None, 1.0)
+    assert all(error["worst"] < error["limit"] / 2 for error in found["errors"].values())
 
 
 def test_a_wrong_convolution_is_found(examined, monkeypatch):
@@ -188,9 +188,9 @@ def test_mamba_ssm_is_compared_without_what_it_cannot_do(monkeypatch):
     monkeypatch.setattr(doctor, "CASES", CASES)
     monkeypatch.setattr(scan, "choose_backend", lambda name, *_: backends.Choice(name, ""))
     monkeypatch.setattr(scan, "_by_mamba_ssm", like_mamba_ssm)
-    for dtype in doctor.LIMITS:
-        found = doctor._agreement("mamba_ssm", "cpu", dtype)
-        assert found.ok, found
+    for dtype, limit in doctor.LIMITS.items():
+        error, where = doctor._compare("mamba_ssm", "cpu", dtype)
+        assert error <= limit, where
 
 
 def test_pairs_are_the_present_backends_with_the_devices_they_fit():
@@ -207,4 +207,4 @@ def test_a_wrong_depthwise_convolution_is_found(monkeypatch):
         lambda x, weight, bias: right(x, weight, bias) * (1 + 1e-3 * (x.dtype == torch.float32)),
     )
     found = doctor.check("cpu", "cpu")
-    assert "depth-wise convolution" in found.problem
+    assert "depth-wise convolution" in found["problem"]
