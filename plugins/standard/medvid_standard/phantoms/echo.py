@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.errors import ConfigError, did_you_mean
 from medvid_standard.phantoms import heart, speckle
+from medvid_standard.phantoms.checks import Checker
 from medvid_standard.phantoms.heart import (
     ISOVOLUMIC_RELAXATION_S,
     WALLS,
@@ -72,8 +72,24 @@ class EchoPhantomConfig:
         self.heart_rate_bpm = (self.heart_rate_bpm[0], self.heart_rate_bpm[1])
 
     def draw_ventricle(self, rng: np.random.Generator, abnormal: bool) -> LeftVentricle:
-        """Draw the left ventricle of one patient."""
-        return _draw_ventricle(rng, abnormal)
+        """Draw the left ventricle of one patient.
+
+        Healthy hearts eject 52 to 72 %; an abnormal wall comes with a larger, rounder heart that ejects 20 to 50 %.
+        """
+        target = rng.uniform(20.0, 50.0) if abnormal else min(max(rng.normal(62.0, 4.5), 52.0), 72.0)
+        dilation = min(max((50.0 - target) / 30.0, 0.0), 1.0)
+        edv_ml = rng.uniform(80.0, 140.0) + 60.0 * dilation
+        slender = rng.uniform(1.7, 1.95) - 0.2 * dilation  # length over diameter
+        # The truncated ellipsoid fills 0.746 of its enclosing cylinder.
+        radius = (edv_ml * 1000.0 / (0.746 * math.pi * 2.0 * slender)) ** (1 / 3)
+        thickness = rng.uniform(8.0, 11.0)
+        healthy = LeftVentricle(
+            length_mm=2.0 * slender * radius, radius_mm=radius, septum_mm=thickness + rng.uniform(-0.3, 1.5),
+            lateral_mm=thickness, contraction=0.0, longitudinal=rng.uniform(0.35, 0.5),
+            wall=str(rng.choice(WALLS)) if abnormal else "none",
+            severity=float(rng.choice([0.6, 1.0])) if abnormal else 0.0,
+        )  # fmt: skip
+        return _contracting(healthy, target)
 
     def draw_hidden(self, rng: np.random.Generator) -> tuple[int, ...]:
         """Draw the frames in which the probe loses contact: none."""
@@ -81,34 +97,15 @@ class EchoPhantomConfig:
 
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
-        check_range("cases", self.cases, 1, 1_000_000)
-        check_range("frames", self.frames, 1, 10_000)
-        for name, pair in (("size", self.size), ("heart_rate_bpm", self.heart_rate_bpm)):
-            if len(pair) != 2:
-                raise ConfigError(f"echo phantom: {name}={pair} must be two numbers.")
-        for side in self.size:
-            check_range("size", side, 32, 2048)
-        check_range("fps", self.fps, 1.0, 1000.0)
-        check_range("seed", self.seed, 0, 2**63 - 1)
-        check_range("abnormal_fraction", self.abnormal_fraction, 0.0, 1.0)
-        for rate in self.heart_rate_bpm:
-            check_range("heart_rate_bpm", rate, 30.0, 200.0)
-        if self.heart_rate_bpm[0] > self.heart_rate_bpm[1]:
-            raise ConfigError(f"echo phantom: heart_rate_bpm={self.heart_rate_bpm} must be (lowest, highest).")
-        if self.vendor not in ("mixed", *VENDORS):
-            known = ", ".join(("mixed", *VENDORS))
-            hint = did_you_mean(self.vendor, ("mixed", *VENDORS))
-            raise ConfigError(f"echo phantom: vendor={self.vendor!r} is unknown; allowed: {known}.{hint}")
-
-
-def check_range(name: str, value: float, low: float, high: float) -> None:
-    """Refuse a setting outside its range.
-
-    Raises:
-        ConfigError: naming it.
-    """
-    if not low <= value <= high:  # also refuses NaN
-        raise ConfigError(f"echo phantom: {name}={value} is out of range; allowed: {low} to {high}.")
+        checker = Checker("echo phantom")
+        checker.check_number("cases", self.cases, 1, 1_000_000)
+        checker.check_number("frames", self.frames, 1, 10_000)
+        checker.check_pair("size", self.size, 32, 2048)
+        checker.check_number("fps", self.fps, 1.0, 1000.0)
+        checker.check_number("seed", self.seed, 0, 2**63 - 1)
+        checker.check_number("abnormal_fraction", self.abnormal_fraction, 0.0, 1.0)
+        checker.check_pair("heart_rate_bpm", self.heart_rate_bpm, 30.0, 200.0, "lowest, highest")
+        checker.check_choice("vendor", self.vendor, ("mixed", *VENDORS))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -189,24 +186,6 @@ def draw_case(config: EchoPhantomConfig, index: int) -> EchoCase:
     return replace(case, spacing_mm=(case.sector.spacing_mm, case.sector.spacing_mm))
 
 
-def _draw_ventricle(rng: np.random.Generator, abnormal: bool) -> LeftVentricle:
-    """Healthy hearts eject 52 to 72 %; an abnormal wall comes with a larger, rounder heart that ejects 20 to 50 %."""
-    target = rng.uniform(20.0, 50.0) if abnormal else min(max(rng.normal(62.0, 4.5), 52.0), 72.0)
-    dilation = min(max((50.0 - target) / 30.0, 0.0), 1.0)
-    edv_ml = rng.uniform(80.0, 140.0) + 60.0 * dilation
-    slender = rng.uniform(1.7, 1.95) - 0.2 * dilation  # length over diameter
-    # The truncated ellipsoid fills 0.746 of its enclosing cylinder.
-    radius = (edv_ml * 1000.0 / (0.746 * math.pi * 2.0 * slender)) ** (1 / 3)
-    thickness = rng.uniform(8.0, 11.0)
-    healthy = LeftVentricle(
-        length_mm=2.0 * slender * radius, radius_mm=radius, septum_mm=thickness + rng.uniform(-0.3, 1.5),
-        lateral_mm=thickness, contraction=0.0, longitudinal=rng.uniform(0.35, 0.5),
-        wall=str(rng.choice(WALLS)) if abnormal else "none",
-        severity=float(rng.choice([0.6, 1.0])) if abnormal else 0.0,
-    )  # fmt: skip
-    return _contracting(healthy, target)
-
-
 def _contracting(ventricle: LeftVentricle, target: float) -> LeftVentricle:
     """Bisect the contraction of the healthy walls until the ventricle ejects ``target`` percent."""
     low, high = 0.0, 0.7
@@ -247,11 +226,8 @@ def render_case(case: EchoCase) -> tuple[Bytes, Bytes]:
 @kept
 def render_video(case: EchoCase) -> Bytes:
     """Draw only the video of a clip."""
-    depths, angles = case.sector.samples()
-    step = max(1, _CHUNK // (len(depths) * len(angles)))
     rng = np.random.default_rng([case.seed, case.index, 1])  # not the random stream of draw_case
-    scene = _Scene(case, rng)
-    return np.concatenate([scene.draw(slice(k, min(k + step, case.frames)), rng) for k in range(0, case.frames, step)])
+    return _Scene(case, rng).draw_all(rng)
 
 
 @kept
@@ -281,8 +257,14 @@ class _Scene:
         near = np.exp(-(((depths - 14.0) / 13.0) ** 2))[:, None] * speckle.decibels(self.style.clutter_db)
         haze = np.exp(-depths / 40.0)[:, None] * speckle.decibels(self.style.clutter_db - 13.0)
         self.clutter = (near + haze) / noise * speckle.complex_noise(rng, (len(depths), len(angles)))
-        self.activation, self.opening = _beat(case)
+        self.activation = find_activation(case.ventricle, case.volumes_ml())
+        self.opening = valve_opening(case.times_s(), case.heart_rate_bpm).astype(np.float32)[:, None, None]
         self.motion = _probe_motion(rng, case)
+
+    def draw_all(self, rng: np.random.Generator) -> Bytes:
+        """The video of all frames."""
+        step = max(1, _CHUNK // self.beams[0].size)
+        return np.concatenate([self.draw(slice(k, k + step), rng) for k in range(0, self.case.frames, step)])
 
     def draw(self, frames: slice, rng: np.random.Generator) -> Bytes:
         """The video of some frames."""
@@ -321,13 +303,11 @@ class _Scene:
         return x * cos - y * sin + self.case.apex_mm[0] + shift_x, x * sin + y * cos + self.case.apex_mm[1] + shift_z
 
 
-def _beat(case: EchoCase) -> tuple[Floats, Floats]:
-    """Activation and mitral opening of each frame, both [T, 1, 1]; activation inverts the volume curve."""
+def find_activation(ventricle: LeftVentricle, volumes_ml: Doubles) -> Floats:
+    """Return the state of contraction [T, 1, 1] at which a ventricle has these volumes [T]."""
     grid = np.linspace(0.0, 1.0, 129, dtype=np.float32)
-    volumes = case.ventricle.volume_ml(grid)
-    activation = np.interp(case.volumes_ml(), volumes[::-1], grid[::-1])
-    opening = valve_opening(case.times_s(), case.heart_rate_bpm)
-    return activation.astype(np.float32)[:, None, None], opening.astype(np.float32)[:, None, None]
+    activation = np.interp(volumes_ml, ventricle.volume_ml(grid)[::-1], grid[::-1])
+    return np.asarray(activation[:, None, None], dtype=np.float32)
 
 
 def _gain(rng: np.random.Generator, depths: Floats, angles: Floats, style: speckle.Style) -> Floats:

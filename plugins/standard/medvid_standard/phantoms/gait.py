@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.errors import ConfigError, did_you_mean
+from medvid_standard.phantoms.checks import Checker
 from medvid_standard.phantoms.figure import Figure, Floats, Looks, draw_looks, in_pixels
 from medvid_standard.phantoms.kept import kept
 from medvid_standard.phantoms.room import draw_backdrop, draw_room
@@ -79,30 +79,16 @@ class GaitPhantomConfig:
 
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
-        for name, known in (("cue", CUES), ("setting", SETTINGS)):
-            value = getattr(self, name)
-            if value not in known:
-                hint = did_you_mean(value, known)
-                raise ConfigError(f"gait phantom: {name}={value!r} is unknown; allowed: {', '.join(known)}.{hint}")
-        _check("patients", self.patients, 1, 1_000_000)
-        for name in ("videos_per_patient", "size"):
-            if len(getattr(self, name)) != 2:
-                raise ConfigError(f"gait phantom: {name}={getattr(self, name)} must be two numbers.")
-        for count in self.videos_per_patient:
-            _check("videos_per_patient", count, 1, 1000)
-        if self.videos_per_patient[0] > self.videos_per_patient[1]:
-            raise ConfigError(f"gait phantom: videos_per_patient={self.videos_per_patient} must be (fewest, most).")
-        _check("frames", self.frames, 2, 150)
-        for side in self.size:
-            _check("size", side, 48, 2048)
-        _check("difficulty", self.difficulty, 0.0, 1.0)
-        _check("assistants", self.assistants, 0.0, 1.0)
-        _check("seed", self.seed, 0, 2**63 - 1)
-
-
-def _check(name: str, value: float, low: float, high: float) -> None:
-    if not low <= value <= high:  # also refuses NaN
-        raise ConfigError(f"gait phantom: {name}={value} is out of range; allowed: {low} to {high}.")
+        checker = Checker("gait phantom")
+        checker.check_choice("cue", self.cue, CUES)
+        checker.check_choice("setting", self.setting, SETTINGS)
+        checker.check_number("patients", self.patients, 1, 1_000_000)
+        checker.check_pair("videos_per_patient", self.videos_per_patient, 1, 1000, "fewest, most")
+        checker.check_number("frames", self.frames, 2, 150)
+        checker.check_pair("size", self.size, 48, 2048)
+        checker.check_number("difficulty", self.difficulty, 0.0, 1.0)
+        checker.check_number("assistants", self.assistants, 0.0, 1.0)
+        checker.check_number("seed", self.seed, 0, 2**63 - 1)
 
 
 @dataclass(frozen=True, kw_only=True)

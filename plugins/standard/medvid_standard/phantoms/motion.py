@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from medvid_core.errors import ConfigError, did_you_mean
 from medvid_standard.phantoms import speckle
-from medvid_standard.phantoms.echo import VENDORS, Bytes, EchoCase, _Scene
+from medvid_standard.phantoms.checks import Checker
+from medvid_standard.phantoms.echo import VENDORS, Bytes, EchoCase, _Scene, find_activation
 from medvid_standard.phantoms.heart import LeftVentricle, volume_curve
 from medvid_standard.phantoms.kept import kept
 from medvid_standard.phantoms.rhythm import Rhythm
@@ -34,7 +34,6 @@ LENGTHS = {
 """The questions, with the default frames and beats of a clip (for ``progression``: of a visit)."""
 
 _LEAST_BEATS = {"arrhythmia": 3, "stall": 2}
-_CHUNK = 40_000  # beam samples processed at once, as in the echo phantom
 
 
 @dataclass(kw_only=True)
@@ -99,53 +98,30 @@ class MotionPhantomConfig:
 
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
-        _check_choice("question", self.question, tuple(LENGTHS))
-        _check_choice("vendor", self.vendor, ("mixed", *VENDORS))
-        _check("patients", self.patients, 1, 1_000_000)
+        checker = Checker("motion phantom")
+        checker.check_choice("question", self.question, tuple(LENGTHS))
+        checker.check_choice("vendor", self.vendor, ("mixed", *VENDORS))
+        checker.check_number("patients", self.patients, 1, 1_000_000)
         frames, beats = self.length
-        _check("beats", beats, _LEAST_BEATS.get(self.question, 1), 1000)
-        _check("frames", frames, 8 * beats, 10_000, f" (8 frames for each of {beats} beats)")
-        for name in ("size", "heart_rate_bpm", "ejection_fraction", "visits", "slope_per_year"):
-            if len(getattr(self, name)) != 2:
-                raise ConfigError(f"motion phantom: {name}={getattr(self, name)} must be two numbers.")
-        for side in self.size:
-            _check("size", side, 32, 2048)
-        _check("seed", self.seed, 0, 2**63 - 1)
-        _check_range("heart_rate_bpm", self.heart_rate_bpm, 40.0, 90.0)
-        _check_range("ejection_fraction", self.ejection_fraction, *EJECTION_LIMITS)
-        _check_range("visits", self.visits, 2, 100)
-        _check("noise_db", self.noise_db, -40.0, 20.0)
-        _check("abnormal_fraction", self.abnormal_fraction, 0.0, 1.0)
-        _check("visit_interval_days", self.visit_interval_days, 1.0, 3650.0)
-        _check("slope_per_year", self.slope_per_year[0], -50.0, 50.0)
-        for name, value in (
-            ("slope_per_year", self.slope_per_year[1]),
-            ("visit_noise", self.visit_noise),
-            ("measurement_noise", self.measurement_noise),
-        ):
-            _check(name, value, 0.0, 50.0)
+        checker.check_number("beats", beats, _LEAST_BEATS.get(self.question, 1), 1000)
+        checker.check_number("frames", frames, 8 * beats, 10_000, f" (8 frames for each of {beats} beats)")
+        checker.check_pair("size", self.size, 32, 2048)
+        checker.check_number("seed", self.seed, 0, 2**63 - 1)
+        checker.check_pair("heart_rate_bpm", self.heart_rate_bpm, 40.0, 90.0, "lowest, highest")
+        checker.check_pair("ejection_fraction", self.ejection_fraction, *EJECTION_LIMITS, "lowest, highest")
+        checker.check_pair("visits", self.visits, 2, 100, "lowest, highest")
+        checker.check_number("noise_db", self.noise_db, -40.0, 20.0)
+        checker.check_number("abnormal_fraction", self.abnormal_fraction, 0.0, 1.0)
+        checker.check_number("visit_interval_days", self.visit_interval_days, 1.0, 3650.0)
+        checker.check_length("slope_per_year", self.slope_per_year)
+        checker.check_number("slope_per_year", self.slope_per_year[0], -50.0, 50.0)
+        checker.check_number("slope_per_year", self.slope_per_year[1], 0.0, 50.0)
+        checker.check_number("visit_noise", self.visit_noise, 0.0, 50.0)
+        checker.check_number("measurement_noise", self.measurement_noise, 0.0, 50.0)
 
 
 EJECTION_LIMITS = (15.0, 75.0)
 """Percent; a drifting ejection fraction stays between them."""
-
-
-def _check(name: str, value: float, low: float, high: float, why: str = "") -> None:
-    if not low <= value <= high:  # also refuses NaN
-        raise ConfigError(f"motion phantom: {name}={value} is out of range; allowed: {low} to {high}{why}.")
-
-
-def _check_range(name: str, pair: tuple[float, float], low: float, high: float) -> None:
-    for value in pair:
-        _check(name, value, low, high)
-    if pair[0] > pair[1]:
-        raise ConfigError(f"motion phantom: {name}={pair} must be (lowest, highest).")
-
-
-def _check_choice(name: str, value: str, known: tuple[str, ...]) -> None:
-    if value not in known:
-        hint = did_you_mean(value, known)
-        raise ConfigError(f"motion phantom: {name}={value!r} is unknown; allowed: {', '.join(known)}.{hint}")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -300,18 +276,7 @@ def render(recording: Recording) -> Bytes:
     rng = np.random.default_rng(recording.stream)
     scene = _Scene(heart, rng)
     scene.noise = scene.noise * speckle.decibels(recording.noise_db)
-    scene.activation = _activation(heart, np.array(recording.fullness))
+    volumes_ml = heart.esv_ml + np.array(recording.fullness) * (heart.edv_ml - heart.esv_ml)
+    scene.activation = find_activation(heart.ventricle, volumes_ml)
     scene.opening = np.array(recording.opening, np.float32)[:, None, None]
-    depths, angles = heart.sector.samples()
-    step = max(1, _CHUNK // (len(depths) * len(angles)))
-    parts = [scene.draw(slice(k, min(k + step, heart.frames)), rng) for k in range(0, heart.frames, step)]
-    return np.concatenate(parts)
-
-
-def _activation(heart: EchoCase, fullness: Doubles) -> speckle.Floats:
-    """State of contraction at which the ventricle has the volume of each frame [T, 1, 1]."""
-    grid = np.linspace(0.0, 1.0, 129, dtype=np.float32)
-    volumes = heart.ventricle.volume_ml(grid)
-    wanted = heart.esv_ml + fullness * (heart.edv_ml - heart.esv_ml)
-    activation = np.interp(wanted, volumes[::-1], grid[::-1])
-    return np.asarray(activation[:, None, None], dtype=np.float32)
+    return scene.draw_all(rng)

@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import numpy.typing as npt
 
-from medvid_standard.phantoms.echo import EchoPhantomConfig, check_range
+from medvid_standard.phantoms.checks import Checker
+from medvid_standard.phantoms.echo import EchoPhantomConfig
 from medvid_standard.phantoms.heart import BASE_WIDTH, Floats, LeftVentricle, smooth, volume_curve
 
 CLASSES = ("background", "lv", "myocardium", "akinetic")
@@ -103,7 +104,7 @@ class SegmentPhantomConfig(EchoPhantomConfig):
     def validate(self) -> None:
         """Raise ConfigError naming the first field that cannot be used, its value and what is allowed."""
         super().validate()
-        check_range("hidden", self.hidden, 0.0, 0.5)
+        Checker("echo phantom").check_number("hidden", self.hidden, 0.0, 0.5)
 
     def draw_ventricle(self, rng: np.random.Generator, abnormal: bool) -> LeftVentricle:
         """Draw the left ventricle of one patient."""

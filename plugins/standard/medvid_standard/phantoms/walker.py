@@ -106,7 +106,7 @@ def _down(angle: Doubles) -> Doubles:
     return np.stack([np.sin(angle), -np.cos(angle)], -1)
 
 
-def _turned(x: float, y: float, tilt: Doubles) -> Doubles:
+def _turned(x: float | Doubles, y: float, tilt: Doubles) -> Doubles:
     """A point of the foot, rotated about the ankle [..., 2]."""
     return np.stack([x * np.cos(tilt) - y * np.sin(tilt), x * np.sin(tilt) + y * np.cos(tilt)], -1)
 
@@ -115,10 +115,7 @@ def _rolling_ankle(tilt: Doubles) -> Doubles:
     """Ankle of a foot on the ground [..., 2], relative to the point below it when flat: rotates about heel or ball."""
     about = np.where(tilt > 0, -HEEL_BACK, BALL)
     pivot = np.stack([about, np.zeros_like(tilt)], -1)
-    turned = np.where(
-        (tilt > 0)[..., None], _turned(-HEEL_BACK, -ANKLE, tilt), _turned(BALL, -ANKLE, tilt)
-    )  # fmt: skip
-    return np.asarray(pivot - turned)
+    return np.asarray(pivot - _turned(about, -ANKLE, tilt))
 
 
 @dataclass(frozen=True)
