@@ -5,7 +5,7 @@ Only real, labelled frames and labelled pixels count. A single class is treated 
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 
 import torch
 import torch.nn.functional as F
@@ -17,7 +17,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import BoundaryCEConfig, FocalConfig, FocalTverskyConfig, RecallConfig, TverskyConfig
-from medvid_standard.losses.segmentation import Weighted, at_least_float32
+from medvid_standard.losses.segmentation import Weighted, at_least_float32, build_for_masks
 
 _FOCAL_EPS = 1e-6
 """Added to probabilities inside a logarithm, as in the published code."""
@@ -160,14 +160,6 @@ class Tversky:
         return {"tversky": ((1 - index).mean(1) * frames.valid.flatten(1).amax(1)).sum()}
 
 
-class FocalTversky(Weighted):
-    """A weighted sum of the focal and the Tversky loss."""
-
-    def __init__(self, config: FocalTverskyConfig, output: OutputSpec) -> None:
-        focal, tversky = Focal(config, output), Tversky(config, output)
-        super().__init__((config.focal_weight, focal), (config.tversky_weight, tversky))
-
-
 class Recall:
     """Recall loss: cross-entropy with more weight on classes of which much is missed (Tian et al., ICRA 2022).
 
@@ -229,26 +221,13 @@ def _outlines(frames: Labelled) -> Tensor:
     return torch.maximum(F.pad(right, (0, 1)), F.pad(below, (0, 0, 0, 1)))
 
 
-def build_focal(config: FocalConfig, outputs: tuple[OutputSpec, ...]) -> Focal:
-    """Build the class-balanced focal loss."""
-    return Focal(config, segmentation_output(outputs))
+def build_focal_tversky(config: FocalTverskyConfig, outputs: tuple[OutputSpec, ...]) -> Weighted:
+    """Build the weighted sum of the focal and the Tversky loss."""
+    output = segmentation_output(outputs)
+    return Weighted((config.focal_weight, Focal(config, output)), (config.tversky_weight, Tversky(config, output)))
 
 
-def build_tversky(config: TverskyConfig, outputs: tuple[OutputSpec, ...]) -> Tversky:
-    """Build the Tversky loss."""
-    return Tversky(config, segmentation_output(outputs))
-
-
-def build_focal_tversky(config: FocalTverskyConfig, outputs: tuple[OutputSpec, ...]) -> FocalTversky:
-    """Build the sum of focal and Tversky loss."""
-    return FocalTversky(config, segmentation_output(outputs))
-
-
-def build_recall(config: RecallConfig, outputs: tuple[OutputSpec, ...]) -> Recall:
-    """Build the recall loss."""
-    return Recall(config, segmentation_output(outputs))
-
-
-def build_boundary_ce(config: BoundaryCEConfig, outputs: tuple[OutputSpec, ...]) -> BoundaryCE:
-    """Build cross-entropy with more weight on the outlines."""
-    return BoundaryCE(config, segmentation_output(outputs))
+build_focal = partial(build_for_masks, Focal)
+build_tversky = partial(build_for_masks, Tversky)
+build_recall = partial(build_for_masks, Recall)
+build_boundary_ce = partial(build_for_masks, BoundaryCE)

@@ -1,6 +1,7 @@
 """Cross-entropy and soft Dice for segmentation, counting real, labelled frames and labelled pixels only."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 import torch
 import torch.nn.functional as F
@@ -36,11 +37,6 @@ def one_hot(mask: Tensor, classes: int) -> Tensor:
         return (mask == 1).float().unsqueeze(2)
     indices = torch.arange(classes, device=mask.device).view(1, 1, classes, 1, 1)
     return (mask.unsqueeze(2) == indices).float()
-
-
-def probabilities(logits: Tensor) -> Tensor:
-    """Return sigmoid (K = 1) or softmax over K of logits [B,T,K,H,W]."""
-    return logits.sigmoid() if logits.shape[2] == 1 else logits.softmax(2)
 
 
 class CrossEntropy:
@@ -92,7 +88,8 @@ class Dice:
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed Dice loss of the clips."""
         valid = labelled_pixels(batch).unsqueeze(2).float()
-        predicted = probabilities(at_least_float32(outputs[self.name])) * valid
+        logits = at_least_float32(outputs[self.name])
+        predicted = (logits.sigmoid() if logits.shape[2] == 1 else logits.softmax(2)) * valid
         target = one_hot(batch["mask"], self.classes) * valid
         first = 0 if self.classes == 1 else 1  # class 0 is the background
         dims = (1, 3, 4)
@@ -117,14 +114,13 @@ class Weighted:
         return {name: weight * total for weight, loss in self.terms for name, total in loss(outputs, batch).items()}
 
 
-def build_cross_entropy(config: CrossEntropyConfig, outputs: tuple[OutputSpec, ...]) -> CrossEntropy:
-    """Build the cross-entropy loss."""
-    return CrossEntropy(config, segmentation_output(outputs))
+def build_for_masks[C](loss: Callable[[C, OutputSpec], Loss], config: C, outputs: tuple[OutputSpec, ...]) -> Loss:
+    """Build a loss for the only output, which must be masks."""
+    return loss(config, segmentation_output(outputs))
 
 
-def build_dice(config: DiceConfig, outputs: tuple[OutputSpec, ...]) -> Dice:
-    """Build the soft Dice loss."""
-    return Dice(config, segmentation_output(outputs))
+build_cross_entropy = partial(build_for_masks, CrossEntropy)
+build_dice = partial(build_for_masks, Dice)
 
 
 def build_dice_ce(config: DiceCEConfig, outputs: tuple[OutputSpec, ...]) -> Weighted:
