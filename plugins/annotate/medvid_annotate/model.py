@@ -28,7 +28,7 @@ class Tracker:
         identity: what its results depend on; it names no path.
     """
 
-    def __init__(self, weights: str, image_size: int, agreed: bool = False, model: Any = None) -> None:
+    def __init__(self, weights: str, image_size: int, agreed: bool = False) -> None:
         if image_size < 32 or image_size % 32:
             raise ConfigError(f"--image-size {image_size} must be a positive multiple of 32, such as 512.")
         path = Path(weights)
@@ -36,10 +36,11 @@ class Tracker:
         # A link keeps its name: in the cache of Hugging Face, its target has no ending.
         self.weights, self.image_size = str(path.parent.resolve() / path.name) if path.exists() else weights, image_size
         self.identity = {"weights": sha256(file) if file.is_file() else weights, "image_size": image_size}
-        self._agreed, self._model, self._lock = agreed, model, threading.Lock()
+        self._agreed, self._lock = agreed, threading.Lock()
+        self._model: Any = None
 
     @classmethod
-    def chosen(cls, folder: AnnotatedFolder, weights: str, image_size: int, agreed: bool, model: Any) -> Tracker:
+    def chosen(cls, folder: AnnotatedFolder, weights: str, image_size: int, agreed: bool) -> Tracker:
         """Return the one that is asked for, or else that of an output folder, or the default; the folder notes it.
 
         Raises:
@@ -48,7 +49,7 @@ class Tracker:
         if weights and not Path(weights).exists():  # a misspelt name must not be remembered
             find([registry().get(ModelSpec, MODEL)], Path(weights))
         weights = weights or str(folder.model.get("weights", WEIGHTS))
-        tracker = cls(weights, image_size or int(folder.model.get("image_size", IMAGE_SIZE)), agreed, model)
+        tracker = cls(weights, image_size or int(folder.model.get("image_size", IMAGE_SIZE)), agreed)
         folder.model = {"weights": tracker.weights, "image_size": tracker.image_size}
         return tracker
 

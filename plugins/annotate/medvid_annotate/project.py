@@ -7,13 +7,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import repeat
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.pseudonyms import pseudonym, write_paths
 from medvid.cohort.recordings import CaseFiles
 from medvid.system.hashes import hash_of
-from medvid_annotate.classes import add_class, limit_drawings
+from medvid_annotate.classes import limit_drawings
 from medvid_annotate.drawings import Drawing, Size
 from medvid_annotate.fusion import Fusion
 from medvid_annotate.model import Tracker
@@ -26,7 +26,7 @@ from medvid_annotate.store import Store, checksum
 from medvid_annotate.tracking import Found, Frames, follow, pass_length, read_step, write_pass
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
-from medvid_core.data.readers import image_size, read_images
+from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, StoppedError, did_you_mean
 from medvid_core.io.files import NoLocksError, locked, remove_abandoned
 from medvid_core.io.json import read_json
@@ -71,7 +71,6 @@ class Project:
         weights: those of SAM 2, by name or file.
         image_size: the side in pixels at which SAM 2 sees the frames.
         agreed: whether the user has agreed to downloading the weights.
-        model: what to use instead of SAM 2; it needs the method ``follow``.
         only: the case ids of the videos that get proposals and are shown on the page; empty for all.
 
     Attributes:
@@ -93,12 +92,11 @@ class Project:
         weights: str = "",
         image_size: int = 0,
         agreed: bool = False,
-        model: Any = None,
         only: Sequence[str] = (),
     ) -> None:
         self._only = only
         self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
-        self.tracker = Tracker.chosen(self.folder, weights, image_size, agreed, model)
+        self.tracker = Tracker.chosen(self.folder, weights, image_size, agreed)
         self.out, self.lock = self.folder.path, threading.RLock()
         self.videos: dict[str, Video] = {}
         self.skipped: dict[str, str] = {}
@@ -145,10 +143,6 @@ class Project:
         """The names of the classes, without the background: the first has the label 1."""
         return tuple(self.folder.classes)
 
-    def add_class(self, name: str) -> int:
-        """Add a class unless it exists, and return its label. It is unknown on the frames that were drawn before."""
-        return add_class(self, name)
-
     def store(self, video: str, frame: int = 0) -> Store:
         """Return the files of a video, which must have this frame."""
         if video not in self.videos:
@@ -156,12 +150,6 @@ class Project:
         if not 0 <= frame < (frames := self.videos[video].frames):
             raise DataError(f"{video} has no frame {frame}: its frames are 0 to {frames - 1}.")
         return Store(self.folder, video, self.videos[video].size)
-
-    def image(self, video: str, frame: int) -> Array:
-        """Return a frame, uint8 [H,W,3]."""
-        self.store(video, frame)
-        image: Array = read_images(self.videos[video].case.streams["video"], [frame])[0]
-        return image
 
     def mask(self, video: str, frame: int) -> tuple[Array | None, Origin]:
         """Return the class of each pixel, uint8 [H,W], and who made it; None if the frame has no mask."""
@@ -302,7 +290,9 @@ class Project:
 
     def proposal(self, video: str) -> Proposal | None:
         """Return what a trained model has proposed for a video, if anything."""
-        return Proposal.open(self.store(video))
+        store = self.store(video)
+        about = store.record().proposal
+        return Proposal(store.proposal_file, about["model"], about["labels"]) if about else None
 
     def wants_proposal(self, video: str, proposer: Proposer) -> bool:
         """Whether nobody has drawn on a video, or its masks are another model's proposal."""
@@ -317,9 +307,10 @@ class Project:
     def propose(self, video: str, proposer: Proposer) -> None:
         """Keep a trained model's masks of a video. `spread` then gives them to all frames that nobody has drawn on."""
         with self._reserved(video):
-            proposal = proposer.propose(self.videos[video].case, self.store(video))
+            proposer.propose(self.videos[video].case, self.store(video))
+            proposal = {"model": proposer.identity, "labels": proposer.labels}
             with self.lock:
-                self.store(video).update_record(proposal=proposal.describe(), **self._find_files(video).describe())
+                self.store(video).update_record(proposal=proposal, **self._find_files(video).describe())
 
     def discard_proposal(self, video: str) -> None:
         """Remove the proposed masks of a video, so that its drawings are followed instead."""

@@ -4,7 +4,6 @@ import zipfile
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -36,16 +35,6 @@ class Proposal:
     file: Path
     model: str
     labels: list[int]
-
-    @classmethod
-    def open(cls, store: Store) -> Proposal | None:
-        """Return the proposal for a video, if it has one."""
-        about = store.record().proposal
-        return cls(store.proposal_file, about["model"], about["labels"]) if about else None
-
-    def describe(self) -> dict[str, Any]:
-        """Return what the record of the video keeps about it."""
-        return {"model": self.model, "labels": self.labels}
 
     def read(self) -> Iterator[tuple[Array, float]]:
         """Yield the labels [H,W] of each frame, and the doubt about them.
@@ -114,7 +103,7 @@ class Proposer:
         """Whether a video is unlike the model's training pictures."""
         return bool(self._predictor.unlike(case))
 
-    def propose(self, case: Case, store: Store) -> Proposal:
+    def propose(self, case: Case, store: Store) -> None:
         """Write the masks of a video to its file of proposals, which appears once it is complete.
 
         Raises:
@@ -123,7 +112,6 @@ class Proposer:
         videos = self._predictor.open([replace(drop_masks(case), targets={}, points={})])
         (prepared,) = videos
         write_arrays(store.proposal_file, self._segment(prepared, videos.windows))
-        return Proposal(store.proposal_file, self.identity, self.labels)
 
     def _segment(self, case: Case, windows: Windows) -> Iterator[tuple[Array, Array]]:
         """Yield the mask of each frame, and the doubt about it."""

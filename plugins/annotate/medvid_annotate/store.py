@@ -35,7 +35,7 @@ class Record(msgspec.Struct):
     Attributes:
         checksums: by frame, those of the masks as they were written here.
         doubts: by model-labelled frame, its doubt from 0 to 1, a space, and the main reason.
-        proposal: see `Proposal.describe`; None if no trained model has proposed masks.
+        proposal: the ``model`` and the ``labels`` of a `Proposal`; None if no trained model has proposed masks.
     """
 
     key: str = ""

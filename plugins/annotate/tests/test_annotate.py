@@ -15,6 +15,7 @@ from PIL import Image
 import medvid
 from medvid.cli.main import main
 from medvid_annotate import tracking
+from medvid_annotate.classes import add_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
@@ -148,7 +149,7 @@ def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkey
 def test_clicks_boxes_and_absence(tmp_path, stand_in):
     write_frames(tmp_path / "videos" / "a")
     project = Project(tmp_path / "videos")
-    label = project.add_class("cyst")
+    label = add_class(project, "cyst")
     clicks = Drawing((Mark(label, 1, points=((6, 4),), positive=(True,)), Mark(label, 2, box=(22, 12, 27, 17))))
     assert np.array_equal(project.preview("a", 2, clicks), truth(2) == 1)
     project.draw("a", 2, clicks)

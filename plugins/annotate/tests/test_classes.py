@@ -8,7 +8,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cli.main import main
-from medvid_annotate.classes import delete_class, rename_class
+from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
@@ -40,7 +40,7 @@ def videos(tmp_path, stand_in):
 @pytest.fixture
 def project(videos):
     project = Project(videos)
-    project.add_class("left")
+    add_class(project, "left")
     return project
 
 
@@ -56,11 +56,11 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
         outline_in_a_file(videos)
     project = Project(videos)
     if drawn_in == "the page":
-        project.draw("a", 0, Drawing(mask=paint(left=project.add_class("left"))))
+        project.draw("a", 0, Drawing(mask=paint(left=add_class(project, "left"))))
     project.spread("a")
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3, 4)
 
-    assert project.add_class("right") == 2
+    assert add_class(project, "right") == 2
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 3, 4))
     assert str(case.notes[-1]).startswith("nobody has looked for right")
@@ -82,7 +82,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
 
 
 def test_a_class_that_is_marked_in_no_frame_is_unknown_until_it_is_said_to_be_absent(project):
-    project.add_class("right")
+    add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
     project.spread("a")
     assert open_dataset(project.out).cases[0].unknown_classes == (2,)
@@ -92,7 +92,7 @@ def test_a_class_that_is_marked_in_no_frame_is_unknown_until_it_is_said_to_be_ab
 
 
 def test_masks_that_do_not_record_their_unknown_classes_are_written_again(project, stand_in):
-    project.add_class("right")
+    add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
     project.spread("a")
     stored = json.loads(project.folder.record_file("a").read_text())
@@ -107,7 +107,7 @@ def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(pro
     left, right = (Mark(1, number, paint(**{side: 1}) > 0) for number, side in enumerate(("left", "right"), 1))
     project.draw("a", 0, Drawing((left, right), paint(left=1, right=1)))
     project.draw("a", 2, Drawing((left,), paint(left=1)))
-    project.add_class("vessel")
+    add_class(project, "vessel")
     project.draw("a", 4, Drawing((Mark(2),)))
     project.spread("a")
     assert np.array_equal(project.mask("a", 2)[0], paint(left=1))
@@ -146,10 +146,10 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
             Image.fromarray(np.maximum(paint(left=255, right=255), noise)).save(folder / f"{frame}.png")
     (tmp_path / "videos" / "manifest.csv").write_text("\n".join(rows))
     project = Project(tmp_path / "videos")
-    project.add_class("left")
+    add_class(project, "left")
     for video in project.videos:
         project.draw(video, 0, Drawing(mask=paint(left=1)))
-    project.add_class("right")
+    add_class(project, "right")
     for video in ("v0", "v6"):
         project.draw(video, 0, Drawing(mask=paint(left=1, right=2)))
     main(["annotate", str(project.out)])
@@ -167,7 +167,7 @@ def test_a_new_class_is_learnt_and_scored_only_where_someone_has_looked(tmp_path
 
 
 def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
-    project.add_class("right")
+    add_class(project, "right")
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
     project.draw("a", 2, Drawing((Mark(1, points=((4, 4),), positive=(True,)),)))
     project.spread("a")
@@ -180,7 +180,7 @@ def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
 
 
 def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
-    project.add_class("right")
+    add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, mask=paint(left=1) > 0),)))
     project.spread("a")
     delete_class(project, 1)
@@ -188,7 +188,7 @@ def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
 
 
 def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
-    project.add_class("right")
+    add_class(project, "right")
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
     project.spread("a")
     with monkeypatch.context() as patch:
@@ -208,7 +208,7 @@ def test_renaming_changes_only_the_name(project):
     rename_class(project, 1, "nodule")
     assert Project(project.out).is_current("a")
     assert open_dataset(project.out).outputs[0].classes == ("nodule",)
-    project.add_class("vessel")
+    add_class(project, "vessel")
     with pytest.raises(DataError, match="already a class"):
         rename_class(project, 2, "Nodule")
 
@@ -241,7 +241,7 @@ def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
     project.draw("a", 0, Drawing(mask=paint(left=1, right=255)))
     project.draw("a", 3, Drawing(mask=paint(left=1)))
     Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
-    project.add_class("vessel")
+    add_class(project, "vessel")
     project.spread("a")
     assert project.origins("a") == ["model-labelled"] * 5
     assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=255))

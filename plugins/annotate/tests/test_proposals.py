@@ -13,7 +13,7 @@ from medvid.cli.main import main
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
-from medvid_annotate.classes import delete_class
+from medvid_annotate.classes import add_class, delete_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.project import Project
@@ -63,7 +63,7 @@ def annotate(videos, *words):
 
 def test_undrawn_videos_get_model_labelled_masks_and_a_rank(videos, tmp_path, capsys):
     project, own = Project(videos), square(0).astype(np.uint8)
-    project.add_class("Square")
+    add_class(project, "Square")
     project.draw("drawn", 0, Drawing(mask=own))
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     assert [bool(project.proposal(name)) for name in BRIGHTNESS] == [True, True, False]
@@ -104,7 +104,7 @@ def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(vid
 def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys):
     project = Project(videos)
     for name in ("vessel", "square"):
-        project.add_class(name)
+        add_class(project, name)
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "wall", "square")))
     said = "".join(capsys.readouterr())
     assert "wall of the model is no class here" in said
@@ -117,7 +117,7 @@ def test_classes_are_matched_by_name_and_may_be_deleted(videos, tmp_path, capsys
 def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(videos, tmp_path):
     project = Project(videos)
     for name in ("vessel", "square"):
-        project.add_class(name)
+        add_class(project, name)
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     project.draw("clear", 0, Drawing(mask=square(0) * np.uint8(2)))
     project.draw("faint", 0, Drawing(mask=square(0) * np.uint8(1)))
@@ -137,7 +137,7 @@ def test_a_replaced_frame_ends_the_proposal(videos, tmp_path):
     ("task", "said"), [("classification", "predicts no masks"), ("segmentation", "but the classes here are nodule")]
 )
 def test_a_model_that_does_not_fit_gets_a_sentence(videos, tmp_path, capsys, task, said):
-    Project(videos).add_class("nodule")
+    add_class(Project(videos), "nodule")
     with pytest.raises(SystemExit):
         annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "lv", "la"), task))
     assert said in capsys.readouterr().err

@@ -12,7 +12,7 @@ import numpy as np
 from medvid.formatting import counted
 from medvid.media.text import hide_text
 from medvid.prediction.colours import palette, to_hex
-from medvid_annotate.classes import delete_class, list_new_labels, rename_class
+from medvid_annotate.classes import add_class, delete_class, list_new_labels, rename_class
 from medvid_annotate.drawings import Drawing, Size
 from medvid_annotate.page.edits import Canvas, Edit, outlines
 from medvid_annotate.page.following import Following, sentence
@@ -260,7 +260,7 @@ class Editor:
         """Add a class unless it exists, and return its label."""
         with self._lock:
             earlier = range(1, len(self.project.classes) + 1)
-            label = self.project.add_class(name)
+            label = add_class(self.project, name)
             if label not in earlier:
                 self._convert_steps(lambda drawing, _: drawing.limit_to(earlier), lambda mask: mask)
             return {"label": label}
