@@ -18,7 +18,7 @@ from medvid.evaluation.analysis.finished import read_settings
 from medvid.own.specs import identify_code, is_own, shorten_name
 from medvid.runs.records import read_identities
 from medvid.settings.composition import compose
-from medvid.settings.origins import DEFAULT, Giver, Origin, read_origins
+from medvid.settings.origins import DEFAULT, Giver, read_origins
 from medvid.settings.parsing import as_word, read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.precision import PRECISIONS
@@ -52,7 +52,7 @@ def restore_original_defaults(
     if first_run is None:
         return dict(configs)
     stored = read_settings(first_run)
-    stored_origins = _read_origins(first_run)
+    stored_origins = read_origins(StoredRun(first_run).record)
     current = configs[first_run].settings
     current_origins = configs[first_run].origins
     ignored_keys = _list_ignored_keys(first_run, configs[first_run])
@@ -95,10 +95,6 @@ def _compose_stored(directory: Path, overrides: Mapping[str, Any]) -> ResolvedCo
     return compose(registry(), overrides=words, config_file=file, is_resumed=True)
 
 
-def _read_origins(directory: Path) -> dict[str, Origin]:
-    return read_origins(StoredRun(directory).record)
-
-
 def _list_ignored_keys(directory: Path, composed: ResolvedConfig) -> set[str]:
     """Return the settings in which the command may differ from a stored run."""
     return {*_LOCATION_KEYS, "train.trackers", *_list_float32_overrides(directory, composed)}
@@ -106,7 +102,7 @@ def _list_ignored_keys(directory: Path, composed: ResolvedConfig) -> set[str]:
 
 def _list_float32_overrides(directory: Path, composed: ResolvedConfig) -> list[str]:
     """Return the keys with which the user turns off the bfloat16 of a run's plan, as on a processor without it."""
-    origins = _read_origins(directory)
+    origins = read_origins(StoredRun(directory).record)
     return [
         key for key in PRECISIONS if composed.settings[key] == "no" and origins.get(key, DEFAULT).giver is Giver.PLAN
     ]

@@ -7,6 +7,7 @@ video left by earlier stages, writes streams frame by frame, and says which sour
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, NotRequired, TypedDict
 
@@ -178,14 +179,12 @@ class Prepared:
 
     Attributes:
         case: with its new streams, and with its `Case.assessment` if the stages have anything to say.
-        keys: cache key of each stage's result.
         computed: stages whose result was not in the cache.
         seconds: time that these stages took.
         notes: notes of the stages, and results that were found damaged.
     """
 
     case: Case
-    keys: tuple[str, ...]
     computed: int
     seconds: float
     notes: tuple[str, ...]
@@ -211,11 +210,8 @@ def all_ready(stages: Iterable[Stage]) -> tuple[Stage, ...]:
     ready, missing = [], []
     for stage in stages:
         try:
-            ready.append(
-                stage
-                if stage.ready is None
-                else replace(stage, settings={**stage.settings, **stage.ready()}, ready=None)
-            )
+            further = stage.ready() if stage.ready else {}
+            ready.append(replace(stage, settings={**stage.settings, **further}, ready=None))
         except ConfigError as error:
             missing.append(str(error))
     if missing:
@@ -255,7 +251,7 @@ def prepare_case(
                 "data": identity(case, own, cache),
             }
         )
-        entry = cache.get(key, _maker(stage, now, case, heard, device))
+        entry = cache.get(key, partial(_compute_stage, stage, now, case, heard, device))
         now = _after(now, entry)
         details[stage.name] = entry.content["details"]
         makers |= dict.fromkeys(entry.content["streams"], stage.name)
@@ -267,7 +263,7 @@ def prepare_case(
         if entry.content.get("refusal"):
             break
     now = replace(now, assessment=_gather_assessment(case, entries))
-    return Prepared(now, tuple(keys.values()), computed, seconds, tuple(notes))
+    return Prepared(now, computed, seconds, tuple(notes))
 
 
 def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment | None:
@@ -311,31 +307,27 @@ def identity(case: Case, streams: Sequence[str], cache: Cache) -> Any:
     return found
 
 
-def _maker(
-    stage: Stage, now: Case, source: Case, details: Mapping[str, Mapping[str, Any]], device: torch.device
-) -> Callable[[Path], Mapping[str, Any]]:
-    """Return a function that computes the result of a stage into a folder."""
-
-    def make(folder: Path) -> Mapping[str, Any]:
-        work = Work(case=now, source=source, details=dict(details), folder=folder, device=device)
-        made = stage.run(work)
-        if made.display:
-            write_json(folder / _DISPLAY, made.display)
-        if (missing := set(stage.provides) - set(work.written)) and not made.refusal:
-            raise DataError(f"The stage {stage.name} wrote no {', '.join(sorted(missing))}.")
-        times = work.times_s() if made.frames is not None else []
-        return {
-            "streams": work.written,
-            "frames": made.frames,
-            "times_s": [times[frame] for frame in made.frames or ()],
-            **{name: getattr(made, name) for name in _REPORTED},
-            "measurements": {**made.measurements, **made.measured.columns},
-            "findings": [*made.findings, *made.measured.sentences],
-            "values": [asdict(value) for value in made.measured.values],
-            "tables": made.measured.tables,
-        }
-
-    return make
+def _compute_stage(
+    stage: Stage, now: Case, source: Case, details: Mapping[str, Mapping[str, Any]], device: torch.device, folder: Path
+) -> Mapping[str, Any]:
+    """Compute the result of a stage into a folder."""
+    work = Work(case=now, source=source, details=dict(details), folder=folder, device=device)
+    made = stage.run(work)
+    if made.display:
+        write_json(folder / _DISPLAY, made.display)
+    if (missing := set(stage.provides) - set(work.written)) and not made.refusal:
+        raise DataError(f"The stage {stage.name} wrote no {', '.join(sorted(missing))}.")
+    times = work.times_s() if made.frames is not None else []
+    return {
+        "streams": work.written,
+        "frames": made.frames,
+        "times_s": [times[frame] for frame in made.frames or ()],
+        **{name: getattr(made, name) for name in _REPORTED},
+        "measurements": {**made.measurements, **made.measured.columns},
+        "findings": [*made.findings, *made.measured.sentences],
+        "values": [asdict(value) for value in made.measured.values],
+        "tables": made.measured.tables,
+    }
 
 
 def _after(case: Case, entry: Entry) -> Case:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence, Set
 from dataclasses import dataclass, field
+from itertools import batched
 from pathlib import Path
 
 import numpy as np
@@ -36,8 +37,44 @@ class Prompted:
         return frozenset(prompt.frame for prompt in self.prompts)
 
     def batches(self, model: nn.Module, output: OutputSpec, case: Case, windows: Windows) -> Iterator[WindowBatch]:
-        """Run the model over the windows of a case, one by one: see `_followed`."""
-        return _followed(model, output, case, windows, self.prompts)
+        """Run the model over the windows of a case, one by one, starting at the first prompt.
+
+        In addition to its own prompts, every other window receives the prediction for each prompted class in the
+        nearest frame of the previous window: first back to the beginning of the video, then forward to its end.
+        """
+        starts = windows.starts(case.frames)
+        first = min(self.frames, default=0)
+        home = next(place for place, start in enumerate(starts) if first in _frames(start, case, windows.clips))
+        by_frame: dict[int, list[tuple[int, Prompt]]] = {}
+        for order, prompt in enumerate(self.prompts):
+            by_frame.setdefault(prompt.frame, []).append((order, prompt))
+        labels: set[int] = set()  # the classes prompted so far
+        found: dict[int, Tensor] = {}
+        for place in (*range(home, -1, -1), *range(home + 1, len(starts))):
+            start = starts[place]
+            windows.watch(start, case.frames)
+            sample = windows.read(case, start)
+            frames = _frames(start, case, windows.clips)
+            size = sample["video"].shape[-2:]
+            for prompt in self.prompts if place == home else ():
+                prompt.check(*sample["source_size"].tolist())
+            within = sorted(pair for frame in set(frames) for pair in by_frame.get(frame, ()))
+            own = [p.to_model(frames.index(p.frame), sample["affine"], size) for _, p in within]
+            neighbour = place + 1 if place < home else place - 1
+            if place != home:
+                there = _frames(starts[neighbour], case, windows.clips)
+                carried = _carried(found[neighbour], output, there, frames, labels)
+                here = {(prompt["class"], prompt["frame"]) for prompt in own}
+                own += [prompt for prompt in carried if (prompt["class"], prompt["frame"]) not in here]
+            labels |= {prompt["class"] for prompt in own}
+            with torch.inference_mode():
+                outputs = model(to_device(collate([{**sample, "prompts": own}]), windows.device))
+            found[place] = outputs[output.name][0].float()
+            if place != home:
+                found = {key: value for key, value in found.items() if key in (home, place)}
+            later = [*starts[max(place, home) + 1 : max(place, home) + 2], case.frames]
+            following = 0 if 0 < place <= home else later[0]  # 0: on the way back to the beginning
+            yield WindowBatch([start], [sample], outputs, following)
 
     def for_video(self, sample: Sample) -> list[ModelPrompt]:
         """Return all prompts in the pixels of a sample, for a network that follows the whole video.
@@ -72,56 +109,12 @@ def annotated(case: Case, kind: str) -> Prompted | None:
     frames = range(case.frames) if case.labelled is None else case.labelled
     size = image_size(case.streams["video"])
     found: dict[int, Prompt] = {}
-    for start in range(0, len(frames), _TOGETHER):
-        some = frames[start : start + _TOGETHER]
+    for some in batched(frames, _TOGETHER, strict=False):
         for frame, mask in zip(some, read_case_masks(case, some, size)[0], strict=True):
             if set(np.bincount(mask.ravel()).nonzero()[0].tolist()) - {0, UNLABELLED, *found}:
                 for prompt in from_mask(mask, frame, kind):
                     found.setdefault(prompt.label, prompt)
     return Prompted(tuple(found.values()))
-
-
-def _followed(
-    model: nn.Module, output: OutputSpec, case: Case, windows: Windows, prompts: Sequence[Prompt]
-) -> Iterator[WindowBatch]:
-    """Run the model over the windows of a case, one by one, starting at the first prompt.
-
-    In addition to its own prompts, every other window receives the prediction for each prompted class in the nearest
-    frame of the previous window: first back to the beginning of the video, then forward to its end.
-    """
-    starts = windows.starts(case.frames)
-    first = min((prompt.frame for prompt in prompts), default=0)
-    home = next(place for place, start in enumerate(starts) if first in _frames(start, case, windows.clips))
-    by_frame: dict[int, list[tuple[int, Prompt]]] = {}
-    for order, prompt in enumerate(prompts):
-        by_frame.setdefault(prompt.frame, []).append((order, prompt))
-    labels: set[int] = set()  # the classes prompted so far
-    found: dict[int, Tensor] = {}
-    for place in (*range(home, -1, -1), *range(home + 1, len(starts))):
-        start = starts[place]
-        windows.watch(start, case.frames)
-        sample = windows.read(case, start)
-        frames = _frames(start, case, windows.clips)
-        size = sample["video"].shape[-2:]
-        for prompt in prompts if place == home else ():
-            prompt.check(*sample["source_size"].tolist())
-        within = sorted(pair for frame in set(frames) for pair in by_frame.get(frame, ()))
-        own = [p.to_model(frames.index(p.frame), sample["affine"], size) for _, p in within]
-        neighbour = place + 1 if place < home else place - 1
-        if place != home:
-            there = _frames(starts[neighbour], case, windows.clips)
-            carried = _carried(found[neighbour], output, there, frames, labels)
-            here = {(prompt["class"], prompt["frame"]) for prompt in own}
-            own += [prompt for prompt in carried if (prompt["class"], prompt["frame"]) not in here]
-        labels |= {prompt["class"] for prompt in own}
-        with torch.inference_mode():
-            outputs = model(to_device(collate([{**sample, "prompts": own}]), windows.device))
-        found[place] = outputs[output.name][0].float()
-        if place != home:
-            found = {key: value for key, value in found.items() if key in (home, place)}
-        later = [*starts[max(place, home) + 1 : max(place, home) + 2], case.frames]
-        following = 0 if 0 < place <= home else later[0]  # 0: on the way back to the beginning
-        yield WindowBatch([start], [sample], outputs, following)
 
 
 def _frames(start: int, case: Case, clips: ClipPlan) -> list[int]:

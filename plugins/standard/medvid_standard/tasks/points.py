@@ -182,7 +182,3 @@ class Points(Task):
         from medvid_standard.tasks import figures
 
         return figures.of_points(output, cases)
-
-    def about_positive(self, output: OutputSpec) -> str:
-        """Say nothing: points are neither positive nor negative."""
-        return ""

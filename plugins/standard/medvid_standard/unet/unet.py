@@ -90,21 +90,12 @@ def with_neighbours(video: Tensor, count: int) -> Tensor:
     return torch.cat([video[:, (frames + step).clamp(0, last)] for step in range(-count, count + 1)], 2)
 
 
-def points_output(outputs: tuple[OutputSpec, ...]) -> OutputSpec:
-    """Return the only output of points.
-
-    Raises:
-        ConfigError: there are other outputs, or none.
-    """
+def build_points(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet | PyramidUNet:
+    """Build the per-frame U-Net with a map for each point of one output. ConfigError: there are several, or none."""
     if len(outputs) != 1:
         names = ", ".join(output.name for output in outputs) or "none"
         raise ConfigError(f"This model finds the points of one output; requested: {names}. Choose with outputs=[…].")
-    return outputs[0]
-
-
-def build_points(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet | PyramidUNet:
-    """Build the per-frame U-Net with a map for each point of one output."""
-    return (PyramidUNet if config.encoder else FrameUNet)(config, points_output(outputs))
+    return (PyramidUNet if config.encoder else FrameUNet)(config, outputs[0])
 
 
 def build(config: UNetConfig, outputs: tuple[OutputSpec, ...]) -> FrameUNet | PyramidUNet:

@@ -19,7 +19,7 @@ from medvid.reports.render.tables import Table, as_markdown
 from medvid.reports.result_tables import name_with_arrow, tabulate_rows
 from medvid_core.errors import ConfigError, MedvidError, StoppedError, did_you_mean
 from medvid_core.io.files import write_text
-from medvid_core.plugins import Registry
+from medvid_core.plugins import Registry, registry
 from medvid_core.specs import ModelSpec
 
 
@@ -105,7 +105,6 @@ def write_board(
     settings: Sequence[str],
     folders: Mapping[str, Path],
     out: Path,
-    plugins: Registry,
     say: Callable[[str], None],
 ) -> list[Table]:
     """Train what is missing, compare, and write ``board.md``; return its tables.
@@ -120,13 +119,12 @@ def write_board(
         settings: further ``key=value`` words for all models.
         folders: question → folder of its data, for those that are not built in; without one, a note says so.
         out: where to write.
-        plugins: the installed plugins.
         say: shows a line of progress.
 
     Raises:
         ConfigError: a question or model is unknown, or nothing could be trained. StoppedError: the user stopped a run.
     """
-    wanted = _checked(names, models, folders, plugins)
+    wanted = _checked(names, models, folders)
     tables, notes, reasons, answered = list[Table](), list[str](), list[str](), dict[str, Comparison]()
     for name, able in wanted.items():
         question = QUESTIONS[name]
@@ -183,9 +181,7 @@ def _write_markdown(
     write_text(out / "board.md", as_markdown("The board", notes, [*overview, *tables]))
 
 
-def _checked(
-    names: Sequence[str], models: Sequence[str], folders: Mapping[str, Path], plugins: Registry
-) -> dict[str, list[str]]:
+def _checked(names: Sequence[str], models: Sequence[str], folders: Mapping[str, Path]) -> dict[str, list[str]]:
     """Return question → models that will answer it."""
     for name in (*names, *folders):
         if name not in QUESTIONS:
@@ -193,6 +189,7 @@ def _checked(
             raise ConfigError(f"The board has no question {name!r}.{hint} It has: {', '.join(QUESTIONS)}.")
         if name in folders and not QUESTIONS[name].source:
             raise ConfigError(f"The data of the question {name!r} are built in. Leave out --folder {name}=….")
+    plugins = registry()
     chosen = {plugins.name_of("model", plugins.find("model", model).spec) for model in models}
     found = {}
     for name in names or QUESTIONS:

@@ -8,7 +8,6 @@ import argparse
 from pathlib import Path
 
 from medvid.cli.options import add_options
-from medvid_core import plugins
 from medvid_core.errors import ConfigError
 
 
@@ -42,20 +41,13 @@ def run(arguments: argparse.Namespace) -> None:
     folders = dict(word.partition("=")[::2] for word in arguments.folder)
     if missing := [name for name, folder in folders.items() if not folder]:
         raise ConfigError(f"--folder {missing[0]} names no folder. Write it as --folder QUESTION=DIR.")
-    chosen = {key: [name for name in getattr(arguments, key).split(",") if name] for key in ("questions", "models")}
+    data = {name: Path(folder) for name, folder in folders.items()}
+    questions = [name for name in arguments.questions.split(",") if name]
+    models = [name for name in arguments.models.split(",") if name]
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
     with reserved(accelerator, arguments.out) as out:
-        tables = write_board(
-            chosen["questions"],
-            chosen["models"],
-            arguments.seeds,
-            arguments.settings,
-            {name: Path(folder) for name, folder in folders.items()},
-            out,
-            plugins.registry(),
-            progress.say,
-        )
+        tables = write_board(questions, models, arguments.seeds, arguments.settings, data, out, progress.say)
     for table in tables:
         progress.say(f"\n{table.title}", stdout=True)
         say_table(progress, table)

@@ -8,7 +8,7 @@ sign, and a softmax ignores a shift common to all logits.
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
@@ -176,26 +176,6 @@ class Attribution:
     attributed: float | None = None
     difference: float | None = None
     sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
-
-
-class Method(Protocol):
-    """A way to attribute.
-
-    Attributes:
-        title: its name.
-        signed: whether its maps also show evidence against the answer.
-    """
-
-    title: str
-    signed: bool
-
-    def settings(self) -> dict[str, Any]:
-        """Return its settings as plain data."""
-        ...
-
-    def attribute(self, batch: Batch) -> Attribution:
-        """Attribute the value of one clip, a batch of B = 1."""
-        ...
 
 
 def read_streams(batch: Mapping[str, Any], info: ModelInfo) -> dict[str, Tensor]:
@@ -369,6 +349,9 @@ class IntegratedGradients:
                 break
         return Attribution(maps, total, difference)
 
+
+type Method = GradCam | IntegratedGradients
+"""A way to attribute. It has a ``title``, and is ``signed`` if its maps also show evidence against the answer."""
 
 METHODS: dict[str, Callable[[Asked, ModelInfo], Method]] = {
     "grad-cam": GradCam,

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import numpy as np
@@ -33,9 +34,7 @@ from medvid_standard.tools.explain.attribution import (
     CLOSED,
     COARSE,
     METHODS,
-    NOT,
     Asked,
-    Attribution,
     Method,
     Question,
     ask,
@@ -231,7 +230,7 @@ def explain_case(
     starts, weights = windows.starts(case.frames), windows.weights
     size = _choose_map_size(case, windows)
     blends: dict[str, Blend] = {}
-    found: list[Attribution] = []
+    sums: list[tuple[float, float]] = []
     sample: dict[str, Any] = {}
     for start in progress.track(starts, f"windows of {case.case_id}"):
         sample = windows.read(case, start)
@@ -240,7 +239,8 @@ def explain_case(
         for name, maps in one.maps.items():
             kept = maps if size == windows.clip.size else _reduce(maps, size, keeps_sum=one.attributed is not None)
             blends.setdefault(name, Blend()).add_window(start, kept, weights, case.frames, windows.clip.stride)
-        found.append(Attribution({}, one.attributed, one.difference, one.sizes))
+        if one.attributed is not None and one.difference is not None:
+            sums.append((one.attributed, one.difference))
     height, width = sample["source_size"].tolist()
     return Explanation(
         question=asked.question,
@@ -250,9 +250,11 @@ def explain_case(
         affine=resize_affine(windows.clip.size, size) @ sample["affine"],
         source_size=(height, width),
         windows=len(starts),
-        map_sizes=found[-1].sizes,
+        map_sizes=one.sizes,
         adaptation=windows.adaptation or Adaptation(),
-        **_completeness(found),
+        attributed=fmean(total for total, _ in sums) if sums else None,
+        difference=fmean(expected for _, expected in sums) if sums else None,
+        gap=max((abs(total - expected) for total, expected in sums), default=None),
     )
 
 
@@ -287,16 +289,6 @@ def _all_frames(blend: Blend, case: Case, stride: int) -> Tensor:
     return found
 
 
-def _completeness(found: list[Attribution]) -> dict[str, Any]:
-    """Return what was attributed and what should have been; empty for methods that promise no sum."""
-    pairs = [(one.attributed, one.difference) for one in found if one.attributed is not None]
-    known = [(attributed, difference) for attributed, difference in pairs if difference is not None]
-    if not known:
-        return {}
-    attributed, difference = (sum(values) / len(known) for values in zip(*known, strict=True))
-    return {"attributed": attributed, "difference": difference, "gap": max(abs(a - b) for a, b in known)}
-
-
 def answer_line(found: Explanation) -> str:
     """Return what is explained, in words."""
     question = found.question
@@ -326,7 +318,8 @@ def doubts(found: Explanation) -> list[str]:
             "larger clip.size, or use --method integrated-gradients"
         )
     if not any(bool(maps.any()) for maps in found.maps.values()):
-        other = quoted(f"--class={_other(found)}")  # a class such as -ve must not become an option
+        opposite = replace(found.question, negated=not found.question.negated)
+        other = quoted(f"--class={opposite.words}")  # a class such as -ve must not become an option
         lines.append(f"nothing speaks for {found.question.words}; ask what speaks against it with {other}")
     elif found.gap is not None and found.gap > CLOSED * abs(found.difference or 0.0):
         lines.append(
@@ -334,11 +327,6 @@ def doubts(found: Explanation) -> list[str]:
             f"{found.difference:.3g}): gradients vary too much between baseline and clip to be reliable"
         )
     return lines
-
-
-def _other(found: Explanation) -> str:
-    words = found.question.words
-    return words.removeprefix(NOT) if found.question.negated else f"{NOT}{words}"
 
 
 def _unit(question: Question) -> str:

@@ -31,9 +31,7 @@ from medvid_standard.datasets.layouts.unlabelled import is_loose
 from medvid_standard.prepare import Staged
 
 
-def prepare_dataset(
-    model: str, data: str | None, settings: Sequence[str], cache: str = "", out: Path | str | None = None
-) -> PreparedCases:
+def prepare_dataset(model: str, data: str | None, settings: Sequence[str], cache: str, out: Path) -> None:
     """Prepare all videos of a data set for a model, and report the outcome (``medvid-run preprocess``).
 
     Args:
@@ -42,8 +40,8 @@ def prepare_dataset(
             the one of the model's recipe.
         settings: ``key=value`` words.
         cache: folder for the result; empty: that in ``settings``, else the user's own cache.
-        out: folder for the table and the page of what the preprocessor measures; None: they are not written. With it,
-            and without a preset, only the stages that measure are run: the others depend on the planned network.
+        out: folder for the table and the page of what the preprocessor measures. Without a preset, only the stages that
+            measure are run: the others depend on the planned network.
 
     Raises:
         ConfigError: the model uses unprepared videos, or a setting cannot be used. DataError: no video can be prepared.
@@ -59,7 +57,7 @@ def prepare_dataset(
     accelerator = create_accelerator()
     progress = Progress(accelerator.is_main_process)
     index = choice = None
-    if out is not None and composed.config.prepares_videos and composed.model.candidates and request.wants_plan():
+    if composed.config.prepares_videos and composed.model.candidates and request.wants_plan():
         index = _list_videos(composed, loose, of_loose, progress)
         candidate = composed.model.candidates[0]
         lacking = request.try_fetching(list_downloads([candidate], request.given))
@@ -68,7 +66,7 @@ def prepare_dataset(
             composed = compose(plugins, model, named, settings, plan=Plan((choice,)))
     streams = ("video",) if choice else composed.input_spec.streams
     preparation = plan_preparation(plugins, composed.config.preprocess, streams)
-    if out is not None and isinstance(preparation, Staged):
+    if isinstance(preparation, Staged):
         measuring = tuple(takewhile(lambda stage: not stage.provides, preparation.stages))
         if measuring:
             preparation = replace(preparation, stages=measuring if choice else preparation.stages, keeps_refused=True)
@@ -95,11 +93,10 @@ def prepare_dataset(
     for line in describe_failures(index.skipped):
         progress.say(f"left out {line}")
     progress.say(f"kept in  {found.record['cache']}")
-    if out is not None and accelerator.is_main_process:
-        _write_measurements(found, index.skipped, recordings, Path(out), progress)
-        if index.paths and Path(out).is_dir():
-            progress.say(write_paths(Path(out), index.paths))
-    return found
+    if accelerator.is_main_process:
+        _write_measurements(found, index.skipped, recordings, out, progress)
+        if index.paths and out.is_dir():
+            progress.say(write_paths(out, index.paths))
 
 
 def _list_videos(composed: ResolvedConfig, loose: Path | None, of_loose: Sequence[str], progress: Progress) -> Index:

@@ -5,6 +5,7 @@ next video. If the preprocessor measures something, such as a walk, a table and 
 """
 
 import argparse
+from pathlib import Path
 
 from medvid.cli.options import add_options
 
@@ -25,4 +26,4 @@ def run(arguments: argparse.Namespace) -> None:
     """Run ``preprocess``."""
     from medvid_standard.tools.preprocess.ahead import prepare_dataset
 
-    prepare_dataset(arguments.model, arguments.data, arguments.settings, arguments.cache or "", arguments.out)
+    prepare_dataset(arguments.model, arguments.data, arguments.settings, arguments.cache or "", Path(arguments.out))

@@ -33,7 +33,7 @@ def test_a_model_that_fails_is_named_and_finished_runs_are_kept(tmp_path, monkey
 
     monkeypatch.setattr(board, "train_rows", train_rows)
     said: list[str] = []
-    arguments = (["order"], ["cnn", "cnn-tcn"], 1, TINY, {}, tmp_path, plugins.registry(), said.append)
+    arguments = (["order"], ["cnn", "cnn-tcn"], 1, TINY, {}, tmp_path, said.append)
     tables = write_board(*arguments)
     text = (tmp_path / "board.md").read_text("utf-8")
     assert "cnn failed: RuntimeError: broken" in text
