@@ -119,7 +119,7 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
         )
     for each in (model, *model) if isinstance(model, Ensemble) else (model,):
         pooling = {**describe(each).pooling, **chosen} if fitted else chosen
-        each.medvid = replace(describe(each), pooling=pooling)  # type: ignore[assignment]
+        each.medvid = replace(describe(each), pooling=pooling)
     return chosen
 
 
