@@ -34,6 +34,18 @@ def test_what_a_killed_write_left_is_removed(tmp_path):
     assert set(os.listdir(tmp_path)) == {*users, "second"}
 
 
+def test_a_write_within_a_scratch_folder_is_whole_or_absent(tmp_path):
+    with scratch(tmp_path) as folder:
+        with atomic_write(folder / "file") as new:
+            new.write_text("whole")
+            assert not (folder / "file").exists()
+        with pytest.raises(OSError, match="No space") as raised, atomic_write(folder / "file") as new:  # noqa: PT012
+            new.write_text("half")
+            raise OSError(errno.ENOSPC, "No space", str(new))
+        assert raised.value.filename == str(folder / "file")
+        assert {path.name: path.read_text() for path in folder.iterdir()} == {"file": "whole"}
+
+
 def test_a_folder_in_use_stays(tmp_path):
     with scratch(tmp_path) as first, scratch(tmp_path) as second:
         remove_torn(tmp_path)
