@@ -6,7 +6,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 
 import pytest
@@ -25,6 +25,9 @@ from medvid_core.specs import (
 
 HEAVY = ("torch", "torchvision", "monai", "timm", "transformers", "av", "cv2")
 """Modules that take seconds to import: listing plugins must not import them."""
+
+_NO_REFERENCES = ("name", "base", "module", "prompts", "recorded")
+"""The texts of a spec that are names of components or of whole modules."""
 
 CHECKS = Path(__file__).with_name("conformance")
 
@@ -113,21 +116,9 @@ def subject_of(metafunc: pytest.Metafunc) -> Subject:
 
 def references(spec: Spec) -> Iterator[tuple[str, str]]:
     """Yield field and ``module:attribute`` of every reference a spec holds."""
-    fields = ("config", "build", "index", "can_read", "hint", "unlabelled", "run", "prepare", "upstream_config", "task")
-    for name in (
-        *fields,
-        "recognises",
-        "notes",
-        "loose",
-        "channels",
-        "framing",
-        "implies",
-        "predict",
-        "fit",
-        "variant",
-    ):
-        value = getattr(spec, name, "")
-        if value and isinstance(value, str):  # a loss has a flag named `unlabelled`
+    for name in (field.name for field in fields(spec) if field.name not in _NO_REFERENCES):
+        value = getattr(spec, name)
+        if value and isinstance(value, str):
             yield name, value
     if isinstance(spec, ModelSpec):
         for source, reference in spec.importers.items():
