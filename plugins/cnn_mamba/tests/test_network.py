@@ -488,6 +488,12 @@ def test_frozen_norm_keeps_its_statistics(frozen, motion_size):
     assert frames.encoder.net.training
 
 
+def test_frozen_norm_holds_for_a_replaced_part():
+    frames = Frames(CNNMambaConfig(encoder="test_resnet", frozen_norm=True))
+    frames.motion = torch.nn.BatchNorm1d(3)
+    assert not frames.train().motion.training
+
+
 def test_transformer_beyond_its_positions_and_with_padding_alone():
     model = network(CNNTransformerConfig, longest=4).eval()
     batch = batch_of(frames=9)
