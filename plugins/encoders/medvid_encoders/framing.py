@@ -8,6 +8,7 @@ import cv2
 import numpy as np
 
 from medvid.media.fan import find_crop
+from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
@@ -37,7 +38,8 @@ class Framing:
         for numbers in portions(source, indices.tolist()):
             images = read_images(source, numbers)
             if self.design.sector and is_dicom(source):
-                images = images * _sector_of(source, case.frames)[..., None]
+                first_file = FileVersion.of(source.paths[0]) if source.paths else None
+                images = images * _sector_of(source, case.frames, first_file)[..., None]
             fan = find_crop(case, clip) or Box(0, 0, *images.shape[1:3])
             images, box = fit(_cut(images, fan), clip.size, self.design)
             parts.append(images)
@@ -124,7 +126,7 @@ def _resized(images: Array, size: Size, interpolation: int) -> Array:
 
 
 @functools.lru_cache(maxsize=64)
-def _sector_of(source: Source, frames: int) -> Array:
+def _sector_of(source: Source, frames: int, first_file: FileVersion | None) -> Array:
     """Return the sector of a video, read in parts.
 
     Raises:

@@ -6,14 +6,17 @@ import numpy as np
 import pytest
 import timm
 import torch
+from PIL import Image
 
 from medvid.hub.published import _has_keys
 from medvid.testing.parity import fixture_file
+from medvid_core.cases import Case, Source
+from medvid_core.config.settings import ClipConfig
 from medvid_core.models.build import model_spec
 from medvid_core.weights import read_state
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS
-from medvid_encoders.framing import fit, sector
+from medvid_encoders.framing import Framing, fit, sector
 from medvid_encoders.importer import translate
 
 
@@ -66,3 +69,15 @@ def test_frames_on_which_the_original_echoprime_fails():
     assert (sector(images[[0, 1, 0]]) >= inside).all()  # a loop that ends on its first frame
     assert not sector(images[[0, 1, 0]])[70:].any()
     assert fit(images, (224, 224), ENCODERS["echoprime"])[1] == (11, 11, 91, 90)
+
+
+def test_a_replaced_cine_gets_its_own_sector(tmp_path, monkeypatch):
+    monkeypatch.setattr("medvid_encoders.framing.is_dicom", lambda source: True)
+    files = [tmp_path / "0.png", tmp_path / "1.png"]
+    video = Source(reader="frames", paths=tuple(map(str, files)))
+    case = Case(case_id="a", group_id="a", frames=2, streams={"video": video})
+    for side in (60, 112):
+        for file, grey in zip(files, (100, 120), strict=True):
+            Image.fromarray(np.pad(np.full((side, side), grey, np.uint8), (0, 112 - side))).save(file)
+        images, *_ = Framing(ENCODERS["echoprime"])(case, np.arange(2), np.ones(2, bool), ClipConfig(size=(224, 224)))
+        assert images[1, 200, 200, 0] == (120 if side == 112 else 0)

@@ -143,6 +143,14 @@ def test_tracings_follow_resized_videos(tmp_path, stated, traced, size, scaled):
     assert bool(case.notes) == scaled
 
 
+def test_masks_have_the_size_of_a_video_that_was_replaced(tmp_path):
+    write(tmp_path, ["0XA,55,,,,,,2,TRAIN"], tracing("0XA", 1), videos=())
+    for size in (16, 32):
+        clip(tmp_path / "Videos" / "0XA.avi", 2, size)
+        (case,) = index(tmp_path).cases
+        assert echonet.read_tracings(case.streams["mask"], [1]).shape == (1, size, size)
+
+
 def test_tracings_that_fit_no_stated_size_are_not_guessed(tmp_path):
     clip(tmp_path / "Videos" / "0XA.avi", 2, 224)
     files = ["0XA,55,,,224,224,,2,TRAIN", "0XB,55,,,,,,24,TRAIN"]

@@ -21,6 +21,7 @@ from pathlib import Path
 import numpy as np
 
 from medvid.faults import together
+from medvid.media.files import FileVersion
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Index, Source, Target
 from medvid_core.data.readers.formats import format_named, format_spec
@@ -246,15 +247,15 @@ def read_tracings(source: Source, frames: Sequence[int]) -> Array:
     Raises:
         DataError: if the video, which determines the size of the masks, cannot be read.
     """
-    size = _size(source.paths[0])
+    size = _read_size(FileVersion.of(source.paths[0]))
     rows = dict(source.options)
     return np.stack([draw_tracing(rows[frame], size) for frame in frames])
 
 
 @functools.lru_cache(maxsize=4096)
-def _size(path: str) -> tuple[int, int]:
+def _read_size(video: FileVersion) -> tuple[int, int]:
     """Height and width of a video; its first frame is decoded once."""
-    return format_named("video").size(path)
+    return format_named("video").size(video.path)
 
 
 def draw_tracing(rows: Sequence[Chord], size: tuple[int, int]) -> Array:
