@@ -1,10 +1,8 @@
 """The lines that describe a run when it starts. Those that ask nothing of the user go only into the log."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from medvid.formatting import counted
 from medvid.settings.launcher import LAUNCHER
@@ -14,9 +12,7 @@ from medvid.system.console import LOG_FILE, open_console
 from medvid.system.header import prepare_lines, say_scan, weights_lines
 from medvid.system.progress import Progress
 from medvid_core.runtime.display import LineKind
-
-if TYPE_CHECKING:
-    from medvid_core.weights import ImportReport
+from medvid_core.weights import ImportReport
 
 _FREE_TERMS = ("Apache-2.0", "MIT", "BSD-3-Clause")
 _MAIN_CHOICES = ("network", "recipe", "walker", "rate", "reading", "precision", "schedule")

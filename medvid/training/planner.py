@@ -3,8 +3,6 @@
 A *plan* is what `medvid.planning` chooses for ``preset=auto``; the *draft* is the settings without it.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """What the user has asked of a training, and the settings and weights that follow from it. Imports no torch."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace

@@ -1,7 +1,5 @@
 """The weights that a run starts from, and the settings that they bring. Imports no torch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING

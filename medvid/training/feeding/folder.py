@@ -1,7 +1,5 @@
 """The folders of a run's caches: one on each host, for this user only, and removed when they are no longer needed."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import platform
@@ -10,9 +8,11 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psutil
+from accelerate import Accelerator
+from torch import nn
 
 from medvid.evaluation.output_cache import OutputCache
 from medvid.settings.run import RunConfig
@@ -21,10 +21,6 @@ from medvid.training.feeding.budget import GB, RESERVE, Budget
 from medvid.training.feeding.cache import DiskCache, is_stored
 from medvid_core.cases import Case
 from medvid_core.runtime.display import Display
-
-if TYPE_CHECKING:
-    from accelerate import Accelerator
-    from torch import nn
 
 MOST = 100 * GB
 """The largest budget that is chosen without being asked for."""
