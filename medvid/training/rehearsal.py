@@ -9,7 +9,6 @@ import gc
 import inspect
 import itertools
 import math
-import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -361,29 +360,21 @@ def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> t
     return batch, _time(lambda: list(itertools.islice(loaded, max(1, workers))), seconds) / batches.clips_at_once
 
 
+def _time(work: Callable[[], object], seconds: float, device: torch.device | None = None) -> float:
+    """Return the mean duration of a single work; see `_time_in_turns`."""
+    return _time_in_turns({"work": work}, seconds, device)["work"]
+
+
 def _time_in_turns(
     works: Mapping[str, Callable[[], object]],
     seconds: float,
-    device: torch.device,
+    device: torch.device | None,
     agree: Callable[[bool], bool] = bool,
 ) -> dict[str, float]:
-    """Return the mean duration of each work, as `_time` does. They take turns, so that a changing load slows all."""
-    durations: dict[str, list[float]] = {name: [] for name in works}
+    """Repeat some works for about so many seconds, and return their mean durations without the filling of caches.
 
-    def take_turns() -> None:
-        for name, work in works.items():
-            durations[name].append(_time(work, 0.0, device))
-
-    _time(take_turns, seconds, device, agree)
-    return {name: statistics.fmean(own) for name, own in durations.items()}
-
-
-def _time(
-    work: Callable[[], object], seconds: float, device: torch.device | None = None, agree: Callable[[bool], bool] = bool
-) -> float:
-    """Repeat some work for about so many seconds, and return its mean duration without the filling of caches.
-
-    ``agree`` gets whether this process has had enough, and returns whether to end.
+    They take turns, so that a changing load slows all. ``agree`` gets whether this process has had enough, and returns
+    whether to end.
     """
 
     def read_clock() -> float:
@@ -391,8 +382,11 @@ def _time(
             torch.get_device_module(device).synchronize()
         return read_steady_clock()
 
-    began, clock, repeats, spent = read_clock(), Clock(), 0, 0.0
+    spent, clock, repeats = dict.fromkeys(works, 0.0), Clock(), 0
     while not repeats or not agree(clock.seconds() * (1 + 0.5 / repeats) >= seconds):
-        work()
-        repeats, spent = repeats + 1, read_clock() - began
-    return spent / repeats
+        for name, work in works.items():
+            began = read_clock()
+            work()
+            spent[name] += read_clock() - began
+        repeats += 1
+    return {name: total / repeats for name, total in spent.items()}
