@@ -102,11 +102,6 @@ class Machine:
         """A first guess of how many times as fast as one CPU core it runs a network."""
         return GPU_CORES[self.device] * self.processes if self.device in GPU_CORES else self.cores**SCALING
 
-    @property
-    def loaders(self) -> int:
-        """How many clips are loaded at once, if batches are small and the run chooses its workers."""
-        return self.count_loaders()
-
     def count_loaders(self, batch_pixels: int = 0, workers: int | None = None) -> int:
         """Return how many clips are loaded at once, given the pixels of a micro-batch and ``train.workers``."""
         if self.device == "cpu":

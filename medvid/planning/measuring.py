@@ -184,7 +184,7 @@ def _find_file(request: PlanRequest, machine: Machine, device: torch.device) -> 
     """Return the file for the timings of this machine, model, data and settings."""
     draft, card = request.draft, torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
-    hardware = platform.node(), card, machine.processes, machine.cores, machine.loaders, machine.bf16
+    hardware = platform.node(), card, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
     timed = [draft.model, *(registry().get(ModelSpec, name) for name in request.relatives)]
     models = [(model.name, model.candidates, identify_code(model)) for model in timed]
     key = repr((hardware, torch.__version__, medvid_core.__version__, settings, models))

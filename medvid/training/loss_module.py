@@ -96,10 +96,6 @@ class MarginalLoss:
     output: str
     unknown: Mapping[str, tuple[int, ...]]
 
-    @property
-    def __wrapped__(self) -> Loss:
-        return self.loss
-
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the counts of the wrapped loss."""
         return self.loss.counts(batch)
