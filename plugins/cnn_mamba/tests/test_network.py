@@ -18,7 +18,7 @@ from medvid_core.errors import ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers.heads import Ordinal, Pool
 from medvid_standard.losses.config import ByTaskConfig
-from medvid_standard.losses.tasks import build_by_task
+from medvid_standard.losses.tasks import ByTask
 
 TASKS = (
     OutputSpec(name="view", task="classification", classes=("a", "b", "c")),
@@ -300,7 +300,7 @@ def test_every_stage_is_trained():
     wrong = batch["video"].new_ones(2, 9)
     batch |= {"targets": {}, "targets_present": {}}
     batch |= {"frame_targets": {"odd": wrong}, "frame_targets_present": {"odd": wrong.bool()}}
-    loss = build_by_task(ByTaskConfig(), ODD)
+    loss = ByTask(ByTaskConfig(), ODD)
     alone = [loss({"odd": value}, batch)["odd"] for value in staged.values()]
     torch.testing.assert_close(loss(staged, batch)["odd"], sum(alone))
 
@@ -368,7 +368,7 @@ def test_what_is_seen_at_each_visit_is_learnt_from_what_was_measured_there():
     seen[1, 0] = 7.0  # never measured
     batch = batch_of(clips=2) | {"history": {"next": known}, "targets": {"next": torch.tensor([50.0, 60])}}
     batch |= {"targets_present": {"next": torch.ones(2, dtype=torch.bool)}, "frame_targets": {}}
-    loss = build_by_task(ByTaskConfig(regression="mse"), (output,))
+    loss = ByTask(ByTaskConfig(regression="mse"), (output,))
     parts = loss({"next": torch.tensor([[50.0], [50]]), "next/visits": seen.requires_grad_()}, batch)
     assert {name: part.item() for name, part in parts.items()} == {"next": 1.0, "next/visits": 8.0}
     assert loss.counts(batch) == {"next": 2, "next/visits": 2}
@@ -460,7 +460,7 @@ def test_heads_learn_eight_clips(name):
         "frame_targets": frames,
         "frame_targets_present": {name: torch.ones(8, 4, dtype=torch.bool) for name in frames},
     }
-    loss = build_by_task(ByTaskConfig(), TASKS)
+    loss = ByTask(ByTaskConfig(), TASKS)
     optimizer = torch.optim.Adam(model.parameters(), 1e-2)
     for _ in range(60):
         sums, counts = loss(model(batch), batch), loss.counts(batch)

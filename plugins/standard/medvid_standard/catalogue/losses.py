@@ -93,7 +93,7 @@ def medvid_losses() -> list[LossSpec]:
         LossSpec(
             name="by-task",
             tasks=tuple(task for task in TASKS if task != "segmentation"),
-            build="medvid_standard.losses.tasks:build_by_task",
+            build="medvid_standard.losses.tasks:ByTask",
             config="medvid_standard.losses.config:ByTaskConfig",
             card=Card(
                 summary="The usual loss for the task of each output; anomaly scores can also be learnt from labels of "

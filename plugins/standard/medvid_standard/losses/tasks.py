@@ -332,11 +332,6 @@ class NormalOnly:
         return {self.name: (at_least_float32(outputs[self.name]) * self._frames(batch)).sum()}
 
 
-def build_by_task(config: ByTaskConfig, outputs: tuple[OutputSpec, ...]) -> ByTask:
-    """Build the loss of every output's task."""
-    return ByTask(config, outputs)
-
-
 def build_auto(config: object, outputs: tuple[OutputSpec, ...]) -> Loss:
     """Build the usual loss for a network that may have any task.
 
