@@ -178,13 +178,9 @@ class Prediction:
     @property
     def doubt(self) -> str:
         """What speaks against all numbers and measurements; empty if nothing does."""
-        return self._find_doubt(self.is_distrusted)
-
-    def _find_doubt(self, is_distrusted: bool) -> str:
-        """Return what speaks against all numbers and measurements; empty if nothing does."""
         if mode := self.case.unexpected_mode:
             return f"the file shows {mode}"
-        return (self.quality.doubt if self.quality else "") or (Reason.UNLIKE.value if is_distrusted else "")
+        return (self.quality.doubt if self.quality else "") or (Reason.UNLIKE.value if self.is_distrusted else "")
 
     def withhold_answers(self, constants: Withheld) -> Prediction:
         """Return a copy without the model's constants, and without the other answers that are known to be wrong."""
@@ -202,9 +198,7 @@ class Prediction:
         cautions = make_remarks("caution", [*of_video.describe(), *unusual])
         return replace(self, scored=scored, withheld=withheld).add_remarks(cautions)
 
-    def add_measurements(
-        self, read_mask: Callable[[int], Array], is_distrusted: bool, tracks: Sequence[Track] | None = None
-    ) -> Prediction:
+    def add_measurements(self, read_mask: Callable[[int], Array], tracks: Sequence[Track] | None = None) -> Prediction:
         """Return a copy with what medvid and the plugins measure in the masks."""
         output = masks_of(self.outputs)
         assert output is not None
@@ -212,7 +206,7 @@ class Prediction:
             case=self.case,
             output=output,
             read=read_mask,
-            doubt=self._find_doubt(is_distrusted),
+            doubt=self.doubt,
             quality=self.quality,
             adaptation=self.adaptation,
             tracks=tracks,

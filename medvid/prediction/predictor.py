@@ -460,7 +460,7 @@ class Predictor:
         if found.scored:
             found = replace(found, decisions=Decision.all_for(self.info, found.scored.predicted))
         if masks:
-            found = found.add_measurements(masks.read, found.is_distrusted, masks.blocks.tracks)
+            found = found.add_measurements(masks.read, masks.blocks.tracks)
         return found.add_remarks(make_remarks("caveat", found.caveats))
 
     def _predict_others(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:

@@ -237,7 +237,7 @@ def test_the_ventricle_of_a_prediction_knows_the_sector_too(tmp_path, depth, rea
     save(tmp_path / "video", frames)
     (case,) = find_loose_videos(tmp_path / "video").cases
     output = OutputSpec(name="mask", task="segmentation", classes=("lv",))
-    found = Prediction(case=case, outputs=[output]).add_measurements(np.uint8(frames > 150).__getitem__, False)
+    found = Prediction(case=case, outputs=[output]).add_measurements(np.uint8(frames > 150).__getitem__)
     values = {value.name: value for value in found.values}
     assert values["ejection_fraction"].withheld == reason
 

@@ -87,8 +87,8 @@ def _add_ventricle(found: Findings, predicted: Predicted, declared: Case) -> Non
     if prediction.pixels is None or gate.view_of(declared) != gate.view_of(predicted.case):
         blank = Prediction(
             case=declared, outputs=predicted.outputs, quality=prediction.quality, agreement=prediction.agreement
-        )
-        prediction = blank.add_measurements(lambda frame: read_mask(predicted.masks[frame]), prediction.is_distrusted)
+        ).add_remarks(prediction.remarks)
+        prediction = blank.add_measurements(lambda frame: read_mask(predicted.masks[frame]))
     ef = next((value for value in prediction.values if value.name == "ejection_fraction"), None)
     if ef is None:
         return
