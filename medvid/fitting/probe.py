@@ -103,7 +103,7 @@ def _answer_unseen(
     output: OutputSpec, fit: Fit, training: Sequence[Seen], judges: Sequence[Seen], factors: tuple[float, float]
 ) -> list[ScoredCase]:
     """Return numbers in their unit. The network knows the ``training`` videos, so the probe answers these."""
-    answers = list(fit.left_out) if training and fit.left_out is not None else []
+    answers = list(fit.left_out) if training else []
     if judges:
         answers.extend(_stack_scores(output, fit, judges) @ np.array(factors))
     numbers = (torch.from_numpy(np.array(output.center) + np.array(output.scale) * answer) for answer in answers)
@@ -153,9 +153,7 @@ def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, s
     if task.several:
         parts = [_fit_one(x, width, truth.column(column)) for column in range(truth.values.shape[1])]
         weight, bias = np.concatenate([part.weight for part in parts]), np.concatenate([part.bias for part in parts])
-        left_out = np.hstack(
-            [np.full((len(x), 1), np.nan) if part.left_out is None else part.left_out for part in parts]
-        )
+        left_out = np.hstack([part.left_out for part in parts])
         are_constant = tuple(all(part.are_constant) for part in parts)
         fit = Fit(weight, bias, np.sum([part.losses for part in parts], 0), left_out, are_constant)
     else:
@@ -174,13 +172,13 @@ def _fit(output: OutputSpec, videos: Sequence[Seen], width: int) -> tuple[Fit, s
 def _fit_one(x: Floats, width: int, truth: Truth) -> Fit:
     """Fit one label or number on the cases where it is known; a constant, if these are of a single patient."""
     known = ~np.isnan(truth.values[:, 0])
+    left_out = np.full((len(x), 1), np.nan)
     if len(set(truth.patients[known])) < 2:
         constant = fit_scales(np.zeros((len(x), 1, 1)), truth, intercept=True)
-        return Fit(np.zeros((1, x.shape[1])), constant.intercept, constant.losses, are_constant=(True,))
+        return Fit(np.zeros((1, x.shape[1])), constant.intercept, constant.losses, left_out, are_constant=(True,))
     own = Truth(truth.values[known], truth.patients[known], truth.weights[known], truth.link)
     fit, losses = fit_simplest(x[known], width, own), np.zeros(len(x))
     losses[known] = fit.losses
-    left_out = np.full((len(x), 1), np.nan)
     left_out[known] = fit.left_out
     return Fit(fit.weight, fit.bias, losses, left_out, fit.are_constant)
 

@@ -25,14 +25,14 @@ class Fit:
         weight: [K,D].
         bias: [K].
         losses: of each case while its patient was left out, [N].
-        left_out: the answers that gave these losses, [N,K]; None if they were not kept.
+        left_out: the answers that gave these losses, [N,K]; NaN where there is none.
         are_constant: for each part that was fitted by itself, whether those patients gave its features no weight.
     """
 
     weight: Floats
     bias: Floats
     losses: Floats
-    left_out: Floats | None = None
+    left_out: Floats
     are_constant: tuple[bool, ...] = (False,)
 
 

@@ -10,13 +10,13 @@ import numpy as np
 from scipy.ndimage import maximum_filter1d
 from torch import nn
 
-from medvid.evaluation.alarms import find_normal_time
+from medvid.evaluation.alarms import find_normal_time, need_alarms
 from medvid.fitting.patients import LeftOut, predict_validation
 from medvid.fitting.session import Session
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.segments import FrameClock
 from medvid_core.arrays import Floats
-from medvid_core.metrics import CaseMetric, ScoredCase
+from medvid_core.metrics import ScoredCase
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import task_of
 
@@ -70,12 +70,11 @@ def choose_thresholds(session: Session, model: nn.Module, left_out: LeftOut, tit
     """Use the validation cases and any left-out training videos. An inherited curve stays if it still fits."""
     outputs = [output for output in session.scorer.others if task_of(output).alarms]
     validation = predict_validation(session, model, title) if outputs else []
-    serves_metrics = any(isinstance(metric, CaseMetric) and metric.of_alarms for metric in session.scorer.metrics)
     alarms, curves = {}, {}
     for output in outputs:
         name, task = output.name, task_of(output)
         cases = [*validation, *left_out.get(name, ())]
-        if cases and serves_metrics and session.reported_split == "test":
+        if cases and need_alarms(session.scorer.metrics) and session.reported_split == "test":
             alarms[name] = task.choose_alarms(output, cases)
         has_curve = model is session.network and name in session.info.alarm_curves and name not in left_out
         curve = AlarmCurve.find(session.info, name) if has_curve else None

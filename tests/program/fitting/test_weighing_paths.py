@@ -15,5 +15,5 @@ LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
 def test_few_patients_take_at_most_half_of_the_answer_from_a_useful_probe(patients, is_useful, share):
     cases = [SimpleNamespace(case_id=f"v{n}", group_id=f"p{n}", targets={"label": n % 2}) for n in range(patients)]
     judges = [Seen(case, np.zeros(3), {"label": 3 * np.eye(2)[case.targets["label"]]}) for case in cases]
-    undecided = Fit(np.zeros((2, 3)), np.zeros(2), np.zeros(patients))
+    undecided = Fit(np.zeros((2, 3)), np.zeros(2), np.zeros(patients), np.zeros((patients, 2)))
     assert _weigh_paths(LABEL, undecided, is_useful, judges, None)[0] == share
