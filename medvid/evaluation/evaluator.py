@@ -21,7 +21,7 @@ from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
 from medvid.evaluation.exchanged import warn_of_exchanged_classes
-from medvid.evaluation.metric_choice import build_metrics
+from medvid.evaluation.metric_choice import build_metrics, find_directions
 from medvid.evaluation.own_test import compare_with_own_test
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
 from medvid.evaluation.pointing import pointing_of
@@ -57,13 +57,12 @@ from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, StoppedError, few
 from medvid_core.evaluation.scoring import CaseRow, problems, score_cases, summarise
-from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.models.build import MODEL_FILE
 from medvid_core.plugins import Observers, registry
 from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
-from medvid_core.specs import MetricSpec, OutputSpec
+from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of
 from medvid_core.tasks.scored_case import ScoredCase
 
@@ -298,7 +297,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
         cases=cases,
         rows=rows,
         scorer=scorer,
-        metrics=_directions(scorer.metrics, record["metrics"]),
+        metrics=find_directions(plan.metrics),
         progress=progress,
         columns={column: [values[case.case_id] for case in cases] for column, values in plan.columns.items()},
     )
@@ -436,12 +435,6 @@ def _write(scored: Scored, accelerator: Accelerator, show: Callable[[Scored], No
     Observers(registry()).notify("medvid_scored", scored=scored)
     forget(scored.folder)  # last: until then, the same command goes on
     scored.progress.say(f"wrote    {scored.folder}", "script")
-
-
-def _directions(metrics: Sequence[Metric | CaseMetric], names: Sequence[str]) -> dict[str, bool]:
-    """Return for each metric whether higher is better; ``names`` are those under which they were requested."""
-    specs = [registry().get(MetricSpec, name) for name in names]
-    return {metric.name: spec.higher_is_better for metric, spec in zip(metrics, specs, strict=True)}
 
 
 def _name_folder(plan: EvaluationPlan, loaded: Loaded, precision: str) -> str:

@@ -48,6 +48,12 @@ def build_metrics(names: Sequence[str], outputs: tuple[OutputSpec, ...]) -> tupl
     return tuple(metrics)
 
 
+def find_directions(names: Sequence[str]) -> dict[str, bool]:
+    """Return whether higher is better for some metrics, under the names that tables give them."""
+    specs = (registry().get(MetricSpec, name) for name in names)
+    return {spec.name: spec.higher_is_better for spec in specs}
+
+
 def choose_first_metric(
     names: Sequence[str],
     composed: ResolvedConfig,

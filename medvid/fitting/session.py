@@ -11,7 +11,7 @@ from torch import nn
 from medvid.cohort.parts import Data
 from medvid.cohort.training_clips import build_training_clips, plan_training_clips, restrict_mirroring
 from medvid.evaluation.alarms import set_alarms
-from medvid.evaluation.metric_choice import metric_names
+from medvid.evaluation.metric_choice import find_directions, metric_names
 from medvid.evaluation.scorer import Scorer, without_further_metrics
 from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.studies import merge_into_studies
@@ -120,10 +120,8 @@ class Session(RunContext):
 
     def higher_is_better(self, metric: str) -> bool:
         """Whether larger values of a metric are better. ``metric`` is its name in the settings or in the tables."""
-        in_tables = [built.name for built in self.scorer.metrics]
-        in_settings = metric_names(self.config.metrics, self.scorer.outputs)
-        name = dict(zip(in_tables, in_settings, strict=False)).get(metric, metric)
-        return self.registry.get(MetricSpec, name).higher_is_better
+        named = find_directions(metric_names(self.config.metrics, self.scorer.outputs))
+        return named[metric] if metric in named else self.registry.get(MetricSpec, metric).higher_is_better
 
 
 def score(

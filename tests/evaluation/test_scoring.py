@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from medvid.evaluation.metric_choice import build_metrics, metric_names
+from medvid.evaluation.metric_choice import build_metrics, find_directions, metric_names
 from medvid.evaluation.scorer import Scorer, without_further_metrics
 from medvid.evaluation.tables import write_tables
 from medvid.experiments.cv.joining import read_curves
@@ -243,3 +243,7 @@ def test_end_diastole_and_end_systole_are_scored_apart():
     assert math.isnan(single["dice-ed"])
     brief = without_further_metrics(scorer, ["auto"])
     assert tuple(metric.name for metric in brief.metrics) == metric_names(["auto"], (OUTPUT,))
+
+
+def test_directions_are_under_the_names_that_tables_use():
+    assert find_directions(["medvid-standard/dice", "mae"]) == {"dice": True, "mae": False}

@@ -148,6 +148,8 @@ def test_an_instrument_that_is_never_found_scores_zero(tmp_path, shown_frames, w
         assert next(iter(record["results"].items())) == (first, value)
     assert run.record["baselines"]["untrained"].keys() == run.record["results"].keys()
     assert run.record["best"]["value"] == value
+    assert all(run.record["metrics"].get(name, True) for name in ("dice", "jaccard", "f-measure"))
+    assert not run.record["metrics"].get("mae")
 
 
 class Prior(nn.Module):

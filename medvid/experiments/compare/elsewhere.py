@@ -7,6 +7,7 @@ from pathlib import Path
 from medvid.cohort.fingerprints import fingerprint
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
+from medvid.evaluation.metric_choice import find_directions
 from medvid.evaluation.plan import check_other_data
 from medvid.experiments.compare.grouping import check_comparable
 from medvid.reports.show import show_scored
@@ -16,9 +17,7 @@ from medvid.system.folder import from_main
 from medvid.system.hashes import hash_of
 from medvid_core.data.cases import Index
 from medvid_core.models.info import ModelInfo
-from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import MetricSpec
 from medvid_core.tasks import masks_of
 
 FOLDER = "test-data"
@@ -64,11 +63,10 @@ def _read_evaluated(run: FinishedRun, folder: Path) -> FinishedRun:
     """Return a run with the cases and results of its evaluation in place of those of its own test."""
     evaluated = replace(run.trainings[0], info=run.info).read_evaluation(folder)
     record = evaluated.record
-    metrics = {name: registry().get(MetricSpec, name).higher_is_better for name in record["metrics"]}
     results = {key: record[key] for key in ("dataset", "baselines", "flaws", "studies", "alarm_thresholds")}
     return replace(
         evaluated,
-        record={**run.record, **results, "metrics": metrics, "split": "test"},
-        settings={**run.settings, "metrics": list(metrics)},
+        record={**run.record, **results, "metrics": find_directions(record["metrics"]), "split": "test"},
+        settings={**run.settings, "metrics": record["metrics"]},
         splits={**evaluated.splits, "test": list(evaluated.rows)},
     )
