@@ -105,9 +105,10 @@ def iterate_shown(case: Case, frames: Sequence[int]) -> Iterator[Array]:
     return map(_find_text(case).black_out, read_in_order(case.streams["video"], frames))
 
 
-def read_shown(case: Case, frames: Sequence[int]) -> Array:
-    """Return the frames of `iterate_shown` together, [T,H,W,3]."""
-    return np.stack(list(iterate_shown(case, frames)))
+def read_shown(case: Case, frame: int) -> Array:
+    """Return one frame [H,W,3] as `iterate_shown` does."""
+    (image,) = iterate_shown(case, [frame])
+    return image
 
 
 def hide_text(case: Case) -> Case:

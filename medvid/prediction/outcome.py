@@ -444,7 +444,7 @@ def draw_stills(case: Case, masks: Array, classes: int) -> dict[int, bytes]:
     size = (max(1, round(_SIDE * width / max(height, width))), max(1, round(_SIDE * height / max(height, width))))
     stills = {}
     for frame in frames:
-        image = np.array(Image.fromarray(read_shown(case, [frame])[0]).resize(size))
+        image = np.array(Image.fromarray(read_shown(case, frame)).resize(size))
         Image.fromarray(with_prediction(image, masks[frame], classes)).save(buffer := io.BytesIO(), "JPEG", quality=85)
         stills[frame] = buffer.getvalue()
     return stills

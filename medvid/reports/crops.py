@@ -49,7 +49,7 @@ def write_crops(folder: Path, cases: Sequence[Case], how: str, progress: Progres
         try:
             box = find_crop(case, ClipConfig(fan_crop=how))
             size = image_size(case.streams["video"])
-            frames = read_shown(case, [case.frames // 2]) if len(shown) < SHOWN else ()
+            frames = [read_shown(case, case.frames // 2)] if len(shown) < SHOWN else []
         except DataError as error:  # a corrupt file loses its case, not the run
             rows.append({"case_id": case.case_id, "problem": str(error)})
             continue

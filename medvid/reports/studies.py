@@ -143,7 +143,7 @@ def _shown(study: Case, answer: ScoredCase, outputs: Sequence[OutputSpec]) -> di
     for number in sorted(_readable(answer), key=lambda number: -weights[number])[:SHOWN]:
         clip = study.clips[number]
         try:
-            image = Image.fromarray(read_shown(clip, [clip.frames // 2])[0])
+            image = Image.fromarray(read_shown(clip, clip.frames // 2))
         except DataError:  # damaged since it was predicted
             continue
         image = image.resize(fitted_size(image.height, image.width, 1, 192, clip.shown_aspect)[::-1])

@@ -143,7 +143,7 @@ class ValidationPictures:
             assert row.scored is not None
             case = leading(case, row.scored)
             frame = _choose_frame(case)
-            image = read_shown(case, [frame])[0]
+            image = read_shown(case, frame)
             size = fitted_size(image.shape[0], image.shape[1], _SIDE, _SIDE, case.shown_aspect)
             image = np.asarray(marked(image, frame, row.scored, scorer.others, size))
         return _encode(image), " · ".join([f"step {step}", *words])

@@ -68,7 +68,7 @@ def draw_segment_pictures(case: Case, timeline: Timeline) -> tuple[bytes, float]
             frame = bisect.bisect_left(case.source_frames or range(case.frames), segment.peak[0])
         if lesion := timeline.lesions.get(segment.label):
             frame = bisect.bisect_left(case.source_frames or range(case.frames), lesion.best_frame)
-        picture = Image.fromarray(resize_image(read_shown(case, [frame])[0], size))
+        picture = Image.fromarray(resize_image(read_shown(case, frame), size))
         if segment.peak:
             centre = np.multiply(segment.peak[1:], picture.size) / image_size(source)[::-1]
             radius = min(size) / 6

@@ -80,7 +80,7 @@ def test_a_case_is_shown_without_its_text_but_read_with_it(tmp_path):
     case = case_of(tmp_path, video)
     (tmp_path / "5.png").write_bytes(b"damaged")
     Image.new("L", SIZE[::-1], 255).save(tmp_path / "fan.png")
-    assert not read_shown(case, [3, 0])[:, letters()].any()
+    assert not any(read_shown(case, frame)[letters()].any() for frame in (3, 0))
     assert np.array_equal(read_images(case.streams["video"], range(5)), video[:5])
     assert fan_mask(hide_text(case)) == fan_mask(case) != ""
 

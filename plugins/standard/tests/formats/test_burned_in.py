@@ -97,12 +97,12 @@ def test_still_tissue_stays_if_the_header_lists_only_the_colour_box(tmp_path, fr
 def test_dim_text_in_a_still_is_hidden_in_pictures(tmp_path):
     video = np.where(letters(), 100, cine(1))
     case = case_of(tmp_path / "a", video, SequenceOfUltrasoundRegions=[files.region((0, 0, 319, 239))])
-    assert np.array_equal(read_shown(case, [0])[..., 0], video * SECTOR)
+    assert np.array_equal(read_shown(case, 0)[None, ..., 0], video * SECTOR)
 
 
 def test_text_over_the_sector_is_hidden_in_pictures_but_not_from_the_network(tmp_path):
     case = case_of(tmp_path / "a", video := cine(place=(130, 150)))
-    assert not read_shown(case, range(4))[:, letters((130, 150))].any()
+    assert not any(read_shown(case, frame)[letters((130, 150))].any() for frame in range(4))
     assert np.array_equal(read(case), video)
 
 

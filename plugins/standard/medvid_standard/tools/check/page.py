@@ -201,7 +201,7 @@ def _draw(seen: Seen, outputs: Sequence[OutputSpec]) -> str:
     frames = case.annotated or range(case.frames)
     frame = frames[len(frames) // 2] if seen.shown is None else seen.shown
     try:
-        image = read_shown(case, [frame])[0]
+        image = read_shown(case, frame)
         height, width = image.shape[:2]
         size = fitted_size(height, width, 1, _WIDTH, case.shown_aspect)
         image = resize_image(image, size)
