@@ -200,7 +200,7 @@ def refuse_lazy_layers(module: nn.Module, kind: str) -> None:
 
 @contextmanager
 def set_to_evaluation(network: nn.Module) -> Iterator[None]:
-    """Keep trial runs from changing a network's statistics; afterwards, each layer has its own mode again."""
+    """Put a network into evaluation mode; afterwards, each layer has its own mode again."""
     with ExitStack() as stack:
         for module in network.modules():
             stack.callback(setattr, module, "training", module.training)

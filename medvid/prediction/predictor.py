@@ -21,7 +21,7 @@ from medvid.hub.published import warn_if_unfinished
 from medvid.media.formats import format_notes
 from medvid.media.held import hold_frames
 from medvid.own.models import adapt, bring_trained
-from medvid.own.network import Network
+from medvid.own.network import Network, set_to_evaluation
 from medvid.own.stepping import has_exact_steps
 from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.adaptation import Adaptation
@@ -218,10 +218,7 @@ class Predictor:
             if self.accelerator.num_processes == 1
             else replace(self, accelerator=create_local_accelerator(self.device))
         )
-        with ExitStack() as stack:
-            for module in filter(lambda each: each.training, self.model.modules()):  # its owner went on training it
-                stack.callback(setattr, module, "training", True)
-            self.model.eval()
+        with set_to_evaluation(self.model), ExitStack() as stack:  # its owner may have gone on training it
             folder = stack.enter_context(open_private_folder(cache))
             stack.callback(release_files)
             given = frames if isinstance(frames, os.PathLike | str) else [stack.enter_context(as_case(frames))]

@@ -18,6 +18,8 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.utils.rnn import PackedSequence
 from torch.utils.flop_counter import FlopCounterMode
 
+from medvid.own.network import set_to_evaluation
+
 MAC_J = 4.6e-12
 """Joules per multiplication with addition: 3.7 + 0.9 pJ, 45 nm, 32-bit float (Horowitz, ISSCC 2014)."""
 
@@ -89,11 +91,10 @@ def count_operations(model: nn.Module, work: Callable[[], object]) -> Operations
 
 def _prepare_for_counting(model: nn.Module, stack: ExitStack) -> None:
     """Put a model into evaluation mode, and keep PyTorch from what its counter cannot see, until the stack closes."""
-    for module in model.modules():
-        stack.callback(setattr, module, "training", module.training)
+    stack.enter_context(set_to_evaluation(model))
     for parameter in model.parameters():
         stack.callback(parameter.requires_grad_, parameter.requires_grad)
-    model.eval().requires_grad_(False)  # the counter accesses the gradient of anything that seems to have one
+    model.requires_grad_(False)  # the counter accesses the gradient of anything that seems to have one
     stack.enter_context(torch.no_grad())
     stack.callback(torch.backends.mha.set_fastpath_enabled, torch.backends.mha.get_fastpath_enabled())
     torch.backends.mha.set_fastpath_enabled(False)  # fused attention is not counted, but matrix products are

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from medvid.fitting.layers.temporal_stage.cues import add_background
 from medvid.fitting.session import Session
+from medvid.own.network import set_to_evaluation
 from medvid.planning.workload import REPEATS, WARM_UP
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.training.scaling.strategies import share_buffers
@@ -103,11 +104,8 @@ class MeanTeacher(TrainingMethod):
     def _run_teacher(self, batch: Batch) -> Tensor:
         """Return the teacher's logits, [B,T,K,H,W]. Without a moving average, the network teaches."""
         teacher = self.session.scored_network
-        modes = {module: module.training for module in teacher.modules()}
-        with self.session.accelerator.autocast():
-            logits: Tensor = teacher.eval()(batch)[self.output].float()
-        for module, was_training in modes.items():
-            module.training = was_training
+        with set_to_evaluation(teacher), self.session.accelerator.autocast():
+            logits: Tensor = teacher(batch)[self.output].float()
         if self.session.config.train.shard and hasattr(teacher, "reshard"):  # FSDP expects a backward pass to do it
             cast(Any, teacher).reshard()
         return logits
