@@ -329,7 +329,8 @@ def test_encoder_is_that_of_timm():
     ours = sam_like()
     theirs.load_state_dict(ours.state_dict())
     frames = torch.rand(2, 3, 128, 128)
-    torch.testing.assert_close(ours.encode(frames, Clip(1, 2)), theirs.forward_features(frames), rtol=1e-4, atol=1e-5)
+    _, embedding = ours.levels(frames, Clip(1, 2))
+    torch.testing.assert_close(embedding, theirs.forward_features(frames), rtol=1e-4, atol=1e-5)
 
 
 def test_the_second_version_starts_as_sam():

@@ -1,7 +1,6 @@
 """What this distribution offers. Imports no torch."""
 
 from dataclasses import replace
-from functools import partial
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
@@ -94,10 +93,9 @@ def _candidates(
     """
     from medvid.planning.authors import SpecialCandidate
 
-    candidate = partial(SpecialCandidate, inspect=_INSPECT, downloads=_DOWNLOADS)
     on_cpu = {**_PLANNED, **shared, "preprocess.size": 128}
     return (
-        candidate(
+        SpecialCandidate(
             summary="ImageNet's ResNet-50",
             settings={**_PLANNED, **shared, "optimizer.lr": 1e-4},
             weights=RESNET50.name,
@@ -105,21 +103,27 @@ def _candidates(
             frames=16,
             cost=16.0 * streams,
             memory=1.6 * streams,
+            inspect=_INSPECT,
+            downloads=_DOWNLOADS,
             least_steps=300,
         ),
-        candidate(
+        SpecialCandidate(
             summary="ImageNet's ResNet-18",
             settings={**on_cpu, "optimizer.lr": 5e-4},
             weights=RESNET18.name,
             sides=(64, 96, 128),
             cost=4.2 * streams,
             memory=0.4 * streams,
+            inspect=_INSPECT,
+            downloads=_DOWNLOADS,
             least_steps=2500,
         ),
-        candidate(
+        SpecialCandidate(
             summary="a small network from random weights",
             settings={**on_cpu, "preprocess.size": 64, "optimizer.lr": 3e-3, **small},
             sides=(64,),
+            inspect=_INSPECT,
+            downloads=_DOWNLOADS,
             cost=small_cost * streams,
             memory=0.4 * streams,
             least_steps=300,

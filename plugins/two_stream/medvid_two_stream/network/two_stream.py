@@ -1,6 +1,5 @@
 """Streams with different inputs from the same clip, and their fusion."""
 
-import math
 from collections.abc import Mapping
 from typing import Any, cast
 
@@ -11,7 +10,13 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Video, as_batch
 from medvid_two_stream.config import TORCHVISION_IMAGE, TwoStreamConfig
-from medvid_two_stream.network.decision import log_probability, mean_features, only_output
+from medvid_two_stream.network.decision import (
+    log_mean_probability,
+    log_probability,
+    mean_features,
+    only_output,
+    over_steps,
+)
 from medvid_two_stream.network.inputs import look, shuffled, uniform_temporal_subsample
 from medvid_two_stream.network.stream import Stream
 from medvid_two_stream.network.trunks import make_stream
@@ -99,8 +104,7 @@ class TwoStream(nn.Module):
             features = [mean_features(self.streams[key](clip), real) for key, clip in seen.items()]
             return {name: self.joint(torch.cat(features, 1))}
         logits = {key: cast(Tensor, self.streams[key](clip)) for key, clip in seen.items()}
-        logs = torch.stack([log_probability(each, real) for each in logits.values()])
-        mean = logs.logsumexp(0) - math.log(len(logs))  # the logarithm of the mean probability
+        mean = log_mean_probability([log_probability(each, real) for each in logits.values()])
         if self.config.fusion == "separate":
             return {name: mean, **{f"{name}/{key}": each for key, each in logits.items()}}
         fused = self._fused(list(logits.values()))
@@ -108,8 +112,7 @@ class TwoStream(nn.Module):
 
     def _fused(self, logits: list[Tensor]) -> Tensor:
         """Return the weighted mean of logits, [B,K], or [B,T',K] if any have steps."""
-        if any(each.dim() == 3 for each in logits):  # those of whole clips are repeated at every step
-            logits = [each if each.dim() == 3 else each[:, None] for each in logits]
+        every = over_steps(logits)
         if self.config.fusion == "sum":
-            return cast(Tensor, sum(logits)) / len(logits)
-        return cast(Tensor, sum(weight * each for weight, each in zip(self.weights.softmax(0), logits, strict=True)))
+            return cast(Tensor, sum(every)) / len(every)
+        return cast(Tensor, sum(weight * each for weight, each in zip(self.weights.softmax(0), every, strict=True)))

@@ -1,5 +1,6 @@
 """People, their masks and their joints by BlazePose (Bazarevsky et al. 2020), as MediaPipe publishes it."""
 
+import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +12,6 @@ import numpy as np
 from medvid.system.packages import install_command
 from medvid_core.arrays import Array
 from medvid_core.errors import CheckpointError, ConfigError, DataError
-from medvid_core.io.files import sha256
 from medvid_core.weights import downloads
 from medvid_standard.prepare import Made, Work
 from medvid_two_stream.config import JOINTS
@@ -93,9 +93,11 @@ class Landmarker:
         """
         path = self.find()
         _start_network(path)
+        with open(path, "rb") as file:
+            weights = hashlib.file_digest(file, "sha256").hexdigest()
         import mediapipe
 
-        return {"weights": sha256(path), "mediapipe": mediapipe.__version__}
+        return {"weights": weights, "mediapipe": mediapipe.__version__}
 
     def detect(self, image: Array, tracker: int | None = None) -> list[tuple[Any, Array]]:
         """Call `PoseProcess.detect`. DataError: MediaPipe has failed."""

@@ -1,5 +1,6 @@
 """Networks of torchvision with their published weights: from the folder of downloads, and never at random."""
 
+import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,7 +13,6 @@ import torchvision.models  # names are looked up there
 from torch import nn
 
 from medvid_core.errors import CheckpointError, ConfigError, quoted
-from medvid_core.io.files import sha256
 from medvid_core.weights import downloads, read_state
 
 _NO_EPSILON = ("fasterrcnn_resnet50_fpn", "maskrcnn_resnet50_fpn")
@@ -84,7 +84,10 @@ class Published:
         Raises:
             ConfigError: it is not at hand.
         """
-        return {"weights": sha256(self.find())} if self.needed else {}
+        if not self.needed:
+            return {}
+        with open(self.find(), "rb") as file:
+            return {"weights": hashlib.file_digest(file, "sha256").hexdigest()}
 
     def network(self, device: torch.device) -> nn.Module:
         """Return the network in evaluation mode, built once per device.
