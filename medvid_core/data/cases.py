@@ -1,12 +1,15 @@
 """Where authors get cases and batches. They are defined lower down, because tasks, losses and metrics need them."""
 
 from medvid_core.arrays import Array as Array
+from medvid_core.box import Box as Box
+from medvid_core.cases import LATEST as LATEST
 from medvid_core.cases import UNLABELLED as UNLABELLED
 from medvid_core.cases import Assessment as Assessment
 from medvid_core.cases import Batch as Batch
 from medvid_core.cases import Case as Case
 from medvid_core.cases import Index as Index
 from medvid_core.cases import Point as Point
+from medvid_core.cases import Reader as Reader
 from medvid_core.cases import Region as Region
 from medvid_core.cases import Sample as Sample
 from medvid_core.cases import Source as Source
