@@ -104,6 +104,11 @@ def _name_inner(parent: Path) -> Path:
     return parent / f".inner-{secrets.token_hex(4)}"
 
 
+def _discard(file: Path) -> None:
+    with suppress(OSError):  # it has been moved, or Windows holds it open
+        file.unlink()
+
+
 @contextmanager
 def _blame_target(temporary: Path, target: Path) -> Iterator[None]:
     """Let an error of the disk name the target in place of a temporary file or folder."""
@@ -166,7 +171,7 @@ def atomic_write(path: Path, private: bool = False) -> Iterator[Path]:
         if _is_in_scratch(path.parent):
             temporary = _name_inner(path.parent)
             held.enter_context(_blame_target(temporary, path))
-            held.callback(temporary.unlink, missing_ok=True)
+            held.callback(_discard, temporary)
         else:
             temporary = held.enter_context(scratch(path.parent, path)) / "new"
         if private:

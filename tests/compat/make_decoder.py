@@ -16,8 +16,7 @@ import numpy as np
 import torch
 
 import medvid
-from medvid_core import load_model, save_model
-from medvid_core.data import read_images
+from medvid_core import load_model, read_images, save_model
 from medvid_deploy.export.write import export
 
 SETTINGS = (
