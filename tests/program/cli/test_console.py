@@ -103,7 +103,7 @@ def test_two_processes_print_and_log_once(tmp_path):
     done = subprocess.run(words, capture_output=True, encoding="utf-8", timeout=300)
     assert done.returncode == 0, done.stderr
     for text in (done.stderr, (tmp_path / "run" / "log.txt").read_text("utf-8")):
-        assert [text.count(part) for part in ("training unet", "watch  ", "95 % interval", "test dice")] == [1] * 4
+        assert [text.count(part) for part in ("training unet", "watch  ", "1 test case of", "test dice")] == [1] * 4
 
 
 @pytest.mark.slow

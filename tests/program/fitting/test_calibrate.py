@@ -217,10 +217,10 @@ def test_only_the_runs_validation_cases_and_nothing_overwritten(model, medvid, r
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-def test_two_processes_write_the_same_file(model, forked):
-    forked.run_two("-m", "medvid", "calibrate", "run", "--name", "two")
-    one, two = (describe(load_model(file)).calibration[0] for file in (model, "run/two.safetensors"))
-    assert (two.cases, two.slope) == (one.cases, pytest.approx(one.slope, rel=1e-4))
+def test_two_processes_are_refused_and_write_nothing(model, forked):
+    ended = forked.run_two("-m", "medvid", "calibrate", "run", "--name", "two", check=False)
+    assert "calibrate works in one process" in ended.stderr
+    assert not Path("run/two.safetensors").exists()
 
 
 @pytest.mark.slow

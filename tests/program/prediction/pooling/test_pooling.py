@@ -202,6 +202,7 @@ def test_folds_comparisons_and_processes(pool, words, medvid, refused, forked):
     medvid(*words, "train.max_steps=10", "split.test=0", "--out", "first")  # it learns from everybody
     words = (*words, f"study.pool={pool}", "train.max_steps=0", "--weights", "first/model.safetensors")
     assert "Leave --final out" in refused("cv", *(w for w in words if "split.test" not in w), "--final")
+    words = (*words, "split.keep_shared=true")
     folds = (*(w for w in words if "split.test" not in w), "train.max_steps=2")  # so that the folds' models differ
     medvid("cv", *folds, "--folds", "2", "--resamples", "100", "--out", "cv")
     assert sorted(answers("cv/cases.csv")) == sorted(f"s{number}" for number in range(12))
