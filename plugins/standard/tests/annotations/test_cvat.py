@@ -472,7 +472,7 @@ def test_an_export_is_checked_packed_trained_on_and_cross_validated(medvid, root
         medvid(*short, "--data", data, "--out", tmp_path / "runs" / data.name)
         assert (tmp_path / "runs" / data.name / "report.html").is_file()
     medvid("cv", *short, "--data", root, "--folds", "2", "--out", tmp_path / "cv")
-    assert "56 of 96 frames have masks" in capsys.readouterr().out
+    assert "on 56 of the frames; the others are unlabelled" in capsys.readouterr().out
 
 
 def test_undrawn_frames_among_a_models_masks_are_model_labelled(root):
