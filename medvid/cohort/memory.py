@@ -98,7 +98,8 @@ class Memory:
 
     def hash_texts(self, texts: Iterable[str]) -> list[str]:
         """Return the salted hash of each text, as this run remembers recordings; empty for an empty text."""
-        keyed, found = hashlib.blake2b(key=bytes.fromhex(self.salt), digest_size=16), []
+        keyed = hashlib.blake2b(key=bytes.fromhex(self.salt), digest_size=16)
+        found = []
         for text in texts:
             if text:
                 (digest := keyed.copy()).update(text.encode())

@@ -173,7 +173,8 @@ def split_usable_cases(
 def _explain_missing_test(cases: Sequence[Case], contents: Sequence[Content], config: SplitConfig) -> DataError:
     """Say why no group can be held out."""
     if len(groups := set(groups_of(cases, config))) == 1:
-        first, last = cases[0], cases[-1]
+        first = cases[0]
+        last = cases[-1]
         shared = "of the same study" if first.study_uid and first.study_uid == last.study_uid else "of one patient"
         if first.recording and first.recording == last.recording:
             shared = "the same recording"

@@ -382,7 +382,9 @@ def _time_in_turns(
             torch.get_device_module(device).synchronize()
         return read_steady_clock()
 
-    spent, clock, repeats = dict.fromkeys(works, 0.0), Clock(), 0
+    spent = dict.fromkeys(works, 0.0)
+    clock = Clock()
+    repeats = 0
     while not repeats or not agree(clock.seconds() * (1 + 0.5 / repeats) >= seconds):
         for name, work in works.items():
             began = read_clock()

@@ -308,7 +308,8 @@ def test_unlabelled_pixels_do_not_count(of_masks: MetricOfMasks) -> None:
 
 def test_unknown_targets_spoil_nothing(of_cases: MetricOfCases) -> None:
     """For no case, one case or cases without target the value is a number or NaN; the latter change nothing."""
-    cases, blank = of_cases.varied(), unknown(of_cases.output)
+    cases = of_cases.varied()
+    blank = unknown(of_cases.output)
     for few in ([], cases[:1], cases[1:2], blank):
         for name, value in of_cases.summary(few).items():
             assert not math.isinf(value), f"{name} of {len(few)} case(s) is {value}"

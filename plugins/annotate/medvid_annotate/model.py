@@ -36,7 +36,8 @@ class Tracker:
         # A link keeps its name: in the cache of Hugging Face, its target has no ending.
         self.weights, self.image_size = str(path.parent.resolve() / path.name) if path.exists() else weights, image_size
         self.identity = {"weights": sha256(file) if file.is_file() else weights, "image_size": image_size}
-        self._agreed, self._lock = agreed, threading.Lock()
+        self._agreed = agreed
+        self._lock = threading.Lock()
         self._model: Any = None
 
     @classmethod

@@ -145,7 +145,8 @@ def check(backend: str, device: str) -> dict[str, Any]:
     try:
         for dtype in [torch.float32] if _simulated(backend) else LIMITS:
             if misfit(backend, torch.device(device), dtype) is None:
-                name, limit = str(dtype).removeprefix("torch."), LIMITS[dtype]
+                name = str(dtype).removeprefix("torch.")
+                limit = LIMITS[dtype]
                 error, where = _compare(backend, device, dtype)
                 worst = error if math.isfinite(error) else None  # JSON has no infinity
                 errors[name] = {"worst": worst, "where": where, "limit": limit}

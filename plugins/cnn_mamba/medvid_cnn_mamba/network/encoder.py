@@ -41,7 +41,8 @@ class FrameEncoder(nn.Module):
 
     def __init__(self, name: str, drop_path: float = 0.0, size: int = 0, frozen: bool = False) -> None:
         super().__init__()
-        self.name, self.frozen = name, frozen
+        self.name = name
+        self.frozen = frozen
         if name == NO_ENCODER:
             self.net, self.width = nn.Identity(), 0
             return

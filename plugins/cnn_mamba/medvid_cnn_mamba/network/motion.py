@@ -19,7 +19,8 @@ class MotionEncoder(nn.Module):
 
     def __init__(self, width: int, side: int, frame_gain: float) -> None:
         super().__init__()
-        self.side, self.width = side, width + 2
+        self.side = side
+        self.width = width + 2
         self.cues = MotionCues(frame_gain)
         widths = (3 + MotionCues.ADDED_CHANNELS, max(1, width // 4), max(1, width // 2), width, width)
         layers: list[nn.Module] = []

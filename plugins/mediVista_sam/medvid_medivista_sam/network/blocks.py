@@ -77,7 +77,8 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
     ALIASES: ClassVar = {"temporal": "temporal_attn"}
 
     def __init__(self, config: MediViSTAConfig, index: int) -> None:
-        dim, heads = config.shape.dim, config.shape.heads
+        dim = config.shape.dim
+        heads = config.shape.heads
         if config.sam_positions:
             window = 0 if index in config.shape.global_blocks else config.shape.window
             super().__init__(dim, heads, window, config.stored_grid)
