@@ -177,7 +177,7 @@ def by_bootstrap(clips: Floats, setting: Setting, seed: int) -> dict[str, statis
     alone = [weighted.alone(each) for each in sets]
     leads = [weighted.lead(each, np.zeros_like(each)) for each in sets]
     return {
-        prefix + name: statistics.bca_interval(found[0][name].item(), found[1][name], found[2][name], count)
+        prefix + name: statistics.Resampled(found[0][name].item(), found[1][name], found[2][name]).estimate_interval()
         for prefix, found in (("", alone), ("difference of ", leads))
         for name in WHOLE
     }
@@ -224,8 +224,9 @@ def disagreements(setting: Setting) -> Iterator[str]:
                 yield f"{name}: p = {p}, by swap_test {tests[name].p_value}"
         alone = {group: [one for one, _ in parts] for group, parts in both.items()}
         slow = statistics.bootstrap(alone, over_clips, setting.resamples, 0)
-        leads = statistics.bootstrap(both, statistics.difference(over_clips), setting.resamples, 0)
-        slow |= {f"difference of {name}": interval for name, interval in leads.items()}
+        sides = [[[pair[side] for pair in both[group]] for group in sorted(both)] for side in (0, 1)]
+        first, second = (statistics.resample(groups, over_clips, setting.resamples) for groups in sides)
+        slow |= {f"difference of {name}": (first[name] - second[name]).estimate_interval() for name in first}
         for name, interval in by_bootstrap(clips, setting, 0).items():
             ends = [interval.low, interval.high], [slow[name].low, slow[name].high]
             if not np.allclose(*ends, rtol=0, atol=1e-12, equal_nan=True):

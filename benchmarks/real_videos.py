@@ -22,7 +22,7 @@ from pathlib import Path
 
 from measuring import RIVALS, measured, table
 
-from medvid.evaluation.analysis.contrast import cases_of, common_metrics, values_of
+from medvid.evaluation.analysis.contrast import Scores, cases_of, common_metrics
 from medvid.evaluation.analysis.finished import read_finished
 from medvid.formatting import in_brackets
 
@@ -160,7 +160,8 @@ def list_rows(out: Path, key: str, budget: str) -> Iterator[list[str]]:
             continue
         runs = [read_finished(file.with_name("run")) for file in files]
         metrics = [each for each in common_metrics(runs) if each.name == question.metric.split("/")[0]]
-        value = values_of(cases_of(runs, metrics), metrics, runs[0].record["metrics"], RESAMPLES)[question.metric]
+        scores = Scores(cases_of(runs, metrics), metrics, runs[0].record["metrics"], RESAMPLES)
+        value = scores.estimate_values()[question.metric]
         cpu_s = statistics.fmean(json.loads(file.read_text())["cpu_s"] for file in files)
         yield [entrant, str(len(runs)), in_brackets(value.value, value.low, value.high), f"{cpu_s / 60:.1f}"]
     if budget == "short" and (result := out / key / "rival.txt").is_file():

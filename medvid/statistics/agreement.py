@@ -11,8 +11,8 @@ from medvid_core.metrics import mean
 
 def list_pairs(column: str, rows: Sequence[Mapping[str, float]]) -> Floats:
     """Return the true and the predicted number of each case, [N,2]; NaN if unknown."""
-    pairs = [(row.get(f"{column}/true", math.nan), row.get(f"{column}/predicted", math.nan)) for row in rows]
-    return np.array(pairs, np.float64).reshape(-1, 2)
+    names = (f"{column}/true", f"{column}/predicted")
+    return np.array([[row.get(name, math.nan) for row in rows] for name in names], np.float64).T
 
 
 def agreement(column: str, pairs: Floats) -> dict[str, float]:

@@ -8,7 +8,7 @@ and how close the methods here come to 95 and 5 %). Which to use:
 | --- | --- | --- |
 | mean of values of cases (Dice, accuracy, absolute error) | `mean_interval` | `sign_flip_test` |
 | only of all cases together (AUROC, F1, R²) | `bootstrap` of `by_group` | `swap_test` of `paired` |
-| difference of two models, any metric | `bootstrap` of `paired`, with `difference` | |
+| difference of two models, any metric | the difference of what `resample` gives for each | |
 
 If all patients score alike, there is no interval; `bound_share` then gives one to a share. All results depend only on
 the arguments and the seed, not on the order of cases and groups.
@@ -43,7 +43,6 @@ FEW_PATIENTS = "few_patients"
 """The code of the doubts that an interval or a test rests on too few patients."""
 UNDEFINED_HERE = Remark("doubt", "undefined for these cases")
 
-_BCA = "BCa bootstrap"
 _OF_CASES = ("accuracy", "balanced-accuracy", "precision", "recall", "recall-absent-zero")
 _OF_MASKS = ("specificity", "precision-present", "recall-present", "lesions-found", "empty-frames-marked")
 _OF_FRAMES = ("frame-accuracy", "phase-precision", "phase-recall", "pck")
@@ -138,55 +137,75 @@ def paired[C: Identified](first: Sequence[C], second: Sequence[C]) -> dict[str, 
     return {group: [(case, theirs[case.case_id]) for case in cases] for group, cases in by_group(first).items()}
 
 
-def difference[T](statistic: Statistic[T]) -> Statistic[tuple[T, T]]:
-    """Return the statistic of pairs that is the first model's value minus the second's."""
+@dataclass(frozen=True)
+class Resampled:
+    """A value for several sets of patients; NaN where it is undefined.
 
-    def of_pairs(pairs: Sequence[tuple[T, T]]) -> dict[str, float]:
-        first = statistic([one for one, _ in pairs])
-        second = statistic([other for _, other in pairs])
-        return {name: first[name] - second[name] for name in first}
+    Attributes:
+        value: for all patients.
+        drawn: for patients drawn with repetition, [resamples].
+        without: for all patients but one, [patients].
+    """
 
-    return of_pairs
+    value: float
+    drawn: Floats
+    without: Floats
+
+    def __sub__(self, other: Resampled) -> Resampled:
+        return Resampled(self.value - other.value, self.drawn - other.drawn, self.without - other.without)
+
+    def estimate_interval(self) -> Interval:
+        """Return the BCa interval (Efron, JASA 1987).
+
+        Its ends are percentiles of the resampled values, corrected for bias and for a spread that depends on the value.
+        They are read off at √(G/(G-1)) times Student's quantile instead of the normal quantile, because plain
+        percentiles are too narrow for few patients G (Hesterberg, The American Statistician 2015).
+        """
+        groups = len(self.without)
+        defined = self.drawn[~np.isnan(self.drawn)]
+        bare = Interval(value=self.value, groups=groups, method="BCa bootstrap")
+        if groups == 1:
+            return replace(bare, doubts=(doubt_few_patients("one patient, nothing to resample"),))
+        if math.isnan(self.value) or not len(defined):
+            return replace(bare, doubts=(UNDEFINED_HERE,))
+        low, high = np.quantile(
+            defined, _bca_levels(self.value, defined, self.without[~np.isnan(self.without)], groups)
+        )
+        if not has_width(low, high):
+            return bare
+        undefined = 1 - len(defined) / len(self.drawn)
+        doubts = _doubt_width(groups)
+        if undefined > 0.05:
+            doubts += (Remark("doubt", f"undefined in {undefined:.0%} of the resamples"),)
+        return replace(bare, low=float(low), high=float(high), undefined=undefined, doubts=doubts)
 
 
-def bootstrap[T](
-    cases_by_group: Mapping[str, Sequence[T]],
-    statistic: Statistic[T],
-    resamples: int = RESAMPLES,
-    seed: int = 0,
-) -> dict[str, Interval]:
-    """Return an interval for every value of a statistic, by drawing patients with all their cases.
-
-    BCa intervals (Efron, JASA 1987): percentiles of the resampled values, corrected for bias and for a spread that
-    depends on the value, the latter from leaving out each patient in turn. They are read off at √(G/(G-1)) times
-    Student's quantile instead of the normal quantile, because plain percentiles are too narrow for few patients G
-    (Hesterberg, The American Statistician 2015, "expanded percentiles").
-
-    Args:
-        cases_by_group: the cases, or pairs of `paired`, of every patient.
-        statistic: called ``resamples`` times and once for each patient.
-        resamples: how often patients are drawn.
-        seed: of the draws; the same seed draws the same patients for two models.
+def resample[T](
+    groups: Sequence[Sequence[T]], statistic: Statistic[T], resamples: int, seed: int = 0
+) -> dict[str, Resampled]:
+    """Draw patients with all their cases. The same seed draws the same patients for two models.
 
     Raises:
         DataError: there are no patients.
     """
-    ids = sorted(cases_by_group)
-    if not ids:
-        raise DataError("There are no cases to resample.")
-    groups = [list(cases_by_group[name]) for name in ids]
     count = len(groups)
+    if not count:
+        raise DataError("There are no cases to resample.")
 
     def of(chosen: Sequence[int]) -> Mapping[str, float]:
-        return statistic([case for number in chosen for case in groups[number]])
+        return statistic([case for number in chosen for case in groups[number]]) if chosen else {}
 
-    value = of(range(count))
-    if count == 1:
-        doubts = (doubt_few_patients("one patient, nothing to resample"),)
-        return {name: Interval(value=v, groups=1, method=_BCA, doubts=doubts) for name, v in value.items()}
-    drawn = [of(chosen) for chosen in draw_groups(count, resamples, seed).tolist()]
+    drawn = [of(chosen) for chosen in draw_groups(count, resamples if count > 1 else 0, seed).tolist()]
     without = [of([i for i in range(count) if i != left_out]) for left_out in range(count)]
-    return {name: bca_interval(v, column(drawn, name), column(without, name), count) for name, v in value.items()}
+    return {name: Resampled(v, column(drawn, name), column(without, name)) for name, v in of(range(count)).items()}
+
+
+def bootstrap[T](
+    cases_by_group: Mapping[str, Sequence[T]], statistic: Statistic[T], resamples: int = RESAMPLES, seed: int = 0
+) -> dict[str, Interval]:
+    """Return an interval for every value of a statistic, given the cases of every patient."""
+    found = resample([cases_by_group[name] for name in sorted(cases_by_group)], statistic, resamples, seed)
+    return {name: values.estimate_interval() for name, values in found.items()}
 
 
 def bootstrap_places(
@@ -237,29 +256,6 @@ def bound_share(interval: Interval, patients: int) -> Interval:
         return interval
     low, high = find_wilson_ends(interval.value, patients)
     return replace(interval, low=low, high=high, groups=patients, method="Wilson's interval over patients")
-
-
-def bca_interval(value: float, drawn: Floats, without: Floats, groups: int) -> Interval:
-    """Return the BCa interval of a metric from its values for other sets of patients (see `bootstrap`).
-
-    Args:
-        value: for all patients.
-        drawn: for resampled patients [resamples]; NaN if undefined.
-        without: for all patients but one, [groups]; NaN if undefined.
-        groups: number of patients.
-    """
-    defined = drawn[~np.isnan(drawn)]
-    bare = Interval(value=value, groups=groups, method=_BCA)
-    if math.isnan(value) or not len(defined):
-        return replace(bare, doubts=(UNDEFINED_HERE,))
-    low, high = np.quantile(defined, _bca_levels(value, defined, without[~np.isnan(without)], groups))
-    if not has_width(low, high):
-        return bare
-    undefined = 1 - len(defined) / len(drawn)
-    doubts = _doubt_width(groups)
-    if undefined > 0.05:
-        doubts += (Remark("doubt", f"undefined in {undefined:.0%} of the resamples"),)
-    return replace(bare, low=float(low), high=float(high), undefined=undefined, doubts=doubts)
 
 
 def _bca_levels(value: float, drawn: Floats, without: Floats, groups: int) -> Floats:

@@ -4,7 +4,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from medvid.evaluation.analysis.contrast import Metrics, RunsCase, gaps_of, values_of
+from medvid.evaluation.analysis.contrast import Metrics, RunsCase, Scores, gaps_of
 from medvid.evaluation.best_threshold import at_best_thresholds
 from medvid.evaluation.findings import FEWEST_PATIENTS, findings, has_findings
 from medvid.evaluation.results import Results, Row, Value
@@ -91,7 +91,7 @@ def break_down(
         if _count_patients(inside) < (1 if is_test_set else FEWEST_PATIENTS):
             return Part(kind, {}, cases=inside)
         cases = list_cases(inside)
-        scores = values_of(cases, metrics, higher_is_better, resamples)
+        scores = Scores(cases, metrics, higher_is_better, resamples).estimate_values()
         reliable = _drop_rare_findings(scores, inside, metrics)
         part = _make_part(kind, inside, scores if is_test_set else reliable, outputs)
         if part.patients < FEWEST_PATIENTS:
@@ -102,7 +102,8 @@ def break_down(
         return replace(part, gaps={name: gap for name, gap in gaps.items() if name in reliable})
 
     every = [row for _, row in scored]
-    whole = _make_part(ALL, every, values_of(list_cases(every), metrics, higher_is_better, resamples), outputs)
+    of_all = Scores(list_cases(every), metrics, higher_is_better, resamples).estimate_values()
+    whole = _make_part(ALL, every, of_all, outputs)
     directions = {metric.name: higher_is_better[metric.name] for metric in metrics}
     overall = Breakdown(
         column=column, rows=[whole], metrics=directions, outputs=outputs, cases=len(every), patients=whole.patients

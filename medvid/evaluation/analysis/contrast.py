@@ -8,7 +8,7 @@ over the runs.
 import math
 import statistics
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from typing import Any
@@ -23,7 +23,7 @@ from medvid.statistics.intervals import (
     SHARES,
     UNDEFINED_HERE,
     Interval,
-    bootstrap,
+    Resampled,
     bootstrap_places,
     bound_share,
     bounds_of,
@@ -33,6 +33,7 @@ from medvid.statistics.intervals import (
     deviation,
     mean_interval,
     paired,
+    resample,
 )
 from medvid.statistics.permutation import sign_flip_test, swap_test
 from medvid_core.arrays import Floats, Integers
@@ -107,7 +108,7 @@ class _Summary:
             yield values
 
 
-class _Scores:
+class Scores:
     """The metrics of one model on some cases.
 
     Attributes:
@@ -116,8 +117,14 @@ class _Scores:
         places: the indices of every patient's cases.
     """
 
-    def __init__(self, cases: Sequence[RunsCase], metrics: Metrics) -> None:
+    def __init__(
+        self, cases: Sequence[RunsCase], metrics: Metrics, higher_is_better: Mapping[str, bool], resamples: int
+    ) -> None:
         self.cases = cases
+        self.metrics = metrics
+        self.higher_is_better = higher_is_better
+        self.resamples = resamples
+        self._resampled: dict[Hashable, dict[str, Resampled]] = {}
         runs = list(_Summary(cases, metrics).score_runs(range(len(cases))))
         self.of_seeds = {name: tuple(run[name] for run in runs) for name in runs[0]}
         self.of_cases = {
@@ -127,20 +134,73 @@ class _Scores:
         place = {case.case_id: number for number, case in enumerate(cases)}
         self.places = {patient: [place[case.case_id] for case in own] for patient, own in by_group(cases).items()}
 
+    def estimate_values(self) -> dict[str, Value]:
+        """Return the result in every metric, with intervals clipped to the range of the metric."""
+        resampled = self._resample(_choose_metrics(self.metrics, self.of_seeds.keys() - self.of_cases), self.places)
+        intervals = {name: values.estimate_interval() for name, values in resampled.items()}
+        for name, values in self.of_cases.items():
+            intervals[name] = _estimate_mean(self._group_by_patient(values), self._find_bounds(name))
+        for metric in _choose_metrics(self.metrics, [name for name in intervals if math.isnan(intervals[name].low)]):
+            patients = count_patients(metric, (_list_results(own, metric) for own in by_group(self.cases).values()))
+            intervals = {name: bound_share(interval, patients[name]) for name, interval in intervals.items()}
+        return {name: _as_value(intervals[name], of_seeds) for name, of_seeds in self.of_seeds.items()}
+
+    def estimate_differences(self, reference: Scores) -> dict[str, Difference]:
+        """Return the values minus those of another model, which has the same cases in the same order."""
+        names = [name for name in self.of_seeds if name in reference.of_seeds]
+        means = self.of_cases.keys() & reference.of_cases
+        found = {}
+        if resampled := _choose_metrics(self.metrics, set(names) - means):
+            found = self._resample_differences(reference, resampled)
+        for name in means:
+            differences = self._group_by_patient(self.of_cases[name] - reference.of_cases[name])
+            our_low, our_high = self._find_bounds(name)
+            their_low, their_high = reference._find_bounds(name)
+            interval = _estimate_mean(differences, (our_low - their_high, our_high - their_low))
+            test = sign_flip_test(differences, self.resamples)
+            found[name] = _as_difference(interval, test.p_value, test.discordant, test.doubts)
+        return {name: found[name] for name in names}
+
+    def _resample_differences(self, reference: Scores, metrics: Metrics) -> dict[str, Difference]:
+        """Return the differences in metrics that only exist for all cases together."""
+        paired(self.cases, reference.cases)  # refuses cases whose patients differ
+        ours = self._resample(metrics, self.places)
+        theirs = reference._resample(metrics, self.places)  # another key of pseudonyms would order its patients anew
+        intervals = {name: (values - theirs[name]).estimate_interval() for name, values in ours.items()}
+        our_runs = len(self.cases[0].rows)
+        their_runs = len(reference.cases[0].rows)
+        if our_runs != their_runs:
+            doubt = Remark("doubt", f"no test: {our_runs} runs cannot be swapped with {their_runs}")
+            return {name: _as_difference(interval, math.nan, 0, [doubt]) for name, interval in intervals.items()}
+        pairs = {patient: [(n, len(self.cases) + n) for n in places] for patient, places in self.places.items()}
+        tests = swap_test(pairs, _Summary([*self.cases, *reference.cases], metrics), self.resamples)
+        return {
+            name: _as_difference(intervals[name], test.p_value, test.discordant, test.doubts)
+            for name, test in tests.items()
+        }
+
+    def _resample(self, metrics: Metrics, places: Mapping[str, Sequence[int]]) -> dict[str, Resampled]:
+        """Draw patients once, for the model's own intervals and for those of all its differences."""
+        groups = tuple(map(tuple, places.values()))
+        key = (tuple(metric.name for metric in metrics), groups)
+        if key not in self._resampled:
+            self._resampled[key] = resample(groups, _Summary(self.cases, metrics), self.resamples) if metrics else {}
+        return self._resampled[key]
+
     def _is_mean(self, name: str) -> bool:
         if name not in self.cases[0].rows[0]:
             return False
         means = [mean([row[name] for row in run]) for run in zip(*(case.rows for case in self.cases), strict=True)]
         return bool(np.allclose(means, self.of_seeds[name], rtol=1e-9, atol=1e-12, equal_nan=True))
 
-    def group_by_patient(self, values: Floats) -> dict[str, list[float]]:
+    def _group_by_patient(self, values: Floats) -> dict[str, list[float]]:
         """Return the values [N] of every patient's cases."""
         return {patient: values[places].tolist() for patient, places in self.places.items()}
 
-    def find_bounds(self, name: str, higher_is_better: Mapping[str, bool]) -> tuple[float, float]:
+    def _find_bounds(self, name: str) -> tuple[float, float]:
         """Return the lowest and highest possible value of a mean over cases."""
         values = (row[name] for case in self.cases for row in case.rows)
-        return bounds_of(values, higher_is_better.get(metric_of(name), True))
+        return bounds_of(values, self.higher_is_better.get(metric_of(name), True))
 
 
 def _choose_metrics(metrics: Metrics, names: Iterable[str]) -> Metrics:
@@ -178,22 +238,6 @@ def _list_classes(metric: CaseMetric, cases: Sequence[ScoredCase]) -> Iterator[s
             yield from (metric.column(output, label if len(output.classes) > 1 else "") for label in labels)
 
 
-def values_of(
-    cases: Sequence[RunsCase], metrics: Metrics, higher_is_better: Mapping[str, bool], resamples: int
-) -> dict[str, Value]:
-    """Return a model's result in every metric, with intervals clipped to the range of the metric."""
-    scores = _Scores(cases, metrics)
-    intervals = {}
-    if resampled := _choose_metrics(metrics, scores.of_seeds.keys() - scores.of_cases):
-        intervals = bootstrap(scores.places, _Summary(cases, resampled), resamples)
-    for name, values in scores.of_cases.items():
-        intervals[name] = _estimate_mean(scores.group_by_patient(values), scores.find_bounds(name, higher_is_better))
-    for metric in _choose_metrics(metrics, [name for name in intervals if math.isnan(intervals[name].low)]):
-        patients = count_patients(metric, (_list_results(own, metric) for own in by_group(cases).values()))
-        intervals = {name: bound_share(interval, patients[name]) for name, interval in intervals.items()}
-    return {name: _as_value(intervals[name], of_seeds) for name, of_seeds in scores.of_seeds.items()}
-
-
 def _as_value(found: Interval, seeds: tuple[float, ...]) -> Value:
     return Value(
         found.value, found.low, found.high, found.groups, seeds, found.method, deviation(seeds), doubts=found.doubts
@@ -212,7 +256,7 @@ def gaps_of(
 ) -> dict[str, Interval]:
     """Return every metric of some cases minus that of the others; a patient with cases in both is drawn with all."""
     cases = [*mine, *others]
-    scores = _Scores(cases, metrics)
+    scores = Scores(cases, metrics, {}, resamples)
     summarise = _Summary(cases, _choose_metrics(metrics, scores.of_seeds.keys() - scores.of_cases))
 
     def score(places: Integers) -> dict[str, float]:
@@ -225,55 +269,6 @@ def gaps_of(
         return {name: of_mine.get(name, math.nan) - of_others.get(name, math.nan) for name in scores.of_seeds}
 
     return bootstrap_places([case.group_id for case in cases], gap, resamples)
-
-
-def differences_of(
-    cases: Sequence[RunsCase],
-    reference: Sequence[RunsCase],
-    metrics: Metrics,
-    higher_is_better: Mapping[str, bool],
-    resamples: int,
-) -> dict[str, Difference]:
-    """Return a model's values minus those of a reference model, given the same cases in the same order for both."""
-    ours = _Scores(cases, metrics)
-    theirs = _Scores(reference, metrics)
-    names = [name for name in ours.of_seeds if name in theirs.of_seeds]
-    means = ours.of_cases.keys() & theirs.of_cases
-    found = {}
-    if resampled := _choose_metrics(metrics, set(names) - means):
-        found = _resample_differences(ours, theirs, resampled, resamples)
-    for name in means:
-        differences = ours.group_by_patient(ours.of_cases[name] - theirs.of_cases[name])
-        our_low, our_high = ours.find_bounds(name, higher_is_better)
-        their_low, their_high = theirs.find_bounds(name, higher_is_better)
-        interval = _estimate_mean(differences, (our_low - their_high, our_high - their_low))
-        test = sign_flip_test(differences, resamples)
-        found[name] = _as_difference(interval, test.p_value, test.discordant, test.doubts)
-    return {name: found[name] for name in names}
-
-
-def _resample_differences(ours: _Scores, theirs: _Scores, metrics: Metrics, resamples: int) -> dict[str, Difference]:
-    """Return the differences in metrics that only exist for all cases together."""
-    paired(ours.cases, theirs.cases)  # refuses cases whose patients differ
-    summarise_ours = _Summary(ours.cases, metrics)
-    summarise_theirs = _Summary(theirs.cases, metrics)
-
-    def subtract(places: Sequence[int]) -> dict[str, float]:
-        subtracted = summarise_theirs(places)
-        return {name: value - subtracted[name] for name, value in summarise_ours(places).items()}
-
-    intervals = bootstrap(ours.places, subtract, resamples)
-    our_runs = len(ours.cases[0].rows)
-    their_runs = len(theirs.cases[0].rows)
-    if our_runs != their_runs:
-        doubt = Remark("doubt", f"no test: {our_runs} runs cannot be swapped with {their_runs}")
-        return {name: _as_difference(interval, math.nan, 0, [doubt]) for name, interval in intervals.items()}
-    pairs = {patient: [(n, len(ours.cases) + n) for n in places] for patient, places in ours.places.items()}
-    tests = swap_test(pairs, _Summary([*ours.cases, *theirs.cases], metrics), resamples)
-    return {
-        name: _as_difference(intervals[name], test.p_value, test.discordant, test.doubts)
-        for name, test in tests.items()
-    }
 
 
 def _as_difference(found: Interval, p_value: float, discordant: int, doubts: Sequence[Remark]) -> Difference:

@@ -4,7 +4,7 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from medvid.evaluation.analysis.contrast import RunsCase, differences_of, values_of
+from medvid.evaluation.analysis.contrast import RunsCase, Scores
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
 from medvid_core.evaluation.scoring import CaseRow, summarise
@@ -28,7 +28,8 @@ def estimate_intervals(scored: Scored) -> dict[str, tuple[float, float]]:
         return {}
     wanted = {next(iter(scored.metrics)), *OF_CLASSES, *(name.split("/")[0] for name in rows[0])}
     metrics = [metric for metric in scored.scorer.metrics if metric.name in wanted]
-    found = values_of(list_cases(rows, {metric.name for metric in metrics}), metrics, scored.metrics, RESAMPLES)
+    cases = list_cases(rows, {metric.name for metric in metrics})
+    found = Scores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
     return {name: (value.low, value.high) for name, value in found.items() if math.isfinite(value.high - value.low)}
 
 
@@ -49,9 +50,9 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
         return None
     metric = scored.scorer.metrics[0]
     whole = [usual[row["case_id"]] for row in alone]
-    differences = differences_of(
-        list_cases(whole, [metric.name]), list_cases(alone, [metric.name]), [metric], scored.metrics, RESAMPLES
-    )
+    of_whole = Scores(list_cases(whole, [metric.name]), [metric], scored.metrics, RESAMPLES)
+    of_alone = Scores(list_cases(alone, [metric.name]), [metric], scored.metrics, RESAMPLES)
+    differences = of_whole.estimate_differences(of_alone)
     name = metric.name if metric.name in differences else next(iter(differences))
     difference = differences[name]
     return {

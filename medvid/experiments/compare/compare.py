@@ -14,7 +14,7 @@ from pathlib import Path
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.alarms import own_alarms
-from medvid.evaluation.analysis.contrast import Metrics, cases_of, common_metrics, differences_of, values_of
+from medvid.evaluation.analysis.contrast import Metrics, Scores, cases_of, common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.evaluation.analysis.withheld import withheld_warnings
 from medvid.evaluation.results import Difference, Results, Row, read_baselines
@@ -118,21 +118,17 @@ def compare(
     runs = [run for group in groups.values() for run in group]
     metrics = common_metrics(runs)
     directions = {metric.name: runs[0].metrics[metric.name] for metric in metrics}
-    cases = {name: cases_of(group, metrics) for name, group in groups.items()}
+    scores = {name: Scores(cases_of(group, metrics), metrics, directions, resamples) for name, group in groups.items()}
     defeats = {name: _find_defeat(group) for name, group in trained.items()}
     reference = next(iter(groups))
     say("resampling the test cases")
     differences = _correct_p_values(
-        {
-            name: differences_of(cases[name], cases[reference], metrics, directions, resamples)
-            for name in groups
-            if name != reference
-        }
+        {name: scores[name].estimate_differences(scores[reference]) for name in groups if name != reference}
     )
     entries = [
         Entry(
             label=f"{name} (no result)" if defeats[name] else name,
-            values=values_of(cases[name], metrics, directions, resamples),
+            values=scores[name].estimate_values(),
             differences=differences.get(name, {}),
             name=name,
             runs=group,

@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from medvid.cohort.folds import Folds
-from medvid.evaluation.analysis.contrast import cases_of, common_metrics, values_of
+from medvid.evaluation.analysis.contrast import Scores, cases_of, common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun, read_pixels
 from medvid.evaluation.analysis.measurements import Measurement, measurements_of
 from medvid.evaluation.analysis.shortcuts.baselines import Rival, rivals
@@ -140,18 +140,21 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
     metrics = common_metrics([joined, *runs])
     directions = {metric.name: joined.metrics[metric.name] for metric in metrics}
     cases = cases_of([joined], metrics)
-    pooled = Row("pooled", values_of(cases, metrics, directions, resamples))
+    pooled = Row("pooled", Scores(cases, metrics, directions, resamples).estimate_values())
 
     has_repeats = joined.patients < len(cases)
     patient_answers, left_out = averaged(list(joined.scored.values()), outputs) if has_repeats else ([], {})
     per_patient = Row("per patient", {})
     if has_repeats and (kept := of_patients(metrics, list(left_out))):
-        per_patient = Row(
-            "per patient", values_of(join_cases(cases, patient_answers, kept), kept, directions, resamples)
-        )
+        patients = join_cases(cases, patient_answers, kept)
+        per_patient = Row("per patient", Scores(patients, kept, directions, resamples).estimate_values())
 
     folds = [  # a metric that chooses a threshold does so on the cases of this fold alone
-        Fold(f"fold {number}", values_of(cases_of([run], metrics), metrics, directions, resamples), run=run)
+        Fold(
+            f"fold {number}",
+            Scores(cases_of([run], metrics), metrics, directions, resamples).estimate_values(),
+            run=run,
+        )
         for number, run in enumerate(runs)
     ]
     over_folds = average_rows("mean ± SD over folds", [read_row("", run.record.get("results") or {}) for run in runs])

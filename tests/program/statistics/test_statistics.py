@@ -20,9 +20,9 @@ from medvid.statistics.intervals import (
     bounds_of,
     by_group,
     cut,
-    difference,
     mean_interval,
     paired,
+    resample,
 )
 from medvid.statistics.permutation import holm, sign_flip_test, swap_test
 from medvid_core import DataError, OutputSpec
@@ -132,10 +132,11 @@ def test_difference_of_two_models():
     """The better model's lead; its lead over itself has no interval."""
     good, bad = scored(0, 24, skill=2), scored(1, 24, skill=0)
     metric = create_metric("auroc", [ILL]).summarise
-    lead = bootstrap(paired(good, bad), difference(metric), resamples=300)["auroc"]
+    of_good, of_bad = (resample(list(by_group(cases).values()), metric, 300)["auroc"] for cases in (good, bad))
+    lead = (of_good - of_bad).estimate_interval()
     assert lead.value == pytest.approx(metric(good)["auroc"] - metric(bad)["auroc"])
     assert 0 < lead.low < lead.value < lead.high
-    none = bootstrap(paired(good, good), difference(metric), resamples=20)["auroc"]
+    none = (of_good - of_good).estimate_interval()
     assert (none.value, none.note) == (0, "")
     assert np.isnan([none.low, none.high]).all()
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from medvid.evaluation.analysis.contrast import RunsCase, differences_of, values_of
+from medvid.evaluation.analysis.contrast import RunsCase, Scores
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.reports.summary import describe_frames_alone
 from medvid.statistics.intervals import find_wilson_ends
@@ -24,7 +24,7 @@ def wilson(count, total):
 
 
 def find_ends(cases, names, output):
-    found = values_of(cases, build_metrics(names, (output,)), {}, 50)
+    found = Scores(cases, build_metrics(names, (output,)), {}, 50).estimate_values()
     return {name: (value.low, value.high) for name, value in found.items()}
 
 
@@ -58,8 +58,8 @@ def test_each_share_of_a_perfect_classifier_counts_its_own_patients():
     assert ends["recall/ill"] == ends["precision/ill"] == wilson(8, 8)
     assert ends["recall/well"] == wilson(12, 12)
     assert [ends["auroc"], ends["f1/ill"], ends["recall"]] == [NONE] * 3
-    metrics = build_metrics(["accuracy"], (STATE,))
-    lead = differences_of(cases, cases, metrics, {}, 50)["accuracy"]
+    scores = Scores(cases, build_metrics(["accuracy"], (STATE,)), {}, 50)
+    lead = scores.estimate_differences(scores)["accuracy"]
     assert (lead.low, lead.high) == NONE
 
 

@@ -6,13 +6,15 @@ import dataclasses
 import json
 import math
 import re
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
 import yaml
 
-from medvid.evaluation.analysis.contrast import RunsCase, values_of
+from medvid.evaluation.analysis import contrast
+from medvid.evaluation.analysis.contrast import RunsCase, Scores
 from medvid.evaluation.analysis.finished import read_finished, read_scored
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.tables import write_tables
@@ -25,7 +27,7 @@ from medvid.experiments.compare.page import say_result, write_comparison
 from medvid.experiments.compare.tables import list_tables
 from medvid.experiments.train_many import Contender, check_folders, train_rows
 from medvid.reports.render.latex import escape_tex
-from medvid.statistics.intervals import bootstrap, by_group, difference, mean_interval, paired
+from medvid.statistics.intervals import bootstrap, by_group, mean_interval, paired
 from medvid.statistics.permutation import swap_test
 from medvid.system.console import open_console
 from medvid.system.progress import Progress
@@ -233,7 +235,12 @@ def test_differences_are_those_of_the_statistics(pair, tmp_path):
     found = compare(pair, tmp_path / "out", resamples=RESAMPLES).rows[1].differences["f1"]
     (f1,) = build_metrics(("f1",), (VIEW,))
     pairs = paired(cases(0.9, seed=1), cases(0.55))
-    wanted = bootstrap(pairs, difference(f1.summarise), RESAMPLES)["f1"]
+
+    def subtract(drawn):
+        first, second = (f1.summarise(list(side))["f1"] for side in zip(*drawn, strict=True))
+        return {"f1": first - second}
+
+    wanted = bootstrap(pairs, subtract, RESAMPLES)["f1"]
     assert (found.difference, found.low, found.high) == (wanted.value, wanted.low, wanted.high)
     test = swap_test(pairs, f1.summarise, RESAMPLES)["f1"]
     assert (found.p_value, found.discordant) == (test.p_value, test.discordant)
@@ -255,8 +262,37 @@ def test_resampling_does_not_gather_the_cases_anew():
     scored = [dataclasses.replace(case, predicted=Counted(case.predicted)) for case in cases(0.6)]
     runs = [RunsCase(case.case_id, case.group_id, ({},), (case,)) for case in scored]
     Counted.looks = 0
-    values_of(runs, metrics, {}, RESAMPLES)
+    Scores(runs, metrics, {}, RESAMPLES).estimate_values()
     assert 0 < Counted.looks <= 4 * len(scored)
+
+
+def test_each_model_is_resampled_once_however_many_rivals_it_has(tmp_path, monkeypatch):
+    """Its own intervals and those of its differences come from the same draws."""
+    resample = Mock(wraps=contrast.resample)
+    monkeypatch.setattr(contrast, "resample", resample)
+    runs = [finish(tmp_path / name, cases(0.6, seed=seed), f"lab/{name}") for seed, name in enumerate("abc")]
+    found = compare(runs, tmp_path / "out", resamples=RESAMPLES)
+    assert resample.call_count == 3
+    assert all(row.differences["f1"].low < row.differences["f1"].high for row in found.rows[1:])
+
+
+def test_patients_stay_paired_if_their_pseudonyms_come_in_another_order():
+    """The same answers then still differ by nothing, in every resample."""
+    metrics = build_metrics(("f1",), (VIEW,))
+
+    def score(sign):
+        runs = [
+            RunsCase(case.case_id, f"{1000 + sign * number:016x}", ({},), (case,))
+            for number, case in enumerate(cases(0.6))
+        ]
+        return Scores(runs, metrics, {}, RESAMPLES)
+
+    ours = score(1)
+    theirs = score(-1)
+    assert theirs.estimate_values()["f1"].low < theirs.estimate_values()["f1"].high
+    found = ours.estimate_differences(theirs)["f1"]
+    assert found.difference == 0
+    assert np.isnan([found.low, found.high]).all()
 
 
 def test_seeds_of_one_model_are_one_row(tmp_path):

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.cohort.memory import Memory
-from medvid.evaluation.analysis.contrast import cases_of, values_of
+from medvid.evaluation.analysis.contrast import Scores, cases_of
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.metric_choice import build_metrics
 from medvid.evaluation.results import Value
@@ -49,7 +49,7 @@ class Scoring:
         outputs = self.tables.info.outputs
         metrics = build_metrics(list(self.record["metrics"]), outputs)
         higher = {spec.name: spec.higher_is_better for spec in registry().specs(MetricSpec)}
-        found = values_of(cases_of([self.tables], metrics), metrics, higher, RESAMPLES)
+        found = Scores(cases_of([self.tables], metrics), metrics, higher, RESAMPLES).estimate_values()
         wanted = {"", *(output.name for output in outputs if len(outputs) > 1)}
         return {name: value for name, value in found.items() if name.partition("/")[2] in wanted}
 
