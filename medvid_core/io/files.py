@@ -80,45 +80,24 @@ def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iter
         mode: its permissions, less the umask.
     """
     folder = parent / f".medvid-{_host()}-{secrets.token_hex(4)}"
-    parent.stat()  # the lock would make it
     with ExitStack() as held:
-        if _is_in_scratch(parent):
-            folder = _name_inner(parent)
-        else:
-            try:
-                held.enter_context(locked(_lock_of(folder)))
-            except OSError:  # writing must work on any file system
-                folder = parent / f".medvid-{_UNLOCKED}-{secrets.token_hex(4)}"
-        with _blame_target(folder, target or parent):
+        try:
+            parent.stat()  # the lock would make it
+            if any(map(_SCRATCH.fullmatch, parent.parts)):  # it needs no lock: it is removed with the outer folder
+                folder = parent / f".inner-{secrets.token_hex(4)}"
+            else:
+                try:
+                    held.enter_context(locked(_lock_of(folder)))
+                except OSError:  # writing must work on any file system
+                    folder = parent / f".medvid-{_UNLOCKED}-{secrets.token_hex(4)}"
             folder.mkdir(mode)
             held.callback(shutil.rmtree, folder, ignore_errors=True)
             yield folder
-
-
-def _is_in_scratch(folder: Path) -> bool:
-    """Whether what is made here needs no lock, because it is removed with an outer `scratch`."""
-    return any(map(_SCRATCH.fullmatch, folder.parts))
-
-
-def _name_inner(parent: Path) -> Path:
-    return parent / f".inner-{secrets.token_hex(4)}"
-
-
-def _discard(file: Path) -> None:
-    with suppress(OSError):  # it has been moved, or Windows holds it open
-        file.unlink()
-
-
-@contextmanager
-def _blame_target(temporary: Path, target: Path) -> Iterator[None]:
-    """Let an error of the disk name the target in place of a temporary file or folder."""
-    try:
-        yield
-    except OSError as error:
-        if not trouble(error) or (error.filename and temporary.name not in str(error)):
-            raise
-        cause = error.strerror or str(error)  # a new error, since PyAV's cannot be changed
-        raise OSError(error.errno, cause, str(target), getattr(error, "winerror", None)) from error
+        except OSError as error:
+            if not trouble(error) or (error.filename and folder.name not in str(error)):
+                raise
+            cause = error.strerror or str(error)  # a new error, since PyAV's cannot be changed
+            raise OSError(error.errno, cause, str(target or parent), getattr(error, "winerror", None)) from error
 
 
 def remove_abandoned(parent: Path, own: bool = False) -> None:
@@ -162,18 +141,13 @@ def atomic_write(path: Path, private: bool = False) -> Iterator[Path]:
     """Yield a temporary file that replaces ``path`` at the end: readers see the old file or the new one.
 
     After an exception, the old file is unchanged. The temporary file lies in a `scratch` folder, which also takes what
-    libraries write beside it. An outer one serves as well: making a folder costs more than writing a small file.
+    libraries write beside it.
 
     A ``private`` file is one that identifies patients. Only its owner can read it, from before its first byte is
     written. Where files have no modes, as on Windows, it gets the permissions of its folder.
     """
-    with ExitStack() as held:
-        if _is_in_scratch(path.parent):
-            temporary = _name_inner(path.parent)
-            held.enter_context(_blame_target(temporary, path))
-            held.callback(_discard, temporary)
-        else:
-            temporary = held.enter_context(scratch(path.parent, path)) / "new"
+    with scratch(path.parent, path) as folder:
+        temporary = folder / "new"
         if private:
             temporary.touch(0o600)
         yield temporary
