@@ -75,7 +75,7 @@ def machine(device: torch.device) -> str:
     """Versions, hardware and load, in one line, without host names."""
     import torch
 
-    from medvid.experiments.compare.cost import device_name
+    from medvid.system.environment import describe_device
 
     load = f"load average at the start {os.getloadavg()[0]:.1f}" if hasattr(os, "getloadavg") else "load unknown"
-    return f"torch {torch.__version__}, {device_name(device)}, threads: {torch.get_num_threads()}, {load},"
+    return f"torch {torch.__version__}, {describe_device(device)}, threads: {torch.get_num_threads()}, {load},"

@@ -75,6 +75,16 @@ def describe_environment(registry: Registry, device: torch.device, processes: in
     }
 
 
+def describe_device(device: torch.device) -> str:
+    """Return the name of a card, or the architecture of the processor with its name where Linux gives one."""
+    if device.type == "cuda":
+        return torch.cuda.get_device_name(device)
+    with suppress(OSError):
+        if found := re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text("utf-8", "replace")):
+            return f"{platform.machine()}, {found[1]}"
+    return f"{platform.machine()}, CPU"
+
+
 def _find_version(name: str) -> str:
     try:
         return importlib.metadata.version(name)

@@ -13,7 +13,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -32,7 +32,7 @@ from medvid.experiments.compare.whole_video import WholeVideo, find_own_case
 from medvid.media.fan import find_crop
 from medvid.prediction.predictor import Predictor
 from medvid.system.devices import create_accelerator
-from medvid.system.environment import measure_process_peak_mib
+from medvid.system.environment import describe_device, measure_process_peak_mib
 from medvid.system.lifetime import skip_teardown
 from medvid.system.progress import Progress
 from medvid.system.reuse import indexed_once
@@ -233,7 +233,7 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
         estimate=Estimate(counted.macs, counted.acs, dict(counted.spike_rates), counted.estimated_joules),
         frames=predictor.info.frames,
         size=predictor.info.size,
-        device=device_name(device),
+        device=describe_device(device),
         threads=torch.get_num_threads(),
         precision=", ".join(sorted({str(p.dtype).removeprefix("torch.") for p in model.parameters()})),
         scan=predictor.scan["backend"] if predictor.scan else "",
@@ -410,15 +410,3 @@ def print_memory(directory: str, threads: str) -> None:
     WholeVideo(predictor, Path(directory))()
     print(json.dumps([base, of_clip, measure_process_peak_mib()]))
     skip_teardown()
-
-
-def device_name(device: torch.device) -> str:
-    """Return the name of the computing device: the card or the processor."""
-    if device.type == "cuda":
-        return torch.cuda.get_device_name(device)
-    try:
-        lines: Sequence[str] = Path("/proc/cpuinfo").read_text("utf-8", errors="replace").splitlines()
-    except OSError:
-        lines = ()
-    name = next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "CPU")
-    return f"{platform.machine()}, {name}"

@@ -11,12 +11,13 @@ from typing import Any
 
 import torch
 
-from medvid.experiments.compare.cost import MIB, caller, device_name, time_calls
+from medvid.experiments.compare.cost import MIB, caller, time_calls
 from medvid.experiments.compare.tables import format_quantity
 from medvid.experiments.showing import say_table
 from medvid.experiments.train_many import Contender
 from medvid.reports.render.tables import Table, as_markdown
 from medvid.settings.composition import compose
+from medvid.system.environment import describe_device
 from medvid.system.hashes import hash_of
 from medvid.system.memory import peak_bytes
 from medvid.system.progress import Progress
@@ -75,7 +76,7 @@ def _measure(row: Contender, data: str | None, file: Path) -> None:
     """Write the costs of a row to a file, those of inference first."""
     session = PlanAndWeights().dry_session(compose(registry(), row.model, data, row.settings))
     device = session.accelerator.device
-    found: dict[str, Any] = {"device": f"{device_name(device)}, threads: {torch.get_num_threads()}"}
+    found: dict[str, Any] = {"device": f"{describe_device(device)}, threads: {torch.get_num_threads()}"}
     write_json(file, found)
     network = session.network.to(device).eval()
     batch = to_device(collate([session.build_dataset()[ClipKey(0, 0, 0)]]), device)

@@ -18,6 +18,7 @@ import torch
 
 from medvid.system import bfloat16
 from medvid.system.devices import create_accelerator
+from medvid.system.environment import describe_device
 from medvid_core import ConfigError, ModelSpec
 from medvid_core.plugins import registry
 from medvid_core.runtime.stopping import end_with_parent
@@ -152,9 +153,7 @@ def hardware(device: str) -> str:
     if device == "mps":
         return f"{name}, {torch.mps.recommended_max_memory() / 2**30:.0f} GiB, macOS {platform.mac_ver()[0]}"
     if device == "cpu":
-        with contextlib.suppress(OSError, IndexError):
-            name += ", " + re.findall(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text("utf-8", "replace"))[0]
-        return f"CPU, {name}"
+        return f"{describe_device(torch.device(device))}, {torch.backends.cpu.get_cpu_capability()}"
     card = torch.cuda.get_device_properties(device)
     runtime = f"ROCm {torch.version.hip}" if torch.version.hip else f"CUDA {torch.version.cuda}"
     return f"{name}, {card.total_memory / 2**30:.0f} GiB, compute capability {card.major}.{card.minor}, {runtime}"
