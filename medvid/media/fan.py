@@ -86,8 +86,7 @@ def fan_box(case: Case, how: str) -> Box | None:
     with _hide_dicom_name(case):
         if how != "estimate" and (path := _required_mask(case, how)):
             return _masked_box(FileVersion.of(path), video)
-    files = [video.paths[frame] for frame in looked_at(case.frames)] if len(video.paths) == case.frames else video.paths
-    return _estimated_box(video, case.frames, tuple(map(FileVersion.of, files)))
+    return _estimated_box(video, case.frames, FileVersion.of_frames(video.paths, case.frames, looked_at(case.frames)))
 
 
 def check_fans(cases: Sequence[Case], how: str) -> None:

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+from collections.abc import Iterable, Sequence
 from typing import BinaryIO, NamedTuple
 
 from medvid_core import limits
@@ -29,6 +30,11 @@ class FileVersion(NamedTuple):
         except OSError, ValueError:  # ValueError: no file can have this name
             return cls(path, 0, 0)
         return cls(path, status.st_size, status.st_mtime_ns)
+
+    @classmethod
+    def of_frames(cls, paths: Sequence[str], count: int, frames: Iterable[int]) -> tuple[FileVersion, ...]:
+        """Return the versions of the files that hold some frames of a video of ``count``, as the key of a cache."""
+        return tuple(map(cls.of, (paths[frame] for frame in frames) if len(paths) == count else paths))
 
     @classmethod
     def require(cls, path: str, kind: str) -> FileVersion:

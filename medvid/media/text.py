@@ -129,13 +129,14 @@ def read_hidden(source: Source, frames: Sequence[int]) -> Array:
 
 def _find_text(case: Case) -> Text:
     source = case.streams["video"]
-    return _find_in_video(source, case.frames, FileVersion.of(source.paths[0]) if source.paths else None)
+    frames = tuple(sorted({round(place) for place in np.linspace(0, case.frames - 1, _SAMPLES)}))
+    return _find_in_video(source, frames, FileVersion.of_frames(source.paths, case.frames, frames))
 
 
 @functools.lru_cache(maxsize=256)
-def _find_in_video(source: Source, frames: int, first_file: FileVersion | None) -> Text:
+def _find_in_video(source: Source, frames: tuple[int, ...], files: tuple[FileVersion, ...]) -> Text:
     samples = []
-    for frame in sorted({round(place) for place in np.linspace(0, frames - 1, _SAMPLES)}):
+    for frame in frames:
         with suppress(DataError):  # a damaged frame need not be among those that are shown
             samples.append(read_images(source, [frame])[0])
     return Text.find(samples or list(read_images(source, [0])))

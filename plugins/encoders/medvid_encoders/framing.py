@@ -38,8 +38,8 @@ class Framing:
         for numbers in portions(source, indices.tolist()):
             images = read_images(source, numbers)
             if self.design.sector and is_dicom(source):
-                first_file = FileVersion.of(source.paths[0]) if source.paths else None
-                images = images * _sector_of(source, case.frames, first_file)[..., None]
+                files = FileVersion.of_frames(source.paths, case.frames, range(case.frames))
+                images = images * _sector_of(source, case.frames, files)[..., None]
             fan = find_crop(case, clip) or Box(0, 0, *images.shape[1:3])
             images, box = fit(_cut(images, fan), clip.size, self.design)
             parts.append(images)
@@ -126,7 +126,7 @@ def _resized(images: Array, size: Size, interpolation: int) -> Array:
 
 
 @functools.lru_cache(maxsize=64)
-def _sector_of(source: Source, frames: int, first_file: FileVersion | None) -> Array:
+def _sector_of(source: Source, frames: int, files: tuple[FileVersion, ...]) -> Array:
     """Return the sector of a video, read in parts.
 
     Raises:

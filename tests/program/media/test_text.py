@@ -99,3 +99,12 @@ def test_frames_of_another_size_are_refused_by_name_when_text_is_hidden(tmp_path
 def test_a_case_without_text_is_left_as_it_is(tmp_path):
     case = case_of(tmp_path, tissue(2))
     assert hide_text(case) is case
+
+
+def test_a_folder_is_searched_again_if_a_later_frame_is_replaced(tmp_path):
+    video, name = tissue(5), letters()
+    case = case_of(tmp_path, video)
+    np.testing.assert_array_equal(read_shown(case, 2), video[2])
+    video[2, name] = 255
+    Image.fromarray(video[2]).save(tmp_path / "2.png")
+    assert not read_shown(case, 2)[name].any()
