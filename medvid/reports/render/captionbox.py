@@ -3,7 +3,6 @@
 import itertools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 import numpy as np
 from PIL import Image, ImageDraw
@@ -64,16 +63,6 @@ def cut(text: str, width: int, size: int = _TEXT_SIZE) -> str:
     return f"{line}…"
 
 
-@dataclass(frozen=True)
-class _Item:
-    """A word of a legend with its position: left edge in pixels, and row."""
-
-    left: int
-    row: int
-    colour: Colour | None
-    text: str
-
-
 class Captions:
     """Words and tracks of a case, drawn once.
 
@@ -92,9 +81,11 @@ class Captions:
         self.spans: list[tuple[int, int]] = []
         size = self._px(_TEXT_SIZE)
         rows = [row for line in words for row in wrapped(line, width - 2 * self._px(_MARGIN), size)]
-        legends = [self._placed(legend_of(track)) for track in tracks]
-        self.image = Image.new("RGB", (width, self._height(len(rows), legends)))
-        self.pen, top = ImageDraw.Draw(self.image), self._px(_MARGIN)
+        legends = [legend_of(track) for track in tracks]
+        most_lines = len(rows) + sum(map(len, legends))
+        most_of_track = self._px(_CURVE) + self._px(_BAND) + 3 * self._px(_GAP)
+        canvas = Image.new("RGB", (width, (1 + most_lines) * self._px(_LINE) + len(tracks) * most_of_track))
+        self.pen, top = ImageDraw.Draw(canvas), self._px(_MARGIN)
         for row in rows:
             self.pen.text((self._px(_MARGIN), top), row, fill=_TEXT, font=font(size))
             top += self._px(_LINE)
@@ -103,6 +94,7 @@ class Captions:
             bottom = self._track(track, top)
             self.spans.append((top, bottom))
             top = bottom + 2 * self._px(_GAP)
+        self.image = canvas.crop((0, 0, width, top + self._px(_MARGIN)))
 
     def at(self, frame: int) -> Image.Image:
         """Return the picture with a cursor at a frame."""
@@ -121,38 +113,23 @@ class Captions:
         left = self._px(_GUTTER)
         return left + (self.width - left - self._px(_MARGIN)) * position / max(1, count)
 
-    def _height(self, rows: int, legends: Sequence[Sequence[_Item]]) -> int:
-        height = 2 * self._px(_MARGIN) + self._px(_LINE) * (rows + sum(items[-1].row + 1 for items in legends))
-        for track in self.tracks:
-            height += self._px(_BAND if track.curve is None else _CURVE) + 2 * self._px(_GAP)
-            height += self._px(_GAP) + self._px(_BAND) if track.known and not track.measured else 0
-        return height
-
-    def _placed(self, legend: Sequence[tuple[Colour | None, str]]) -> list[_Item]:
-        """Place coloured words one after another, in as many rows as needed."""
+    def _legend(self, legend: Sequence[tuple[Colour | None, str]], top: int) -> int:
+        """Draw coloured words one after another, in as many rows as needed; return where the next element starts."""
         margin, size = self._px(_MARGIN), self._px(_TEXT_SIZE)
-        left, row = margin, 0
-        placed: list[_Item] = []
+        left = margin
         for colour, text in legend:
             chip = 0 if colour is None else self._px(_CHIP)
             shown = cut(text, self.width - 2 * margin - chip, size)
             wide = chip + math.ceil(font(size).getlength(shown))
-            if placed and left + wide > self.width - margin:
-                left, row = margin, row + 1
-            placed.append(_Item(left, row, colour, shown))
-            left += wide + self._px(10)
-        return placed
-
-    def _legend(self, items: Sequence[_Item], top: int) -> int:
-        """Draw the coloured words of a track; return where the next element starts."""
-        for item in items:
-            left, y = item.left, top + self._px(_LINE) * item.row
-            if item.colour is not None:
+            if left > margin and left + wide > self.width - margin:
+                left = margin
+                top += self._px(_LINE)
+            if colour is not None:
                 edge = self._px(_CHIP - 5)
-                self.pen.rectangle((left, y + self._px(3), left + edge, y + self._px(3) + edge), fill=item.colour)
-                left += self._px(_CHIP)
-            self.pen.text((left, y), item.text, fill=_TEXT, font=font(self._px(_TEXT_SIZE)))
-        return top + self._px(_LINE) * (items[-1].row + 1)
+                self.pen.rectangle((left, top + self._px(3), left + edge, top + self._px(3) + edge), fill=colour)
+            self.pen.text((left + chip, top), shown, fill=_TEXT, font=font(size))
+            left += wide + self._px(10)
+        return top + self._px(_LINE)
 
     def _track(self, track: Track, top: int) -> int:
         """Draw the prediction and, below it, the ground truth; return where that ends."""
