@@ -165,8 +165,6 @@ def _for_page(element: str, prefix: str) -> str:
     element = re.sub(r'\bid="([^"]+)"', rf'id="{prefix}-\1"', element)
     element = re.sub(r'(xlink:href="#|url\(#)', rf"\1{prefix}-", element).replace("xlink:href", "href")
     element = re.sub(r"font-family: [^;\"]*;? ?", "", element)
-    element = re.sub(r"font: (\w+ )?([\d.]+px) '[^;\"]*", r"font-size: \2; font-weight: \1", element)
-    element = re.sub(r" ?font-weight: (?=[;\"])", "", element)
     for drawn, themed in _THEMED.items():
         element = element.replace(drawn, themed)
     return element
