@@ -28,7 +28,7 @@ from medvid.media.marks import Marks
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo, places_of, stacked
 from medvid_core.errors import ConfigError, DataError, UnavailableError, raise_if_unavailable, retry_reads
-from medvid_core.remarks import Note, Remark
+from medvid_core.remarks import Remark
 from medvid_standard import limits
 from medvid_standard.formats import dicom_frames, ultrasound
 from medvid_standard.formats import dicom_header as header
@@ -140,12 +140,8 @@ class _Header(NamedTuple):
     segmentation: bool
 
 
-class _PlainHeader(NamedTuple):
-    """A `_Header` as plain data without its path, which may name a patient."""
-
-    frames: tuple[Frame, ...]
-    info: PlainInfo | str
-    segmentation: bool
+_PlainHeader = tuple[tuple[Frame, ...], PlainInfo | str, bool]
+"""A `_Header` as plain data without its path, which may name a patient."""
 
 
 @functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
@@ -153,7 +149,7 @@ def _header(file: FileVersion, key: str) -> _Header:
     def learn() -> _PlainHeader:
         frames, info, segmentation = _read_header(file.path, file.size)
         plain = info if isinstance(info, str) else PlainInfo.pack(info)
-        return _PlainHeader(tuple(replace(frame, path="") for frame in frames), plain, segmentation)
+        return tuple(replace(frame, path="") for frame in frames), plain, segmentation
 
     frames, info, segmentation = recall(f"DICOM header {key}", file, _PlainHeader, learn)
     if isinstance(info, str):  # a decoder that was missing may have been installed since
@@ -191,16 +187,15 @@ def _info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
         raise DataError(
             f"The {_name_file(path)} declares more frames than it holds: it is truncated or damaged. {REMEDY}"
         )
-    notes: list[Note] = [*header.timing_notes(dataset, frames)]
+    timed = header.read_timing(dataset, frames)
+    declared = ultrasound.declared(dataset)
+    notes = [*declared.pop("notes", ()), *timed.notes]
     if held > frames:
         notes.append("the DICOM file holds more frames than its NumberOfFrames says: the further ones are not read")
     if header.is_placeholder(dataset):
         notes.append(_PLACEHOLDER)
-    fps, times = header.timing(dataset, frames)
-    patient, study = header.patient(dataset), header.study(dataset)
-    info = CineInfo(frames, fps, times_s=times, patient=patient, study=study, **ultrasound.declared(dataset))
-    info = replace(info, has_playback_rate=header.has_playback_rate(dataset, frames))
-    return replace(info, notes=(*info.notes, *notes), pixel_aspect=header.pixel_aspect(dataset, info.spacing))
+    info = replace(timed, patient=header.patient(dataset), study=header.study(dataset), **declared)
+    return replace(info, notes=tuple(notes), pixel_aspect=header.pixel_aspect(dataset, info.spacing))
 
 
 def size(path: str) -> tuple[int, int]:
@@ -273,7 +268,7 @@ def _marks(*files: FileVersion) -> Marks | None:
             return None
         regions = ultrasound.region_boxes(dataset, ultrasound.SECTORS)
         strips = ultrasound.region_boxes(dataset, ultrasound.STRIPS)
-    images = [read_as_recorded(path, looked_at(frames), first) for path, _, _ in files]
+    images = [read_through(path, looked_at(frames), window([first])) for path, _, _ in files]
     alike = [each for each in images if each.shape == images[0].shape]
     return Marks.find(np.concatenate(alike) if len(alike) > 1 else alike[0], regions, strips)
 
@@ -284,18 +279,13 @@ def read_identifiers(path: str) -> list[str]:
         return [text(dataset, keyword) for keyword in header.IDENTIFIERS]
 
 
-def read_as_recorded(path: str, frames: Sequence[int], window_of: str = "") -> Array:
+def read_as_recorded(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]; the others are not decoded.
-
-    Args:
-        path: the file.
-        frames: frame numbers.
-        window_of: another file whose grey window applies; empty for the file's own.
 
     Raises:
         DataError: also if the file does not say how to display its values.
     """
-    return read_through(path, frames, window([window_of or path]))
+    return read_through(path, frames, window([path]))
 
 
 def window(paths: Sequence[str], stored: Sequence[int] = ()) -> Window | None:

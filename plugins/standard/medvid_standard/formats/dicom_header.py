@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from medvid.cohort.pseudonyms import pseudonym
+from medvid_core.data.readers.info import CineInfo
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
@@ -141,32 +142,24 @@ def pixel_aspect(dataset: Dataset, mm: tuple[float, float] | None) -> float:
     return sides[1] / sides[0] if len(sides) == 2 and min(sides) > 0 else 1.0
 
 
-def timing(dataset: Dataset, frames: int) -> tuple[float | None, tuple[float, ...]]:
-    """Return frames per second, None if unknown, and the time of each frame in s if they are uneven."""
-    return next(iter(_timings(dataset, frames).values()), (None, ()))
-
-
-def has_playback_rate(dataset: Dataset, frames: int) -> bool:
-    """Whether the only frame rate is one for playback."""
-    return list(_timings(dataset, frames)) == [_PLAYBACK]
-
-
-def timing_notes(dataset: Dataset, frames: int) -> list[str]:
-    """Return what is doubtful about the times that `timing` gives."""
-    found, notes = _timings(dataset, frames), []
+def read_timing(dataset: Dataset, frames: int) -> CineInfo:
+    """Return the frame rate, the time of each frame if they are uneven, and notes on what is doubtful about them."""
+    found = _timings(dataset, frames)
+    notes = []
     if frames > 1 and any(numbers(dataset.get("FrameTimeVector"))) and "FrameTimeVector" not in found:
         notes.append("FrameTimeVector does not give a time for every frame and is ignored")
-    rates = {keyword: fps for keyword, (fps, _) in found.items()}
-    if frames < 2 or not rates:
-        return notes
-    used, fps = next(iter(rates.items()))
+    if not found:
+        return CineInfo(frames, notes=tuple(notes))
+    used, (fps, times_s) = next(iter(found.items()))
     if used == _PLAYBACK:
         notes.append(f"the only frame rate is {_PLAYBACK}, which may not be that of the recording")
-    return notes + [
+    notes += [
         f"{used} and {keyword} give different frame rates: {used} is used"
-        for keyword, other in rates.items()
+        for keyword, (other, _) in found.items()
         if keyword != _PLAYBACK and abs(other - fps) > max(0.1 * fps, 1.0)  # CineRate is a whole number
     ]
+    doubts = tuple(notes) if frames > 1 else ()
+    return CineInfo(frames, fps, times_s=times_s, notes=doubts, has_playback_rate=used == _PLAYBACK)
 
 
 def _timings(dataset: Dataset, frames: int) -> dict[str, tuple[float, tuple[float, ...]]]:

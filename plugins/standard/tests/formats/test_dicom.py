@@ -668,7 +668,7 @@ def test_frame_times_of_a_long_cine_take_no_time(tmp_path):
     steps = [Counted(10 + number % 3) for number in range(count)]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(dicom_header, "numbers", lambda value: steps)
-        _, times = dicom_header.timing(dataset, count)
+        times = dicom_header.read_timing(dataset, count).times_s
     assert times == pytest.approx(np.cumsum([0, *steps[1:]]) / 1000)
     assert Counted.additions <= 3 * count
 
