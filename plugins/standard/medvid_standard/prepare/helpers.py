@@ -3,8 +3,6 @@
 They are no `ProcessPoolExecutor`: its processes would run a user's script again if that lacks a ``__main__`` guard.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Tasks with an answer for each video: classes, grades, labels and numbers."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

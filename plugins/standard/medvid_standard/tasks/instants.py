@@ -1,20 +1,15 @@
 """The task whose answers are moments in time."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from medvid_core.arrays import Floats
+from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_standard.tasks.frames import FrameClassification
-
-if TYPE_CHECKING:
-    from medvid_core.data.cases import Case
 
 _LEAST_PROBABILITY, _LEAST_SHARE, _NEARBY_FRAMES = 0.02, 0.2, 4
 """A peak ends where the probability falls below this value, or below this share of the highest one nearby."""

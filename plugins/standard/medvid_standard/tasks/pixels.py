@@ -1,7 +1,5 @@
 """The task with an answer for every pixel."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The task whose answers are positions in the picture."""
 
-from __future__ import annotations
-
 import copy
 import math
 import re
