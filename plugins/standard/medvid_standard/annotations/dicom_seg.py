@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, UnavailableError
 from medvid_standard.annotations.drawings import Drawing
 from medvid_standard.annotations.files import AnnotationFile
 from medvid_standard.annotations.shapes import Mask, Shape
@@ -84,5 +84,7 @@ def _named(file: AnnotationFile) -> Iterator[None]:
     """Say which file an error is about."""
     try:
         yield
+    except UnavailableError as error:  # it keeps its kind, so that the file is tried again
+        raise type(error)(f"{file}: {error}") from None
     except DataError as error:
         raise DataError(f"{file}: {error}") from None

@@ -3,6 +3,8 @@
 import copy
 import shutil
 import tracemalloc
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import nibabel
 import nrrd
@@ -13,14 +15,15 @@ from PIL import Image
 
 from medvid_core.data.cases import UNLABELLED, Source
 from medvid_core.data.readers import read_images, read_masks
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, TransientError
 from medvid_standard.annotations import dataset, seg_nrrd_writer
 from medvid_standard.annotations.config import AnnotationsConfig
+from medvid_standard.annotations.files import AnnotationFile, read_drawings
 from medvid_standard.annotations.videos import read_annotated_videos
 from medvid_standard.datasets import manifest
 from medvid_standard.datasets.listing import Listing
+from medvid_standard.formats import dicom_seg, nrrd_storage
 from medvid_standard.formats import nrrd as nrrd_format
-from medvid_standard.formats import nrrd_storage
 
 FRAMES, SIZE = 6, (14, 18)
 LENGTHS = (*SIZE[::-1], FRAMES)
@@ -350,3 +353,10 @@ def test_predictions_are_read_back(tmp_path, medvid, tiny_run, name):
             twin, _, masks = indexed(pair)
             np.testing.assert_array_equal(masks, predicted)
             np.testing.assert_array_equal(*(read_images(each.streams["video"], range(FRAMES)) for each in (twin, case)))
+
+
+def test_a_dicom_segmentation_that_is_out_of_reach_for_a_moment_is_read_again(tmp_path, monkeypatch):
+    found = SimpleNamespace(labels={1: "nodule"}, instances={"cine"})
+    monkeypatch.setattr(dicom_seg, "header", Mock(side_effect=[TransientError("The drive is away."), found]))
+    (drawing,) = read_drawings(AnnotationFile(tmp_path / "IM2"), "dicom_seg")
+    assert drawing.classes == ("nodule",)
