@@ -29,6 +29,7 @@ from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.build import Base, model_spec, planned
 from medvid_core.models.info import ModelInfo, terms_of
 from medvid_deploy.publish import header, results
+from medvid_deploy.publish.bundle import new_folder
 from medvid_deploy.serve.page import SYNTHETIC, heading
 from medvid_deploy.serve.server import purpose
 
@@ -429,6 +430,29 @@ def test_pull_names_a_missing_plugin(capsys):
     amend("shared/medvid.json", requires={"medvid-standard": "0.1.0", "medvid-acme": "2.1"})
     run("pull shared")
     assert re.search(r'pip install .*"medvid-acme>=2.1"\n', capsys.readouterr().out)
+
+
+def test_push_and_pull_fill_an_empty_folder_that_cannot_be_replaced(monkeypatch):
+    Path("empty").mkdir()
+    Path("link").symlink_to("empty", target_is_directory=True)
+    run("push run link")
+    assert sorted(path.name for path in Path("empty").iterdir()) == FILES
+    Path("here").mkdir()
+    monkeypatch.chdir("here")
+    run("pull ../link --out .")
+    assert sorted(path.name for path in Path().iterdir()) == FILES
+
+
+def test_a_folder_that_was_filled_meanwhile_stays_as_it_is():
+    def write_twice():
+        with new_folder(Path("out"), "") as slow:
+            (slow / "README.md").write_text("slow", "utf-8")
+            with new_folder(Path("out"), "") as quick:
+                (quick / "README.md").write_text("quick", "utf-8")
+
+    with pytest.raises(ConfigError, match="exists already"):
+        write_twice()
+    assert Path("out/README.md").read_text("utf-8") == "quick"
 
 
 def test_mistakes_get_a_sentence(refused):

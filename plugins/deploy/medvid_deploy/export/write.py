@@ -7,7 +7,6 @@ not, a fixed clip length and batch size are tried, unless the model has a tempor
 import json
 import shutil
 from collections.abc import Mapping
-from contextlib import ExitStack
 from dataclasses import dataclass
 from importlib.resources import files
 from pathlib import Path
@@ -22,7 +21,6 @@ from medvid.prediction.predictor import Predictor
 from medvid.prediction.videos import plan_clips
 from medvid_core import plugins
 from medvid_core.errors import ConfigError, DataError, MedvidError
-from medvid_core.io.files import remove_abandoned, scratch
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.specs import PreprocessorSpec
@@ -41,6 +39,7 @@ from medvid_deploy.export.golden import (
 from medvid_deploy.export.graph import ExportError, Graph, convert, longest, quiet, reason
 from medvid_deploy.export.shipping import write_archive
 from medvid_deploy.export.split import EncoderGraph, TemporalGraph
+from medvid_deploy.publish.bundle import new_folder
 
 MODEL, SCRIPT, GOLDEN = "model.onnx", "predict.py", "golden.npz"
 
@@ -78,14 +77,8 @@ def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> Exporte
     """
     if not 0 < tolerance < 1:
         raise ConfigError(f"--tolerance must be between 0 and 1, not {tolerance}.")
-    remove_abandoned(out.parent)
-    if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise ConfigError(f"{out} already exists and is not an empty folder. Remove it, or choose another --out.")
-    predictor = on_cpu(model)
-    out.parent.mkdir(parents=True, exist_ok=True)
-    with scratch(out.parent, out) as outer:
-        temporary = outer / "new"
-        temporary.mkdir()
+    with new_folder(out, "Remove it, or choose another --out.") as temporary:
+        predictor = on_cpu(model)
         try:
             shareable(model)  # refuses before the slow part
             _require_inputs(predictor)
@@ -94,14 +87,6 @@ def export(model: nn.Module, out: Path, tolerance: float = TOLERANCE) -> Exporte
             why = str(error).rstrip(".")
             raise ExportError(f"{describe(model).name} cannot be exported: {why}. Nothing was written.") from error
         shutil.copyfile(predict.__file__, temporary / SCRIPT)
-        if out.exists():  # it may be the working directory, or a mount point
-            with ExitStack() as undo:  # after a failure, the folder is empty for the next try
-                for file in sorted(temporary.iterdir(), key=lambda file: file.name == MODEL):  # the model comes last
-                    undo.callback((out / file.name).unlink, missing_ok=True)
-                    shutil.move(file, out / file.name)
-                undo.pop_all()
-        else:
-            temporary.rename(out)
     return exported
 
 

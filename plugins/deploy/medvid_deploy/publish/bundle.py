@@ -3,7 +3,7 @@
 import re
 import shutil
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -105,19 +105,27 @@ def verify(folder: Path, source: object) -> Manifest:
 
 @contextmanager
 def new_folder(path: Path, advice: str) -> Iterator[Path]:
-    """Yield a temporary folder that becomes ``path`` at the end; after an exception, nothing is left.
+    """Yield a temporary folder whose files are in ``path`` at the end; after an exception, nothing is left.
 
     Raises:
         ConfigError: ``path`` exists and is no empty folder; the text ends with ``advice``.
     """
     remove_abandoned(path.parent)
-    if path.exists() and (not path.is_dir() or any(path.iterdir()) or path.samefile(".")):
-        raise ConfigError(f"{path} exists already. {advice}")
+    in_use = ConfigError(f"{path} exists already, and is not an empty folder. {advice}")
+    if path.exists() and (not path.is_dir() or any(path.iterdir())):
+        raise in_use
     path.parent.mkdir(parents=True, exist_ok=True)
-    with scratch(path.parent) as outer:
+    with scratch(path.parent, path) as outer:
         folder = outer / "new"
         folder.mkdir()
         yield folder
-        if path.exists():
-            path.rmdir()
-        folder.rename(path)
+        if not path.exists():
+            folder.rename(path)
+            return
+        if any(path.glob("[!.]*")):  # another command was quicker
+            raise in_use
+        with ExitStack() as undo:  # the folder itself stays: it may be the working directory, a link or a mount point
+            for file in sorted(folder.iterdir(), key=lambda file: file.stem == "model"):  # the model comes last
+                undo.callback((path / file.name).unlink, missing_ok=True)
+                shutil.move(file, path / file.name)
+            undo.pop_all()
