@@ -44,7 +44,6 @@ class Facts:
         statement: the publisher's words.
         dataset: the name of the reader of its training data; empty without the run's record.
         cases: ``train``, ``val``, ``test`` → number of videos; empty without the record.
-        synthetic: whether the training data were generated.
         results: its scores.
         requires: distribution → version, of the plugins that it needs.
         needs: sentences about files that it needs, but that are not published with it.
@@ -57,7 +56,6 @@ class Facts:
     statement: Statement
     dataset: str
     cases: Mapping[str, int]
-    synthetic: bool
     results: Sequence[Result]
     requires: Mapping[str, str]
     needs: Sequence[str]
@@ -156,7 +154,7 @@ def _model(facts: Facts) -> Iterator[tuple[str, str]]:
     yield from ((f"calibration of {fit.output}", f"on {fit.cases}") for fit in info.calibration)
     counts = ", ".join(f"{count} {part}" for part, count in facts.cases.items())
     data = f"files in the {facts.dataset} layout"
-    if facts.synthetic:  # initial weights may have learnt from patients
+    if info.synthetic:  # initial weights may have learnt from patients
         data = f"{facts.dataset} (synthetic{'; but see the initial weights' if info.weights else ', no patients'})"
     yield "training data", f"{data}; videos: {counts}" if facts.dataset else UNKNOWN
     if facts.method:
@@ -192,7 +190,7 @@ def _licences(facts: Facts) -> Iterator[tuple[str, str]]:
     said = [facts.data_terms, stated.data_license and f"according to the publisher: {stated.data_license}"]
     yield (
         "training data",
-        "; ".join(filter(None, said)) or ("synthetic; no terms stated" if facts.synthetic else UNKNOWN),
+        "; ".join(filter(None, said)) or ("synthetic; no terms stated" if facts.info.synthetic else UNKNOWN),
     )
     yield "code", about.code_license or UNKNOWN
 

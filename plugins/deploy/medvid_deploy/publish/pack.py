@@ -73,7 +73,6 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         cases={
             part: int(count) - data.get("omitted", {}).get(part, 0) for part, count in data.get("cases", {}).items()
         },
-        synthetic=info.synthetic,
         results=[*results.of_run(loaded.home, record, own), *scored],
         requires=_requires(info),
         needs=needs,
@@ -91,7 +90,7 @@ def _describe(folder: Path, facts: Facts) -> None:
         sha256=sha256(folder / StoredRun.MODEL),
         requires=facts.requires,
         intended_use=facts.statement.intended_use,
-        synthetic=facts.synthetic,
+        synthetic=facts.info.synthetic,
         restrictions=tuple(facts.restrictions),
         needs=tuple(facts.needs),
     )
