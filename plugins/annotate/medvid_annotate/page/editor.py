@@ -324,14 +324,7 @@ class Editor:
         name = self._video(video).name
         if not self.project.keyframes(name) and self._timeline(video).is_current:
             raise DataError("Nothing is drawn yet. Click or box the object on one frame of this video first.")
-
-        def work(progress: Any, cancelled: Any) -> None:
-            try:
-                self.project.spread(name, progress, cancelled, self.following.watch)
-            finally:
-                self._changed(video)
-
-        self.following.start(name, work)
+        self.following.start(self.project, name, lambda: self._changed(video))
 
     def save(self) -> Json:
         """Write the review list, and return what the data set holds and the command that trains on it."""

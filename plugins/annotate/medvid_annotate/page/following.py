@@ -9,10 +9,9 @@ from typing import Any
 
 from medvid.formatting import counted
 from medvid_annotate.page.pixels import Pixels, to_runs
+from medvid_annotate.project import Project
 from medvid_core.errors import ConfigError, MedvidError, trouble
 
-Work = Callable[[Callable[[int, int], None], Callable[[], bool]], None]
-"""It is given ``progress`` and ``cancelled``, as `Project.spread` is."""
 _TIMED = 10
 """The time left is estimated from so many of the last frames."""
 
@@ -42,8 +41,8 @@ class Following:
         """Whether a video is being followed."""
         return self._thread is not None and self._thread.is_alive()
 
-    def start(self, name: str, work: Work) -> None:
-        """Begin the work on the video of a name.
+    def start(self, project: Project, name: str, ended: Callable[[], None]) -> None:
+        """Begin to spread a video. However that ends, the thread then calls ``ended``.
 
         Raises:
             ConfigError: another video is being followed.
@@ -54,22 +53,23 @@ class Following:
             self._name, self._problem, self._counts = name, "", (0, 0)
             self._turn += 1
             self._stop.clear()
-            self._thread = threading.Thread(target=self._run, args=(work,), name="following")
+            self._thread = threading.Thread(target=self._run, args=(project, name, ended), name="following")
             self._thread.start()
 
-    def _run(self, work: Work) -> None:
+    def _run(self, project: Project, name: str, ended: Callable[[], None]) -> None:
         def report(done: int, total: int) -> None:
             self._counts = done, total
             self._times.append(time.monotonic())
 
         try:
-            work(report, self._stop.is_set)
+            project.spread(name, report, self._stop.is_set, self._watch)
         except Exception as error:
             self._problem = sentence(error)
+        ended()
         self._found = {}
         self._times.clear()
 
-    def watch(self, frame: int, distance: int, masks: dict[int, Pixels]) -> None:
+    def _watch(self, frame: int, distance: int, masks: dict[int, Pixels]) -> None:
         """Keep the masks that have just been found, unless a nearer keyframe has reached their frame."""
         for label, mask in masks.items():
             if distance <= self._found.get((frame, label), (distance,))[0]:
