@@ -1,7 +1,5 @@
 """Add, rename and delete the classes of a project."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Show the page of a project until it is stopped."""
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import secrets

@@ -1,7 +1,5 @@
 """Write the answers of a run, an evaluation or predictions as a table that CardioBench can score."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import statistics

@@ -1,7 +1,5 @@
 """What kind of object a DICOM file is: by its header and, since headers lie about colour, by its pixels."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import statistics

@@ -1,7 +1,5 @@
 """Read one file into a record, which holds no name, id, path or date and can therefore be cached."""
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import re

@@ -4,8 +4,6 @@ Biplane values are preferred, then those from 3D. Values that were measured unde
 out, and estimates from one diameter get their own columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
 from typing import TYPE_CHECKING, NamedTuple
