@@ -1,5 +1,9 @@
 """What the entries of the catalogue share."""
 
+import functools
+
+from medvid_core.specs import Card
+
 TASKS = (
     "segmentation",
     "classification",
@@ -13,3 +17,5 @@ TASKS = (
 )
 DENSE_TASKS = ("segmentation",)
 LICENSE = "Apache-2.0"
+
+make_card = functools.partial(Card, code_license=LICENSE)

@@ -1,8 +1,8 @@
 """The data sets of this distribution."""
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, DatasetSpec
-from medvid_standard.catalogue.common import DENSE_TASKS, LICENSE, TASKS
+from medvid_core.specs import DatasetSpec
+from medvid_standard.catalogue.common import DENSE_TASKS, TASKS, make_card
 
 
 @hookimpl
@@ -16,18 +16,15 @@ def medvid_datasets() -> list[DatasetSpec]:
             tasks=DENSE_TASKS,
             index=f"{layouts}.echo_phantom:index",
             config="medvid_standard.phantoms.echo:EchoPhantomConfig",
-            card=Card(
-                summary="Beating hearts in ultrasound, drawn on the fly: nothing to download", code_license="Apache-2.0"
-            ),
+            card=make_card(summary="Beating hearts in ultrasound, drawn on the fly: nothing to download"),
         ),
         DatasetSpec(
             name="echo-landmarks",
             tasks=("points",),
             index=f"{layouts}.echo_phantom:landmarks",
             config="medvid_standard.phantoms.echo:EchoPhantomConfig",
-            card=Card(
-                summary="The same hearts, with apex and mitral annulus of the left ventricle marked in every frame",
-                code_license="Apache-2.0",
+            card=make_card(
+                summary="The same hearts, with apex and mitral annulus of the left ventricle marked in every frame"
             ),
         ),
         DatasetSpec(
@@ -35,20 +32,16 @@ def medvid_datasets() -> list[DatasetSpec]:
             tasks=DENSE_TASKS,
             index=f"{layouts}.echo_phantom:segments",
             config="medvid_standard.phantoms.segments:SegmentPhantomConfig",
-            card=Card(
-                summary="Hearts in which one wall segment may stand still; no single frame shows which one",
-                code_license="Apache-2.0",
-            ),
+            card=make_card(summary="Hearts in which one wall segment may stand still; no single frame shows which one"),
         ),
         DatasetSpec(
             name="motion-phantom",
             tasks=("classification", "regression", "anomaly", "frame_classification"),
             index=f"{layouts}.motion_phantom:index",
             config="medvid_standard.phantoms.motion:MotionPhantomConfig",
-            card=Card(
+            card=make_card(
                 summary="Beating hearts with questions that only motion can answer: order of frames, ejection "
-                "fraction, arrhythmia, a stalled beat, phase, progression over visits; nothing to download",
-                code_license="Apache-2.0",
+                "fraction, arrhythmia, a stalled beat, phase, progression over visits; nothing to download"
             ),
         ),
         DatasetSpec(
@@ -56,10 +49,9 @@ def medvid_datasets() -> list[DatasetSpec]:
             tasks=("classification",),
             index=f"{layouts}.gait_phantom:index",
             config="medvid_standard.phantoms.gait:GaitPhantomConfig",
-            card=Card(
+            card=make_card(
                 summary="People who walk across a room, seen from the side: those with a spinal deformity lean "
-                "forward and walk in surges; either cue can be switched off; nothing to download",
-                code_license="Apache-2.0",
+                "forward and walk in surges; either cue can be switched off; nothing to download"
             ),
         ),
         DatasetSpec(
@@ -79,11 +71,10 @@ def medvid_datasets() -> list[DatasetSpec]:
                 "augment.brightness": 0.5,
                 "augment.contrast": 0.5,
             },
-            card=Card(
+            card=make_card(
                 summary="Frames and masks: Train/<case>/*.jpg, Train_GT/<case>/*.png, Test/…, Test_GT/….",
                 paper="Yang et al., Vivim, IEEE TCSVT 2025 (thyroid ultrasound, VTUS)",
                 upstream="https://github.com/scott-yjyang/Vivim",
-                code_license="Apache-2.0",
                 data_license="CC BY-NC 4.0",
             ),
         ),
@@ -94,10 +85,9 @@ def medvid_datasets() -> list[DatasetSpec]:
             folders=("rawframes", "masks"),
             index=f"{layouts}.buv:index",
             config=f"{layouts}.buv:BUVConfig",
-            card=Card(
+            card=make_card(
                 summary="Breast ultrasound: rawframes/<diagnosis>/<case>/*.png.",
                 paper="Lin et al., CVA-Net, MICCAI 2022; Li et al., MICCAI 2022 (masks of 63 videos)",
-                code_license="Apache-2.0",
             ),
         ),
         DatasetSpec(
@@ -107,12 +97,11 @@ def medvid_datasets() -> list[DatasetSpec]:
             folders=("Frame", "GT"),
             index=f"{layouts}.polyps:index",
             config=f"{layouts}.polyps:PolypsConfig",
-            card=Card(
+            card=make_card(
                 summary="Polyp videos: <video>/{Frame,GT}/*, or {Frame,GT}/<video>/* as CVC-612-TV and SUN-SEG.",
                 paper="Ji et al., PNS-Net, MICCAI 2021 (CVC-300-TV, CVC-612-V, CVC-612-T); Ji et al., Video polyp "
                 "segmentation: a deep learning perspective, Machine Intelligence Research 2022 (SUN-SEG)",
                 upstream="https://github.com/GewelsJI/VPS",
-                code_license="Apache-2.0",
             ),
         ),
         DatasetSpec(
@@ -123,10 +112,9 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{layouts}.ovarian:index",
             config=f"{layouts}.ovarian:OvarianConfig",
             defaults={"clip.sampling": "all"},
-            card=Card(
+            card=make_card(
                 summary="One mask file per class: <case>/<number>_frame.png, <number>_<class>.png, fan.png.",
                 upstream="https://github.com/Nicolo2277/Vivim",
-                code_license="Apache-2.0",
             ),
         ),
         DatasetSpec(
@@ -136,9 +124,8 @@ def medvid_datasets() -> list[DatasetSpec]:
             folders=("JPEGImages", "Annotations"),
             index=f"{layouts}.vos:index",
             config=f"{layouts}.vos:VOSConfig",
-            card=Card(
-                summary="Frames and sparse masks: JPEGImages/<case>/*, Annotations/<case>/*.png, ImageSets/*.txt.",
-                code_license="Apache-2.0",
+            card=make_card(
+                summary="Frames and sparse masks: JPEGImages/<case>/*, Annotations/<case>/*.png, ImageSets/*.txt."
             ),
         ),
         DatasetSpec(
@@ -150,10 +137,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             unlabelled=f"{layouts}.unlabelled:index",
             loose=f"{layouts}.unlabelled:find_loose",
             config=f"{layouts}.videos:VideosConfig",
-            card=Card(
-                summary="Video files, each with a mask video name_mask.* or a folder name_mask/ beside it.",
-                code_license="Apache-2.0",
-            ),
+            card=make_card(summary="Video files, each with a mask video name_mask.* or a folder name_mask/ beside it."),
         ),
         DatasetSpec(
             name="paired",
@@ -164,9 +148,8 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{layouts}.paired:index",
             unlabelled=f"{layouts}.paired:list_unlabelled",
             config=f"{layouts}.videos:VideosConfig",
-            card=Card(
-                summary="Stills, frames or videos with masks: images/ beside masks/, or NAME.png beside NAME_mask.png.",
-                code_license=LICENSE,
+            card=make_card(
+                summary="Stills, frames or videos with masks: images/ beside masks/, or NAME.png beside NAME_mask.png."
             ),
         ),
         DatasetSpec(
@@ -176,9 +159,8 @@ def medvid_datasets() -> list[DatasetSpec]:
             fallback=True,
             index=f"{layouts}.predicted:index",
             config=f"{layouts}.predicted:PredictedConfig",
-            card=Card(
-                summary="The masks that medvid-run predict wrote, used as model-labelled masks of their videos.",
-                code_license=LICENSE,
+            card=make_card(
+                summary="The masks that medvid-run predict wrote, used as model-labelled masks of their videos."
             ),
         ),
         DatasetSpec(
@@ -189,9 +171,8 @@ def medvid_datasets() -> list[DatasetSpec]:
             index="medvid_standard.datasets.manifest:index",
             unlabelled="medvid_standard.datasets.manifest:unlabelled",
             config="medvid_standard.datasets.manifest:ManifestConfig",
-            card=Card(
-                summary="A CSV table: file, mask, label, frame_labels, anomaly, points or numbers, group_id, split …",
-                code_license="Apache-2.0",
+            card=make_card(
+                summary="A CSV table: file, mask, label, frame_labels, anomaly, points or numbers, group_id, split …"
             ),
         ),
         DatasetSpec(
@@ -202,7 +183,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             index="medvid_standard.datasets.manifest:index",
             unlabelled="medvid_standard.datasets.manifest:unlabelled",
             config="medvid_standard.datasets.manifest:ManifestConfig",
-            card=Card(summary="nnU-Net's raw folder.", code_license=LICENSE),
+            card=make_card(summary="nnU-Net's raw folder."),
         ),
         DatasetSpec(
             name="annotations",
@@ -213,10 +194,9 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{drawn}:index",
             unlabelled=f"{drawn}:unlabelled",
             config="medvid_standard.annotations.config:AnnotationsConfig",
-            card=Card(
+            card=make_card(
                 summary="Videos with annotations from CVAT, labelme, Label Studio or 3D Slicer, or in COCO or DICOM "
-                "SEG.",
-                code_license=LICENSE,
+                "SEG."
             ),
         ),
         DatasetSpec(
@@ -226,7 +206,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             folders=("labeled-data",),
             sidecars=True,
             index=f"{layouts}.deeplabcut:index",
-            card=Card(summary="The labelled pictures of a DeepLabCut or Lightning Pose project.", code_license=LICENSE),
+            card=make_card(summary="The labelled pictures of a DeepLabCut or Lightning Pose project."),
         ),
         DatasetSpec(
             name="annotated",
@@ -235,7 +215,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             index="medvid_standard.annotated:index",
             unlabelled="medvid_standard.annotated:unlabelled",
             config="medvid_standard.annotated:AnnotatedConfig",
-            card=Card(summary="Drawn and model-labelled masks from medvid-run annotate.", code_license=LICENSE),
+            card=make_card(summary="Drawn and model-labelled masks from medvid-run annotate."),
         ),
         DatasetSpec(
             name="shards",
@@ -246,7 +226,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             unlabelled="medvid_standard.shards.dataset:unlabelled",
             origin="medvid_standard.shards.dataset:origin",
             urls=True,
-            card=Card(summary="Tar shards from medvid-run data pack, in a folder or at a URL.", code_license=LICENSE),
+            card=make_card(summary="Tar shards from medvid-run data pack, in a folder or at a URL."),
         ),
         DatasetSpec(
             name="class-folders",
@@ -256,10 +236,9 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{drawn}:index_class_folders",
             unlabelled=f"{layouts}.class_folders:unlabelled",
             config=f"{layouts}.class_folders:ClassFoldersConfig",
-            card=Card(
+            card=make_card(
                 summary="One folder per class: <class>/<clip> or <class>/<patient>/<clip>, files or folders of frames.",
                 paper="Pogorelov et al., Nerthus, MMSys 2017 (bowel preparation, grades 0 to 3)",
-                code_license="Apache-2.0",
             ),
         ),
         DatasetSpec(
@@ -268,7 +247,7 @@ def medvid_datasets() -> list[DatasetSpec]:
             can_read=f"{layouts}.normal_videos:can_read",
             generic=True,
             index=f"{layouts}.normal_videos:index",
-            card=Card(summary="A folder of normal videos, to learn what is an anomaly.", code_license="Apache-2.0"),
+            card=make_card(summary="A folder of normal videos, to learn what is an anomaly."),
         ),
         DatasetSpec(
             name="echonet-dynamic",
@@ -286,11 +265,10 @@ def medvid_datasets() -> list[DatasetSpec]:
                 "clip.std": (0.1966,),
                 "augment.pad": 12,
             },
-            card=Card(
+            card=make_card(
                 summary="EchoNet-Dynamic: FileList.csv, VolumeTracings.csv, Videos/*.avi; EF and traced ventricles.",
                 paper="Ouyang et al., Video-based AI for beat-to-beat assessment of cardiac function, Nature 2020",
                 upstream="https://echonet.github.io/dynamic",
-                code_license="Apache-2.0",
                 data_license="Stanford research use agreement: non-commercial, no redistribution",
             ),
         ),
@@ -301,11 +279,10 @@ def medvid_datasets() -> list[DatasetSpec]:
             folders=("[Ss]ite_*", "label_all_frame"),
             index=f"{layouts}.cardiac_udc:index",
             config=f"{layouts}.cardiac_udc:CardiacUDCConfig",
-            card=Card(
+            card=make_card(
                 summary="CardiacUDC: Site_*/patient-<id>-<view>_image.nii.gz with _label.nii.gz, label_all_frame/.",
                 paper="Yang et al., GraphEcho, ICCV 2023",
                 upstream="https://github.com/xmed-lab/GraphEcho",
-                code_license="Apache-2.0",
             ),
         ),
         DatasetSpec(
@@ -317,12 +294,11 @@ def medvid_datasets() -> list[DatasetSpec]:
             index=f"{layouts}.camus:index",
             unlabelled=f"{layouts}.camus:unlabelled",
             config=f"{layouts}.camus:CAMUSConfig",
-            card=Card(
+            card=make_card(
                 summary="CAMUS: patient*/patient*_{2CH,4CH}_half_sequence.nii.gz with _gt masks and Info_*.cfg.",
                 paper="Leclerc et al., Deep Learning for Segmentation Using an Open Large-Scale Dataset in 2D "
                 "Echocardiography, IEEE TMI 2019",
                 upstream="https://www.creatis.insa-lyon.fr/Challenge/camus",
-                code_license="Apache-2.0",
                 data_license="CC BY-NC-SA 4.0",
             ),
         ),

@@ -1,8 +1,8 @@
 """The losses of this distribution."""
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, LossSpec
-from medvid_standard.catalogue.common import DENSE_TASKS, LICENSE, TASKS
+from medvid_core.specs import LossSpec
+from medvid_standard.catalogue.common import DENSE_TASKS, TASKS, make_card
 
 
 @hookimpl
@@ -15,17 +15,16 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build=f"{module}:build_cross_entropy",
             config="medvid_standard.losses.config:CrossEntropyConfig",
-            card=Card(summary="Pixel-wise cross-entropy.", code_license=LICENSE),
+            card=make_card(summary="Pixel-wise cross-entropy."),
         ),
         LossSpec(
             name="dice",
             tasks=DENSE_TASKS,
             build=f"{module}:build_dice",
             config="medvid_standard.losses.config:DiceConfig",
-            card=Card(
+            card=make_card(
                 summary="One minus the soft Dice coefficient of each clip and class.",
                 paper="Milletari et al., 3DV 2016",
-                code_license=LICENSE,
             ),
         ),
         LossSpec(
@@ -33,17 +32,16 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build=f"{module}:build_dice_ce",
             config="medvid_standard.losses.config:DiceCEConfig",
-            card=Card(summary="Sum of soft Dice and cross-entropy.", code_license=LICENSE),
+            card=make_card(summary="Sum of soft Dice and cross-entropy."),
         ),
         LossSpec(
             name="focal",
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_focal",
             config="medvid_standard.losses.config:FocalConfig",
-            card=Card(
+            card=make_card(
                 summary="Class-balanced focal loss: pixels that are already nearly right hardly count.",
                 paper="Lin et al., ICCV 2017; in the form of Vivim's ovarian extension",
-                code_license=LICENSE,
             ),
         ),
         LossSpec(
@@ -51,11 +49,10 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_tversky",
             config="medvid_standard.losses.config:TverskyConfig",
-            card=Card(
+            card=make_card(
                 summary="One minus the Tversky index of each frame and class: by default, false negatives cost more "
                 "than false positives.",
                 paper="Salehi et al., MLMI 2017",
-                code_license=LICENSE,
             ),
         ),
         LossSpec(
@@ -63,20 +60,16 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_focal_tversky",
             config="medvid_standard.losses.config:FocalTverskyConfig",
-            card=Card(
-                summary="0.4 focal + 0.6 Tversky: the recall-focused loss of Vivim's ovarian extension.",
-                code_license=LICENSE,
-            ),
+            card=make_card(summary="0.4 focal + 0.6 Tversky: the recall-focused loss of Vivim's ovarian extension."),
         ),
         LossSpec(
             name="recall",
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_recall",
             config="medvid_standard.losses.config:RecallConfig",
-            card=Card(
+            card=make_card(
                 summary="Cross-entropy, each class weighted by the share of its pixels that is missed.",
                 paper="Tian et al., Striking the Right Balance: Recall Loss for Semantic Segmentation, ICRA 2022",
-                code_license=LICENSE,
             ),
         ),
         LossSpec(
@@ -84,10 +77,9 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_boundary_ce",
             config="medvid_standard.losses.config:BoundaryCEConfig",
-            card=Card(
+            card=make_card(
                 summary="Cross-entropy with more weight on outlines: the boundary-aware loss of Vivim's ovarian "
-                "extension.",
-                code_license=LICENSE,
+                "extension."
             ),
         ),
         LossSpec(
@@ -95,27 +87,23 @@ def medvid_losses() -> list[LossSpec]:
             tasks=tuple(task for task in TASKS if task != "segmentation"),
             build="medvid_standard.losses.tasks:ByTask",
             config="medvid_standard.losses.config:ByTaskConfig",
-            card=Card(
+            card=make_card(
                 summary="The usual loss for the task of each output; anomaly scores can also be learnt from labels of "
                 "whole videos.",
                 paper="Farha & Gall, CVPR 2019 (actions); Cao et al., 2020 (grades); Sultani et al., 2018 (anomaly)",
-                code_license=LICENSE,
             ),
         ),
         LossSpec(
             name="auto",
             tasks=tuple(TASKS),
             build="medvid_standard.losses.tasks:build_auto",
-            card=Card(summary="dice-ce for masks, and by-task for everything else.", code_license=LICENSE),
+            card=make_card(summary="dice-ce for masks, and by-task for everything else."),
         ),
         LossSpec(
             name="normal-only",
             tasks=("anomaly",),
             build="medvid_standard.losses.tasks:build_normal_only",
             config="medvid_standard.losses.config:NormalOnlyConfig",
-            card=Card(
-                summary="Mean anomaly score of normal videos, for models whose score is an error.",
-                code_license=LICENSE,
-            ),
+            card=make_card(summary="Mean anomaly score of normal videos, for models whose score is an error."),
         ),
     ]

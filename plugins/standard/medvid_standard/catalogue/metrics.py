@@ -1,8 +1,8 @@
 """The metrics of this distribution."""
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, MetricSpec
-from medvid_standard.catalogue.common import DENSE_TASKS, LICENSE
+from medvid_core.specs import MetricSpec
+from medvid_standard.catalogue.common import DENSE_TASKS, make_card
 
 
 @hookimpl
@@ -195,5 +195,5 @@ def _metric(name: str, tasks: tuple[str, ...], build: str, summary: str, higher_
         tasks=tasks,
         build=f"medvid_standard.metrics.{build}",
         higher_is_better=higher_is_better,
-        card=Card(summary=summary, code_license=LICENSE),
+        card=make_card(summary=summary),
     )

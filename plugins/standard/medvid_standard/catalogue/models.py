@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
-from medvid_standard.catalogue.common import DENSE_TASKS
+from medvid_core.specs import ClipSpec, ModelSpec, Settings
+from medvid_standard.catalogue.common import DENSE_TASKS, make_card
 
 
 @hookimpl
@@ -66,11 +66,10 @@ def _unet() -> ModelSpec:
             "metrics": ("dice", "jaccard", "precision", "recall", "specificity", "f-measure", "mae"),
             "train.epochs": 100,
         },
-        card=Card(
+        card=make_card(
             summary="U-Net applied to each frame separately: a baseline that sees no other frames.",
             paper="Ronneberger et al., MICCAI 2015; residual units as in Kerfoot et al., STACOM 2018",
             upstream="MONAI, monai.networks.nets.UNet",
             weights=WEIGHTS,
-            code_license="Apache-2.0",
         ),
     )
