@@ -3,6 +3,7 @@
 import glob
 import os
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -48,18 +49,16 @@ def is_one_series(folder: Path) -> bool:
     )
 
 
-def require_one_kind(folder: Path) -> None:
-    """Refuse a folder whose images would be treated as one case while its clips would be ignored.
-
-    Raises:
-        DataError: if it contains both.
-    """
-    images, clips = list_files(folder, frame_files.SUFFIXES), list_clips(folder)
-    if images and clips:
-        raise DataError(
+def join_frames(folder: Path, frames: Sequence[Path]) -> Media:
+    """Return some images of a folder as a clip. It has a fault if the folder also holds clips, which would be lost."""
+    fault = ""
+    if clips := list_clips(folder):
+        images = list_files(folder, frame_files.SUFFIXES)
+        fault = (
             f"{folder} holds {len(images)} image(s) (first: {images[0].name}) and {len(clips)} video(s) (first: "
             f"{clips[0].name}): neither one case of frames nor a folder of videos. Move one kind elsewhere."
         )
+    return Media("frames", tuple(frames), fault=fault)
 
 
 def locate(base: Path, text: str) -> Media:

@@ -35,7 +35,7 @@ from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.masks.mask_names import are_parallel
-from medvid_standard.datasets.media import is_one_series, name_in, require_one_kind
+from medvid_standard.datasets.media import is_one_series, join_frames, name_in
 from medvid_standard.datasets.stills import Stills, divide_stills, join_namesakes
 from medvid_standard.formats import dicom
 from medvid_standard.formats.detect import reader_by_name
@@ -264,7 +264,7 @@ class _ClipFinder:
         """Yield the clip that a folder is, or the clips of the patient that it stands for."""
         files, images, within = self._list_folder(folder, self.volumes)
         if images:
-            yield from self._take_frames(name, "", folder, images)
+            yield name, "", join_frames(folder, images)
             return
         clips = clips_of(files)
         is_one_cine = all(media.origin == folder or media.fault for media in clips)
@@ -277,7 +277,7 @@ class _ClipFinder:
         for media in cines:
             yield f"{name}/{name_in(folder, media)}", folder.name, media
         for deeper in filter(frames.get, within):
-            yield from self._take_frames(f"{name}/{deeper.name}", folder.name, deeper, frames[deeper])
+            yield f"{name}/{deeper.name}", folder.name, join_frames(deeper, frames[deeper])
         if not (clips or cines or any(frames.values())):
             self.skipped[name] = "the folder holds neither frames nor clips"
             self.found_empty_folder = True
@@ -290,12 +290,3 @@ class _ClipFinder:
         self.masks += [path for path in paths if path in masks]
         clips, images, folders = ([path for path in kind if path not in masks] for kind in kinds)
         return clips, images, folders
-
-    def _take_frames(self, name: str, group: str, folder: Path, images: list[Path]) -> Iterator[tuple[str, str, Media]]:
-        """Yield a folder of frames, unless it also contains clips."""
-        try:
-            require_one_kind(folder)
-        except DataError as error:
-            self.skipped[name] = str(error)
-        else:
-            yield name, group, Media("frames", tuple(images))

@@ -23,7 +23,7 @@ from medvid_standard.datasets.layouts.ovarian import list_frames
 from medvid_standard.datasets.layouts.videos import LAYOUT, VideosConfig
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
-from medvid_standard.datasets.media import are_dicom, locate_all, name_in, require_one_kind
+from medvid_standard.datasets.media import are_dicom, join_frames, locate_all, name_in
 from medvid_standard.datasets.stills import STILLS, divide_stills
 from medvid_standard.formats import series
 from medvid_standard.formats.detect import clip_reader
@@ -241,12 +241,7 @@ def _of_frames(folder: Path) -> Media:
     """Return the images of a folder as a clip."""
     files = list_frames(folder) or list_files(folder, frames.SUFFIXES)
     masks = masks_among(files)
-    images = tuple(file for file in files if file not in masks) or tuple(files)
-    try:
-        require_one_kind(folder)
-    except DataError as error:
-        return Media("frames", images, fault=str(error))
-    return Media("frames", images)
+    return join_frames(folder, [file for file in files if file not in masks] or files)
 
 
 def _is_disc(path: Path) -> bool:
