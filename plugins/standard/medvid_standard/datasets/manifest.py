@@ -177,16 +177,8 @@ def _list_annotated(
             "frame_labels, anomaly or points, or name a column of classes with dataset.label_column=… or columns of "
             f"numbers with dataset.targets=[…]; columns found: {read.listing()}."
         )
-    cases: list[Case] = []
-    rows_of_cases: list[Row] = []
     needs_mask = not columns and points is None and not has_marks
-    reader = _RowReader(listing, config.covariates, masks, columns, points, needs_mask)
-    with together() as checked:
-        for row in rows:
-            with checked():
-                own = reader.read(row)
-                cases += own
-                rows_of_cases += [row] * len(own)
+    cases, rows_of_cases = _RowReader(listing, config.covariates, masks, columns, points, needs_mask).read(rows)
     read.notes.extend((*notes_on_patients(read, cases), *doubts(cases), *_describe_joined_masks(cases)))
     of_frames: list[OutputSpec] = []
     if has_marks and cases:
@@ -221,12 +213,8 @@ def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
     if config.progression:
         with _explained(table):
             return listing.make_index(*_list_forecasts(table, rows, config, listing, looks_ahead=True))
-    reader = _RowReader(listing, config.covariates)
-    cases: list[Case] = []
-    with _explained(table), together() as checked:
-        for row in rows:
-            with checked():
-                cases += reader.read(row)
+    with _explained(table):
+        cases, _ = _RowReader(listing, config.covariates).read(rows)
     return listing.make_index(cases)
 
 
@@ -242,22 +230,17 @@ def _list_forecasts(
             "names others. Leave one of the two out."
         )
     column = number_column([(row.number, row.extra) for row in rows], name, table, "progression")
-    reader = _RowReader(listing, config.covariates, columns=[column])
-    clips: list[Case] = []
-    lines: dict[str, int] = {}
-    planned: dict[str, list[int]] = {}
     series = _read_series(read, rows, config.series_column)
-    with together() as checked:
-        for row in rows:
-            if not row.cells["file"]:
-                whose = name_series(row.cells.get("group_id", ""), series.get(row.number, ""))
-                planned.setdefault(whose, []).append(row.number)
-                continue
-            with checked():
-                extra = row.extra | ({SERIES: series[row.number]} if series else {})
-                for clip in reader.read(replace(row, extra=extra)):
-                    clips.append(clip)
-                    lines[clip.case_id] = row.number
+    recorded: list[Row] = []
+    planned: dict[str, list[int]] = {}
+    for row in rows:
+        if row.cells["file"]:
+            recorded.append(replace(row, extra=row.extra | {SERIES: series[row.number]}) if series else row)
+        else:
+            whose = name_series(row.cells.get("group_id", ""), series.get(row.number, ""))
+            planned.setdefault(whose, []).append(row.number)
+    clips, rows_of_clips = _RowReader(listing, config.covariates, columns=[column]).read(recorded)
+    lines = {clip.case_id: row.number for clip, row in zip(clips, rows_of_clips, strict=True)}
     found = listing.make_index(clips)
     known = {name_series(clip.group_id, each) for clip in clips for each in ("", clip.metadata.get(SERIES, ""))}
     for whose in sorted(planned.keys() - known):
@@ -354,7 +337,16 @@ class _RowReader:
     points: PointColumn | None = None
     needs_mask: bool = False
 
-    def read(self, row: Row) -> list[Case]:
+    def read(self, rows: Sequence[Row]) -> tuple[list[Case], list[Row]]:
+        """Return the cases, and the row of each. DataError: with the faults of all rows."""
+        found: list[tuple[Case, Row]] = []
+        with together() as checked:
+            for row in rows:
+                with checked():
+                    found += [(case, row) for case in self._read_row(row)]
+        return [case for case, _ in found], [row for _, row in found]
+
+    def _read_row(self, row: Row) -> list[Case]:
         """Return the case of a row, or one for each of its slices."""
         table = self.listing.root
         name = row.cells.get("case_id") or _default_name(row.cells["file"])
