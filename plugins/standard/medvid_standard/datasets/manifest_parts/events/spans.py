@@ -30,7 +30,7 @@ _RANGE = re.compile(rf"({_PLACE})(?:{_TO}({_PLACE}))?(?= ?(?:[;\n]|, |$))")
 _LABELLED_RANGE = re.compile(rf"({_PLACE}){_TO}({_PLACE}) ?: ?(?=[^;\n])")
 _LABELLED_PLACE = re.compile(rf"({_PLACE})() ?: ?(?=[^;\n])")
 _LABEL_END = re.compile(rf"[;\n]|$|[,|] ?(?=(?:{_PLACE}) ?:)|[,| ] ?(?=(?:{_PLACE}){_TO}(?:{_PLACE}) ?:)")
-_GAP = re.compile(r"[;,|\n ]*")
+_NO_SEPARATOR = re.compile(r"[^;,|\n ]")
 
 
 @dataclass(frozen=True)
@@ -78,8 +78,9 @@ def spans_in_cell(text: str, where: str, named: bool) -> list[Span]:
     """
     text = re.sub(r"[^\S\n]+", " ", text)
     signs = "".join(sign if len(sign := plain(char)) == 1 else char for char in text)  # labels keep their own
-    found, at = [], 0
-    while (at := _after_gap(signs, at)) < len(text):
+    found, stop = [], 0
+    while first := _NO_SEPARATOR.search(signs, stop):
+        at = first.start()
         patterns = (_LABELLED_RANGE, _LABELLED_PLACE) if named else (_RANGE,)
         match = next(filter(None, (pattern.match(signs, at) for pattern in patterns)), None)
         if match is None:
@@ -97,13 +98,7 @@ def spans_in_cell(text: str, where: str, named: bool) -> list[Span]:
         if re.match(rf"(?:\d\d(?:[:.,]\d+)*{_TO})?\d+:\d\d(?:[-:]|$)", signs[match.end() : stop]) and not match[2]:
             raise DataError(f"{where}: {shown} looks like times without a label. Write 0:04-1:30:rest.")
         found.append(Span(start, end, name, shown))
-        at = stop
     return found
-
-
-def _after_gap(text: str, at: int) -> int:
-    gap = _GAP.match(text, at)
-    return gap.end() if gap else at
 
 
 def _ends(first: str, last: str, what: str) -> tuple[Place, Place]:
