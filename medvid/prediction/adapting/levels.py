@@ -61,17 +61,22 @@ class Scaling:
         """Return some frames before they are scaled, [T,H,W,C]."""
         return read_values(self.source, frames) if self.is_deep else read_images(self.source, frames).astype(float)
 
+    def choose_frames(self) -> list[int]:
+        """Return the frames on which the levels are measured."""
+        count = np.clip(_MOST_PIXELS // math.prod(image_size(self.source)), 3, _MOST_FRAMES)
+        return sorted(set(np.linspace(0, self.frames - 1, count).round().astype(int).tolist()))
+
     def measure(self) -> Levels:
         """Return the levels. DataError: the video cannot be read."""
-        count = np.clip(_MOST_PIXELS // math.prod(image_size(self.source)), 3, _MOST_FRAMES)
-        values = self.read_values(np.unique(np.linspace(0, self.frames - 1, count).round().astype(int)).tolist())
+        frames = self.choose_frames()
+        values = self.read_values(frames)
         is_grey = np.array_equal(values[..., 0], values[..., -1], equal_nan=True)
         values = values[..., 0] if is_grey else values
         values = values[np.isfinite(values)]
         if self.is_deep and (not values.size or values.min() == values.max()):
             read_images(self.source, [0])  # the reader refuses a blank file, but not a blank slice of a stack
             return Levels(0.0, 0.0, 255.0)
-        levels = measure_levels(values, min(count, self.frames))
+        levels = measure_levels(values, len(frames))
         return levels if self.is_deep else levels._replace(white=255.0)
 
     def find_limits(self) -> tuple[float, float]:
@@ -100,13 +105,14 @@ def measure_levels(values: Floats, frames: int = 1) -> Levels:
 
 
 def _recall_levels(scaling: Scaling) -> Levels:
+    files = FileVersion.of_frames(scaling.source.paths, scaling.frames, scaling.choose_frames())
     with suppress(TypeError):  # a plugin's options may not be hashable
-        return _measure_once(scaling, FileVersion.of(scaling.source.paths[0]))
+        return _measure_once(scaling, files)
     return scaling.measure()
 
 
 @functools.lru_cache(maxsize=32768)
-def _measure_once(scaling: Scaling, file: FileVersion) -> Levels:
+def _measure_once(scaling: Scaling, files: tuple[FileVersion, ...]) -> Levels:
     return scaling.measure()
 
 

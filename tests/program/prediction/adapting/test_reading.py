@@ -13,8 +13,9 @@ import pytest
 import torch
 
 import medvid as api
-from medvid.prediction.adapting.levels import measure_levels
+from medvid.prediction.adapting.levels import measure_levels, scale_video
 from medvid.prediction.adapting.reading import harmonise_all, survey_files
+from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.specs import OutputSpec
 from medvid_standard.tools.stream.stream import predict_stream
@@ -251,3 +252,14 @@ def test_a_long_video_is_cautioned_until_all_of_it_is_seen():
     assert whole.probabilities["kind"]["b"] > part.probabilities["kind"]["b"] + 0.1
     assert whole.cautions == predictor(frames[:12]).cautions == ()
     assert predictor.info.windows == 2
+
+
+def test_a_folder_is_scaled_anew_if_a_later_frame_is_replaced(tmp_path):
+    ramp = np.tile(np.arange(101, dtype=np.uint8), (8, 1))
+    paths = tuple(str(tmp_path / f"{number}.png") for number in range(3))
+    for path in paths:
+        cv2.imwrite(path, ramp)
+    video = Case(case_id="a", group_id="a", frames=3, streams={"video": Source(reader="frames", paths=paths)})
+    assert read_images(scale_video(video, stretches=True).streams["video"], [0]).max() == 255
+    cv2.imwrite(paths[2], 2 * ramp)
+    assert read_images(scale_video(video, stretches=True).streams["video"], [0]).max() == 128
