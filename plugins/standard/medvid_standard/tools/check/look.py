@@ -35,6 +35,8 @@ from medvid_standard.tools.check.reading import Seen, read_case
 _SHORT = 8
 """A clip of fewer frames is very short if it also has at most a quarter of the usual number."""
 
+_QUICK = "at most three frames of each video were checked"
+
 
 @dataclass(frozen=True)
 class Findings:
@@ -97,7 +99,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     doubts += [] if index.synthetic or quick else _on_shared_masks(usable)
     doubts += _describe_unused_masks(index.cases)
     notes = [*doubts, *(note for note in index.notes if not as_remark(note).needs_action), *_on_privacy(seen)]
-    notes += ["at most three frames of each video were checked"] if quick else []
+    notes += [_QUICK] if quick else []
     try:
         refuse_guesses(doubts, config)
         notes += _remarks(index, usable, quick)
@@ -132,7 +134,8 @@ def _check_plain(path: Path, settings: Sequence[str], why: str, quick: bool, pro
     seen, problems = _look_at(index, quick, progress)
     problems.append(f"{why}\nYou can predict on these videos.")
     notes = [*index.notes, *case_notes(index.cases), *_on_lookalikes(seen), *_on_odd_clips(seen), *_on_privacy(seen)]
-    return Findings("videos without annotation", path, (), seen, problems, list(map(str, notes)), index.paths)
+    remarks = [*map(str, notes), *([_QUICK] if quick else [])]
+    return Findings("videos without annotation", path, (), seen, problems, remarks, index.paths, quick=quick)
 
 
 def _on_empty_masks(seen: Sequence[Seen], config: object) -> list[str]:

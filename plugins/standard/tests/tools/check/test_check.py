@@ -96,6 +96,8 @@ def test_plain_videos_can_only_be_predicted_on(check, data):
     assert "No data set knows the layout" in text
     assert "You can predict on these videos." in text
     assert page.count("<img") == 6
+    assert "at most three frames" not in text
+    assert "at most three frames of each video were checked" in check(data / "frames", "--quick")[1]
 
 
 @pytest.mark.slow
