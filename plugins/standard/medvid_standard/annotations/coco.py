@@ -137,7 +137,9 @@ def _as_images(data: Entry) -> Entry:
 
 def _on_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: Case) -> Drawing:
     """Number the images of a video: by their names if they are its files, else by the numbers that they are given."""
-    source, numbers, notes = case.streams["video"], [frame for frame, _ in images], video.notes
+    source = case.streams["video"]
+    numbers = [frame for frame, _ in images]
+    notes = tuple(dict.fromkeys(note for _, image in images for note in image.notes))
     files = {Path(path).stem: frame for frame, path in enumerate(source.paths)} if source.reader == "frames" else {}
     names = [PurePosixPath(image.image).stem for _, image in images]
     if all(name in files for name in names):
@@ -145,7 +147,7 @@ def _on_video(video: Drawing, images: Sequence[tuple[int, Drawing]], case: Case)
     elif min(numbers) > 0 and max(numbers) == case.frames:
         numbers = [frame - 1 for frame in numbers]
     elif min(numbers) > 0:
-        notes = (_FROM_0,)
+        notes += (_FROM_0,)
     size, frames, empty = images[0][1].size, dict[int, tuple[Shape, ...]](), set()
     for frame, (_, image) in zip(numbers, images, strict=True):
         if (image.size and size and image.size != size) or (image.frames and frame in frames):

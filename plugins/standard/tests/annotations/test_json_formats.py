@@ -118,6 +118,18 @@ def test_coco_of_videos(tmp_path, first):
     assert list(drawn(tmp_path, data).frames) == [2]
 
 
+def test_coco_of_videos_tells_of_a_track_that_was_left_open(tmp_path):
+    video(tmp_path / "clip.avi")
+    outline = [[1, 1, 9, 1, 9, 9]]
+    track = [{"image_id": n, "segmentation": outline, "attributes": {"keyframe": n == 2}} for n in (2, 3, 4)]
+    data = coco("abcdef", track, videos=[{"id": 9, "name": "clip"}])
+    for frame, image in enumerate(data["images"]):
+        image |= {"video_id": 9, "frame_id": frame}
+    found = drawn(tmp_path, data)
+    assert list(found.frames) == [2]
+    assert sum("stands still after its last keyframe" in str(note) for note in found.notes) == 1
+
+
 def test_youtube_vis(tmp_path):
     images(tmp_path / "clip")
     listed = {"id": 1, "height": SIZE[0], "width": SIZE[1], "file_names": ["clip/0.png", "clip/5.png"]}
