@@ -173,8 +173,9 @@ def as_float(value: Any) -> float:
 
 
 def counted(count: int, noun: str) -> str:
-    """Return ``1 case``, ``2 cases``."""
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}{'es' if noun.endswith('s') else 's'}"
+    """Return ``1 case``, ``2 cases``, ``3 studies``."""
+    plural = f"{noun}es" if noun.endswith("s") else f"{noun}s".replace("studys", "studies")
+    return f"{count} {noun if count == 1 else plural}"
 
 
 def printable(text: object) -> str:

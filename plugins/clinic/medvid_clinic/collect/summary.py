@@ -30,7 +30,7 @@ def hint(root: Path) -> str:
 def counts(files: Sequence[File], rows: Sequence[Cells]) -> Iterator[str]:
     """Yield what is used, and a line for each reason to leave files or measurements out."""
     studies, patients = (len({row[name] for row in rows}) for name in ("study_id", "group_id"))
-    of = f"{studies} {'study' if studies == 1 else 'studies'} and {counted(patients, 'patient')}"
+    of = f"{counted(studies, 'study')} and {counted(patients, 'patient')}"
     yield f"used     {counted(len(rows), 'cine')} of {of}"
     reasons = Counter((file.record.kind, file.reason, file.option) for file in files if file.reason for _ in file.names)
     yield f"left out {counted(reasons.total(), 'file')}"

@@ -41,7 +41,7 @@ class Result:
     @property
     def counted(self) -> str:
         """The cases in words, such as ``8 videos``."""
-        return counted(self.scores.cases, self.unit).replace("studys", "studies")
+        return counted(self.scores.cases, self.unit)
 
 
 def of_run(run: Path, record: Mapping[str, Any], info: ModelInfo) -> list[Result]:
