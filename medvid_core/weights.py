@@ -7,7 +7,7 @@ import re
 import zipfile
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -92,11 +92,6 @@ def _reading(path: Path, fault: str) -> Iterator[None]:
 
 def _read_pickled(path: Path) -> Any:
     _check_archive(path)
-    if wanted := _forbidden_names(path):
-        raise CheckpointError(
-            f"{path} asks to import {', '.join(wanted)}, which medvid does not do when it reads weights; nothing was "
-            "executed. Save the bare state dict as .safetensors where you trust the file, and import that."
-        )
     with _reading(path, "cannot be read as PyTorch weights"), torch.serialization.safe_globals(_ALLOWED):
         large = path.stat().st_size > 2**30 and zipfile.is_zipfile(path)  # mostly an optimiser's state
         return torch.load(path, map_location="cpu", weights_only=True, mmap=large)
@@ -114,13 +109,6 @@ def _check_archive(path: Path) -> None:
                 raise zipfile.BadZipFile(f"it unpacks to more than {limits.PACKING} times its size, which is the limit")
             if (damaged := archive.testzip()) is not None:
                 raise zipfile.BadZipFile(f"the checksum of {damaged} is wrong")
-
-
-def _forbidden_names(path: Path) -> list[str]:
-    """Names the file would import beyond what PyTorch and medvid allow; empty if that cannot be determined."""
-    with suppress(Exception), torch.serialization.safe_globals(_ALLOWED):
-        return sorted(torch.serialization.get_unsafe_globals_in_checkpoint(path))
-    return []  # not a zip archive, or damaged: reading it will say so
 
 
 def _state_dict(loaded: Any, path: Path) -> dict[str, Tensor]:
