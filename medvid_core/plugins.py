@@ -11,7 +11,6 @@ import importlib.metadata
 import inspect
 import itertools
 import multiprocessing
-import re
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -201,10 +200,6 @@ class Registry:
 
 def _first_line(error: BaseException) -> str:
     text = str(error).strip().splitlines()
-    misspelt = re.match(r"(\w+)\.__init__\(\) got an unexpected keyword argument '(\w+)'", text[0]) if text else None
-    if misspelt and "Did you mean" not in text[0] and hasattr(specs, misspelt[1]):
-        meant = did_you_mean(misspelt[2], read_signature(getattr(specs, misspelt[1])).parameters)
-        text[0] += f".{meant}" if meant else ""
     return f"{type(error).__name__}: {text[0]}" if text else type(error).__name__
 
 
