@@ -78,13 +78,8 @@ class RunConfig:
 
 
 SECTIONS: Mapping[str, type] = {
-    "clip": ClipConfig,
-    "augment": AugmentConfig,
-    "split": SplitConfig,
-    "optimizer": OptimizerConfig,
-    "schedule": ScheduleConfig,
-    "train": TrainConfig,
-    "evaluate": EvaluateConfig,
-    "study": StudyConfig,
+    name: kind
+    for name, kind in typing.get_type_hints(RunConfig).items()
+    if isinstance(kind, type) and dataclasses.is_dataclass(kind) and kind is not Chosen
 }
 TOP_LEVEL: Settings = {"preset": "", "seed": 0, "metrics": ("auto",), "outputs": (), "cache": ""}
