@@ -7,7 +7,6 @@
 
 import itertools
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -259,36 +258,12 @@ def describe_shared(ids: Sequence[str]) -> list[str]:
     return [note] if ids else []
 
 
-@dataclass(frozen=True)
-class _MissingClassAdvice:
-    """What to say if a part lacks a class.
-
-    Attributes:
-        part: the name of the part, in words.
-        meaning: what follows from the missing class.
-        patients: how many must have the class for this part to hold it: it goes to training first, then to test, then
-            to validation.
-        remedy: what helps if the parts are chosen at random.
-    """
-
-    part: str
-    meaning: str
-    patients: int
-    remedy: str
-
-
-_ADVICE = {
-    "train": _MissingClassAdvice(
-        "training",
-        "the model cannot know it",
-        1,
-        "Add patients who have it, or hold nobody out (split.test=0 split.val=0)",
-    ),
-    "test": _MissingClassAdvice("test", "the result says nothing about it", 2, "Hold out more patients (split.test)"),
-    "val": _MissingClassAdvice(
-        "validation", "the best weights are chosen without it", 3, "Hold out more patients (split.val)"
-    ),
+_IF_LACKING = {
+    "train": ("training", "the model cannot know it"),
+    "test": ("test", "the result says nothing about it"),
+    "val": ("validation", "the best weights are chosen without it"),
 }
+"""Each part in words, and what follows if it lacks a class. The patients who have a class fill them in this order."""
 
 
 def describe_missing_classes(
@@ -311,18 +286,22 @@ def describe_missing_classes(
     names = list_classes(outputs)
     exempt = Content.list_optional_classes(outputs)
     found = []
-    for part, advice in _ADVICE.items():
+    for needed, (part, (title, meaning)) in enumerate(_IF_LACKING.items(), 1):
         lacked = [name for name in names if name not in held[part] and not (part == "train" and name in exempt)]
         if not splits[part] or not lacked:
             continue
         names = [name for name in names if name not in lacked]  # report each once
         patients = min(len(set[str]().union(*(each.get(name, ()) for each in held.values()))) for name in lacked)
-        if patients < advice.patients:
+        if patients < needed:
             remedy = "Add patients who have it"
+        elif not random_split:
+            remedy = f"Put some who have it into the {title} part"
+        elif part == "train":
+            remedy = "Add patients who have it, or hold nobody out (split.test=0 split.val=0)"
         else:
-            remedy = advice.remedy if random_split else f"Put some who have it into the {advice.part} part"
-        note = f"no {advice.part} case holds {few(lacked)}{seen}: {advice.meaning}. {remedy}"
-        found.append(Flaw.UNTESTED_CLASSES.mark(note) if advice.part == "test" else note)
+            remedy = f"Hold out more patients (split.{part})"
+        note = f"no {title} case holds {few(lacked)}{seen}: {meaning}. {remedy}"
+        found.append(Flaw.UNTESTED_CLASSES.mark(note) if part == "test" else note)
     return found
 
 
