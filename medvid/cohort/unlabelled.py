@@ -49,7 +49,8 @@ def _join_listings(composed: ResolvedConfig, index: Index) -> Index:
     if composed.dataset.unlabelled or index.unannotated:
         try:
             own = NewData.list_videos(composed.dataset, root, config.dataset.config)
-            own = own if config.split.keep_ids else conceal_ids(own)
+            group_column = getattr(config.dataset.config, "group_column", "")
+            own = own if config.split.keep_ids else conceal_ids(own, group_column)
             videos += [case for case in own.cases if case.case_id not in known]
             skipped |= {name: reason for name, reason in own.skipped.items() if name not in known}
         except DataError as error:  # the labelled videos can still be trained on
@@ -122,8 +123,11 @@ def _warn_of_hidden_patients(videos: Sequence[Case], held_out: Sequence[Case]) -
     def is_nameless(case: Case) -> bool:
         return case.group_id == case.case_id.removeprefix(_FURTHER)
 
+    def may_have_other_name(case: Case) -> bool:  # the data set's own table gives both sides the same pseudonyms
+        return is_pseudonym(case.group_id) and (bool(case.study_uid) or case.case_id.startswith(_FURTHER))
+
     lack_names, lack_headers = any(map(is_nameless, held_out)), not all(case.study_uid for case in held_out)
-    count = sum(lack_names or is_nameless(case) or (lack_headers and is_pseudonym(case.group_id)) for case in videos)
+    count = sum(lack_names or is_nameless(case) or (lack_headers and may_have_other_name(case)) for case in videos)
     if not count or not held_out:
         return []
     return [

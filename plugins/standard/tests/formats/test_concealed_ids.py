@@ -8,16 +8,21 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
+from PIL import Image
 
 from medvid import open_dataset
 from medvid.cli.main import main
 from medvid.cohort.concealing import conceal_id, conceal_ids
 from medvid.cohort.folds import Folds
+from medvid.cohort.index import open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import is_pseudonym
+from medvid.cohort.unlabelled import add_unlabelled
+from medvid.settings.composition import compose
 from medvid.testing.parity import load_module
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.io.tables import read_rows
+from medvid_core.plugins import registry
 
 files = load_module(Path(__file__).with_name("test_dicom.py"))
 NAMES = ["Achterberg", "Bellweather", "Cavanaugh", "Delacroix", "Eastmond", "Farquhar", "Gallimore", "Hollister"]
@@ -146,3 +151,18 @@ def test_a_cv_from_before_pseudonyms_goes_on_with_its_ids(export, tmp_path):
     record.write_text(json.dumps(about), "utf-8")
     main(command)
     assert sorted(row["case_id"][2:] for row in read_rows(tmp_path / "cv/cases.csv")) == NAMES
+
+
+def test_record_numbers_that_name_the_patients_are_concealed_in_unlabelled_videos_too(tmp_path):
+    rows = ["file,mask,MRN"]
+    Image.fromarray(255 * np.tri(16, dtype=np.uint8)).save(tmp_path / "mask.png")
+    for number in range(6):
+        pixels = np.random.default_rng(number).integers(0, 255, (16, 16), np.uint8)
+        Image.fromarray(pixels).save(tmp_path / f"88400{number}_a.png")
+        rows.append(f"88400{number}_a.png,{'mask.png' if number < 4 else ''},88400{number}")
+    (tmp_path / "manifest.csv").write_text("\n".join(rows))
+    composed = compose(registry(), "unet", str(tmp_path), ["dataset.group_column=MRN"])
+    data = add_unlabelled(composed, open_data(composed))
+    assert [case.group_id for case in data.unlabelled] == [conceal_id("884004"), conceal_id("884005")]
+    assert all(is_pseudonym(case.case_id) for case in data.unlabelled)
+    assert "cannot be matched" not in str(data.notes)
