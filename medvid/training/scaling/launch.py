@@ -21,47 +21,39 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # see mallopt(3)
 
 @contextmanager
 def surround_command(arguments: Namespace, printer: Printer) -> Iterator[None]:
-    """Look after cores, memory and processes. Several processes watch one another, and finish together."""
-    with ExitStack() as stack:
-        if "WORLD_SIZE" in os.environ and "RANK" not in os.environ:  # a job script has set it, but no launcher
-            stack.callback(os.environ.update, WORLD_SIZE=os.environ.pop("WORLD_SIZE"))
-        limit_threads(getattr(arguments, "from_python", False))
-        stack.enter_context(launched(arguments))
-        if not is_one_of_several():
-            yield
-            return
-        from medvid.system.devices import create_accelerator
-        from medvid.system.peers import Watch
-
-        accelerator = create_accelerator()
-        with Watch(accelerator, printer):
-            yield
-            accelerator.wait_for_everyone()  # the main process may still fail while it writes the results
-
-
-@contextmanager
-def launched(arguments: Namespace) -> Iterator[None]:
-    """Run a command with all processes that the launcher started.
+    """Look after cores, memory and processes. Several processes watch one another, and finish together.
 
     Raises:
         MedvidError: a GPU's memory is full, or as `hosts.join_processes`.
     """
-    if not getattr(arguments, "from_python", False):
-        reuse_freed_memory()
-    _check_launcher(getattr(arguments, "command", ""))
-    try:
-        if int(os.environ.get("WORLD_SIZE", "1")) > 1:
+    from_python = getattr(arguments, "from_python", False)
+    with ExitStack() as stack:
+        if "WORLD_SIZE" in os.environ and "RANK" not in os.environ:  # a job script has set it, but no launcher
+            stack.callback(os.environ.update, WORLD_SIZE=os.environ.pop("WORLD_SIZE"))
+        limit_threads(from_python)
+        if not from_python:
+            reuse_freed_memory()
+        _check_launcher(getattr(arguments, "command", ""))
+        try:
+            if not is_one_of_several():
+                yield
+                return
+            from medvid.system.devices import create_accelerator
+            from medvid.system.peers import Watch
             from medvid.training.scaling.hosts import join_processes
 
             join_processes(arguments)
-        yield
-    except RuntimeError as error:
-        if not is_out_of_memory(error):
-            raise
-        raise MedvidError(
-            "The GPU's memory is full. Close other programs that use it, or add --device cpu. In training, you can "
-            "also raise train.accumulate, or use train.checkpointing=true or a smaller clip.size."
-        ) from error
+            accelerator = create_accelerator()
+            with Watch(accelerator, printer):
+                yield
+                accelerator.wait_for_everyone()  # the main process may still fail while it writes the results
+        except RuntimeError as error:
+            if not is_out_of_memory(error):
+                raise
+            raise MedvidError(
+                "The GPU's memory is full. Close other programs that use it, or add --device cpu. In training, you can "
+                "also raise train.accumulate, or use train.checkpointing=true or a smaller clip.size."
+            ) from error
 
 
 def _check_launcher(command: str) -> None:

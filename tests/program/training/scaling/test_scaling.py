@@ -13,10 +13,11 @@ from safetensors.torch import load_file
 from medvid.cohort.training_clips import build_training_clips
 from medvid.run import train_settled
 from medvid.settings.composition import compose
+from medvid.system.console import open_console
 from medvid.system.memory import peak_bytes
 from medvid.training import batch_size
 from medvid.training.scaling import hosts
-from medvid.training.scaling.launch import launched
+from medvid.training.scaling.launch import surround_command
 from medvid.training.weights import PlanAndWeights
 from medvid_core import plugins
 from medvid_core.data.batches import collate
@@ -214,7 +215,7 @@ def test_accelerates_own_sharding_is_refused(refused, monkeypatch):
 def test_a_launcher_that_joins_no_processes_is_pointed_out(monkeypatch, capsys, environment, advice):
     for name, value in environment.items():
         monkeypatch.setenv(name, value)
-    with launched(Namespace()):
+    with open_console("train") as printer, surround_command(Namespace(from_python=True), printer):
         assert advice in capsys.readouterr().err
 
 
