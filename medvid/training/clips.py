@@ -38,7 +38,7 @@ from medvid.settings.run import NO_PREPROCESSOR, RunConfig
 from medvid.system import devices
 from medvid.system.progress import Progress
 from medvid.system.sharing import SharedList
-from medvid.training.epoch import limit_clips_per_patient
+from medvid.training.epoch import Numerosity
 from medvid.training.feeding.folder import frame_caches
 from medvid.training.inputs import epoch_items, plan_model, plan_reading
 from medvid.training.transfer import match_classes
@@ -77,11 +77,7 @@ class Clips(Dataset[Sample]):
     def __init__(self, info: ModelInfo, split: str, samples: TrainingClips) -> None:
         self.info, self.split, self.cases, self._samples = info, split, samples.cases, samples
         clip = samples.clips.config
-        self._limit = (
-            limit_clips_per_patient(samples.items, self.cases, clip)
-            if clip.max_numerosity and split == "train"
-            else None
-        )
+        self._limit = Numerosity(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
         self._unknown = _unknown_targets(self.cases, clip.frames)
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
         self._order: tuple[int, Integers] | None = None

@@ -3,7 +3,6 @@
 import functools
 import itertools
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from types import MappingProxyType
 
 import numpy as np
@@ -137,19 +136,22 @@ def have_targets(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[b
     return known
 
 
-@dataclass(frozen=True)
 class Numerosity:
     """Which clips an epoch uses if their number per patient is limited (``clip.max_numerosity``).
 
     Attributes:
-        patients: the item numbers of each patient, over all of the patient's cases, in their order.
+        patients: the item numbers of each patient (``group_id``), over all of the patient's cases, in their order.
         most: largest number of clips per patient and epoch.
         drawn: whether clips are drawn again in every epoch; else they are equispaced, and always the same.
     """
 
-    patients: tuple[tuple[int, ...], ...]
-    most: int
-    drawn: bool
+    def __init__(self, items: Sequence[ClipItem], cases: Sequence[Case], clip: ClipConfig) -> None:
+        patients: dict[str, list[int]] = {}
+        for number, item in enumerate(items):
+            patients.setdefault(cases[item.case].group_id, []).append(number)
+        self.patients = tuple(map(tuple, patients.values()))
+        self.most = clip.max_numerosity
+        self.drawn = clip.numerosity == "random"
 
     def __len__(self) -> int:
         """Clips of an epoch."""
@@ -174,20 +176,6 @@ class Numerosity:
         return np.concatenate(chosen)
 
 
-def limit_clips_per_patient(items: Sequence[ClipItem], cases: Sequence[Case], clip: ClipConfig) -> Numerosity:
-    """Return the clips of an epoch that ``clip.max_numerosity`` allows.
-
-    Args:
-        items: all clips of an epoch.
-        cases: the cases they are cut from; the patient is the ``group_id``.
-        clip: the limit, and how it chooses.
-    """
-    patients: dict[str, list[int]] = {}
-    for number, item in enumerate(items):
-        patients.setdefault(cases[item.case].group_id, []).append(number)
-    return Numerosity(tuple(map(tuple, patients.values())), clip.max_numerosity, clip.numerosity == "random")
-
-
 def plan_batches(
     config: RunConfig,
     cases: Sequence[Case],
@@ -197,7 +185,7 @@ def plan_batches(
     processes: int = 1,
 ) -> RankBatches:
     """Return the micro-batches that the process ``rank`` trains on, from the first step to the last."""
-    limit = limit_clips_per_patient(items, cases, config.clip) if config.clip.max_numerosity else None
+    limit = Numerosity(items, cases, config.clip) if config.clip.max_numerosity else None
     clips_per_epoch = len(items if limit is None else limit)
     steps = config.train.epochs * steps_per_epoch(clips_per_epoch, batch_size)
     if config.train.max_steps is not None:

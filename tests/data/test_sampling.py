@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from medvid.training.epoch import limit_clips_per_patient, training_items
+from medvid.training.epoch import Numerosity, training_items
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.sampling import (
@@ -243,7 +243,7 @@ def chosen(numerosity, epoch, first=None, processes=1, batch=2) -> list[int]:
 def limit(most, numerosity):
     cases, items = patients()
     return (
-        limit_clips_per_patient(items, cases, ClipConfig(frames=1, max_numerosity=most, numerosity=numerosity)),
+        Numerosity(items, cases, ClipConfig(frames=1, max_numerosity=most, numerosity=numerosity)),
         cases,
         items,
     )
