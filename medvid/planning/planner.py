@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
 
 from medvid.formatting import counted
 from medvid.planning.budget import Schedule
@@ -31,16 +30,8 @@ from medvid_core.plan import Choice
 from medvid_core.specs import Candidate
 
 
-class Situation(NamedTuple):
-    """What `assess` has found: the candidates that suit the request, the data, and the machine with its timings."""
-
-    candidates: Sequence[Candidate]
-    data: Survey
-    machine: Machine
-
-
-def assess(request: PlanRequest, time_step: Timer) -> Situation:
-    """Survey the data and time this machine. All processes call this together.
+def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate], Survey, Machine]:
+    """Return the candidates that suit a request, the data, and the timed machine. All processes call this together.
 
     Raises:
         ConfigError: the model has no candidate for these tasks.
@@ -58,11 +49,11 @@ def assess(request: PlanRequest, time_step: Timer) -> Situation:
         Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")
         choose = partial(plan_rehearsal, request, candidates, data)
         machine = measure_machine(request, replace(machine, planning_s=surveying_s), choose, time_step, accelerator)
-    return Situation(candidates, data, machine)
+    return candidates, data, machine
 
 
 def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine) -> Plan:
-    """Return the plan for a `Situation`. It passes over the weights that the request knows to be lacking.
+    """Return the plan for what `assess` has found. It passes over the weights that the request knows to be lacking.
 
     Raises:
         CheckpointError: the weights are lacking, and no candidate does without.

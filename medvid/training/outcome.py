@@ -69,8 +69,13 @@ def supervise(start: Start, session: Session, trainer: Trainer) -> Iterator[None
         if not printer.makes_several_runs:  # such a command is simply repeated
             Speaker.advice = run.stored.how_to_resume
     log = keep_log(run.directory) if run.main else contextlib.nullcontext()
-    with _explain_mishaps(run.directory), log, _record_outcome(start, session, trainer), start.stop:
-        yield
+    try:
+        with log, _record_outcome(start, session, trainer), start.stop:
+            yield
+    except (CheckpointError, OSError, RuntimeError, MemoryError) as error:
+        if not (mishap := _mishap(error, run.directory)):
+            raise
+        raise ResumableError(f"{mishap} Then resume: {run.stored.resume_command}") from error
 
 
 @contextlib.contextmanager
@@ -92,16 +97,6 @@ def end_if_interrupted(start: Start, trainer: Trainer) -> Iterator[None]:
     start.stop.rescue = lambda _: _rescue(trainer, waiting=False)
     with start.progress, start.stop.at_once(True):
         yield
-
-
-@contextlib.contextmanager
-def _explain_mishaps(directory: Path) -> Iterator[None]:
-    try:
-        yield
-    except (CheckpointError, OSError, RuntimeError, MemoryError) as error:
-        if not (mishap := _mishap(error, directory)):
-            raise
-        raise ResumableError(f"{mishap} Then resume: {StoredRun(directory).resume_command}") from error
 
 
 def _mishap(error: Exception, directory: Path) -> str:

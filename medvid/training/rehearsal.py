@@ -4,7 +4,6 @@ The network has random weights, all caches are temporary, and every random gener
 process takes real training steps as if it were alone. All take equally many, since a network may communicate.
 """
 
-import dataclasses
 import gc
 import inspect
 import itertools
@@ -78,13 +77,24 @@ class TrialStep:
 
     Attributes:
         session: that of the run, or of the plan that is rehearsed.
-        alone: the same without its other processes.
+        alone: has the same network, loss and optimiser, but no process or listener hears of its steps.
         trainer: takes the step. Only ``with_method`` does the run's training method take part.
     """
 
     def __init__(self, session: Session, with_method: bool = False) -> None:
         self.session = session
-        self.alone = isolate_session(session)
+        share = session.batches.batch_size // session.accelerator.num_processes
+        batches = plan_batches(session.config, session.data.splits["train"], session.items, share)
+        self.alone = replace(
+            session,
+            accelerator=_LoneAccelerator(session.accelerator.device.type == "cpu", session.config.train.precision),
+            run=Run(Path(), main=False),
+            progress=Progress(enabled=False),
+            batches=replace(batches, last_step=ENDLESS),
+            stop=StopControl(),
+            state=State(step=ENDLESS // 2),  # after the checks of the first step, and after a training method's warm-up
+        )
+        self.alone.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
         self.trainer = build_lone_trainer(self.alone, choose_method(self.alone) if with_method else TrainingMethod())
 
     @property
@@ -161,23 +171,6 @@ class _LoneAccelerator(Accelerator):
 
     num_processes = 1
     process_index = 0
-
-
-def isolate_session(session: Session) -> Session:
-    """Return a session with the same network, loss and optimiser, whose steps no process or listener hears of."""
-    share = session.batches.batch_size // session.accelerator.num_processes
-    batches = plan_batches(session.config, session.data.splits["train"], session.items, share)
-    alone = dataclasses.replace(
-        session,
-        accelerator=_LoneAccelerator(session.accelerator.device.type == "cpu", session.config.train.precision),
-        run=Run(Path(), main=False),
-        progress=Progress(enabled=False),
-        batches=dataclasses.replace(batches, last_step=ENDLESS),
-        stop=StopControl(),
-        state=State(step=ENDLESS // 2),  # after the checks of the first step, and after a training method's warm-up
-    )
-    alone.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
-    return alone
 
 
 def _prepare_for_trial(
