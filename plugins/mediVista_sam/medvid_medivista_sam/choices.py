@@ -8,8 +8,10 @@ from medvid_core.plan import Choice
 
 def choose_settings(outline: Outline) -> Iterator[Choice]:
     """Choose between grey and colour, how a few patients are learnt from, and whether a temporal stage follows."""
-    yield from choose_colour(outline)
     settings = outline.settings
+    # The tint of an ultrasound sector is a setting of the scanner.
+    if outline.data.has_colour and not outline.data.shows_sectors and settings["model.wiring"] == "sam":
+        yield Choice("colour", "the network reads RGB frames, since the videos are in colour", {"model.colour": True})
     if outline.patients < HANDFUL and settings["augment.skip_encoder"]:
         reason = "steps take single frames, and no variants are cached: the branch learns more from fresh changes"
         yield Choice("patients", reason, {"augment.variants": 0, "clip.frames": 1})
@@ -17,9 +19,3 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
     is_too_fine = settings["model.full_resolution"] and not settings["model.temporal_stage"]
     if settings["model.wiring"] == "sam" and settings["model.temporal"] and not is_too_fine:
         yield from choose_temporal_stage(outline)
-
-
-def choose_colour(outline: Outline) -> Iterator[Choice]:
-    """Keep the videos' colour, except in ultrasound sectors, whose tint is a setting of the scanner."""
-    if outline.data.has_colour and not outline.data.shows_sectors and outline.settings["model.wiring"] == "sam":
-        yield Choice("colour", "the network reads RGB frames, since the videos are in colour", {"model.colour": True})

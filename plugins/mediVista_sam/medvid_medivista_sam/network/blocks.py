@@ -1,14 +1,13 @@
-"""Encoder blocks: SAM's attention step, and the block of the first version around it."""
+"""Encoder blocks: SAM's parts, and the block that the first version makes of them."""
 
 from typing import ClassVar, cast
 
 import torch
-import torch.nn.functional as F
 from timm.layers import Mlp
 from torch import Tensor, nn
 
 from medvid_medivista_sam.config import MediViSTAConfig
-from medvid_medivista_sam.network.attention import Change, Clip, CrossFrameAttention, FrameAttention, TemporalAttention
+from medvid_medivista_sam.network.attention import Clip, CrossFrameAttention, FrameAttention, TemporalAttention
 from medvid_standard.layers import AliasedModule
 
 MLP_RATIO = 4
@@ -38,26 +37,6 @@ class SamBlock(nn.Module):
         self.attn = FrameAttention(dim, heads, use_rel_pos=grid is not None, input_size=(side, side) if side else None)
         self.norm2 = nn.LayerNorm(dim, eps=eps)
         self.mlp = Mlp(dim, MLP_RATIO * dim)
-
-    def attention(self, x: Tensor, change: Change | None = None) -> Tensor:
-        """Attention of normalised tokens [M,h,w,D] -> [M,h,w,D], in windows if the block has them.
-
-        `change` is that of `FrameAttention`.
-        """
-        return cast(Tensor, self.attn(x, change, self.window))
-
-
-class Adapter(nn.Module):
-    """Bottleneck D -> D/4 -> D with GELU."""
-
-    def __init__(self, dim: int) -> None:
-        super().__init__()
-        self.fc1 = nn.Linear(dim, dim // ADAPTER_RATIO)
-        self.fc2 = nn.Linear(dim // ADAPTER_RATIO, dim)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """[...,D] -> [...,D]."""
-        return cast(Tensor, self.fc2(F.gelu(self.fc1(x))))
 
 
 class SpatioTemporalBlock(SamBlock, AliasedModule):
@@ -94,7 +73,7 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
         if self.cross_frame:
             self.cross_norm = nn.LayerNorm(dim, eps=self.norm1.eps)
             self.cross_attn = CrossFrameAttention(dim, heads)
-        self.adapter = Adapter(dim) if config.adapter else None
+        self.adapter = Mlp(dim, dim // ADAPTER_RATIO) if config.adapter else None
 
     @torch.no_grad()
     def start_as_identity(self) -> None:
@@ -129,7 +108,7 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
         """[M,h,w,D] -> [M,h,w,D]."""
         if self.temporal_attn is not None or self.cross_frame:
             x = x + self.across(x.flatten(1, 2), clip).view_as(x)
-        x = x + self.attention(self.norm1(x))
+        x = x + self.attn(self.norm1(x), None, self.window)
         y = self.mlp(self.norm2(x))
         if self.adapter is not None:
             y = y + ADAPTER_SCALE * self.adapter(x)

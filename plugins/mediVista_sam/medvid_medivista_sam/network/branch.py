@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from medvid_medivista_sam.network.attention import Clip, TemporalAttention
 from medvid_medivista_sam.network.stem import Skips
+from medvid_standard.layers import resized
 
 WIDTHS = (16, 32, 64, 128)
 """Channels at half, quarter, eighth and sixteenth resolution; the middle two are those of SAM's upscaling."""
@@ -26,10 +27,6 @@ def silent(source: int, target: int) -> nn.Conv2d:
     layer = nn.Conv2d(source, target, 1, bias=False)
     nn.init.zeros_(layer.weight)
     return layer
-
-
-def _doubled(x: Tensor) -> Tensor:
-    return F.interpolate(x, scale_factor=2.0, mode="bilinear", align_corners=False)
 
 
 class PixelBranch(nn.Module):
@@ -73,7 +70,7 @@ class PixelBranch(nn.Module):
         if self.temporal is not None:
             x = x + self.temporal(x.flatten(2).transpose(1, 2), clip).transpose(1, 2).reshape(x.shape)
         half, quarter, eighth, _ = levels
-        return self.out(x), Skips(half, quarter, eighth + _doubled(self.up(x)))
+        return self.out(x), Skips(half, quarter, eighth + resized(self.up(x), eighth))
 
 
 class Refinement(nn.Module):

@@ -1,5 +1,6 @@
 """SAM's mask decoder (Kirillov et al., ICCV 2023) with one token for each class, under Meta's parameter names."""
 
+from collections import OrderedDict
 from typing import cast
 
 import torch
@@ -30,19 +31,6 @@ class TokenAttention(nn.Module):
         return cast(Tensor, self.out_proj(joined(F.scaled_dot_product_attention(q, k, v, present))))
 
 
-class FeedForward(nn.Module):
-    """D -> hidden -> D with ReLU."""
-
-    def __init__(self, dim: int, hidden: int) -> None:
-        super().__init__()
-        self.lin1 = nn.Linear(dim, hidden)
-        self.lin2 = nn.Linear(hidden, dim)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """[M,N,D] -> [M,N,D]."""
-        return cast(Tensor, self.lin2(F.relu(self.lin1(x))))
-
-
 class TwoWayLayer(nn.Module):
     """Tokens attend to themselves and to the image, then the image to the tokens."""
 
@@ -53,7 +41,7 @@ class TwoWayLayer(nn.Module):
         self.norm1 = nn.LayerNorm(dim)
         self.cross_attn_token_to_image = TokenAttention(dim, heads, reduction=2)
         self.norm2 = nn.LayerNorm(dim)
-        self.mlp = FeedForward(dim, mlp)
+        self.mlp = nn.Sequential(OrderedDict(lin1=nn.Linear(dim, mlp), relu=nn.ReLU(), lin2=nn.Linear(mlp, dim)))
         self.norm3 = nn.LayerNorm(dim)
         self.norm4 = nn.LayerNorm(dim)
         self.cross_attn_image_to_token = TokenAttention(dim, heads, reduction=2)

@@ -206,5 +206,5 @@ class FusionBlock(SamBlock):
             more, branch = self.cross(y, branch)
             y = y + more
         cores = self.cores
-        x = x + self.attention(y, None if cores is None or factors is None else lambda t: cores(t, factors))
+        x = x + self.attn(y, None if cores is None or factors is None else lambda t: cores(t, factors), self.window)
         return x + self.mlp(self.norm2(x)), branch

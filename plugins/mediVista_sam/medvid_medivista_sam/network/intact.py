@@ -10,7 +10,7 @@ from torch.utils.checkpoint import checkpoint
 
 from medvid_core import send
 from medvid_core.specs import OutputSpec
-from medvid_medivista_sam.config import PATCH, MediViSTAConfig, count_channels
+from medvid_medivista_sam.config import MediViSTAConfig, count_channels
 from medvid_medivista_sam.network.attention import AttentionStage, Clip
 from medvid_medivista_sam.network.blocks import SAM_EPS
 from medvid_medivista_sam.network.branch import PixelBranch, Refinement
@@ -24,6 +24,7 @@ from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import Prompt, find_box
 from medvid_medivista_sam.network.stem import Skips
 from medvid_medivista_sam.network.up_path import transposed_convs
+from medvid_standard.layers import resized
 from medvid_standard.prepare import CachedFeatures, ClipPlan
 
 SAM_MASKS = 4
@@ -137,7 +138,7 @@ class IntactSam(MediViSTA):
             coarse = checkpoint(self._classes, features, use_reentrant=False)
         else:
             coarse = self._classes(features)
-        fine = _at_frame_size(coarse) if jitter is None else jitter.undone(coarse, video.shape[3:])
+        fine = resized(coarse, video) if jitter is None else jitter.undone(coarse, video.shape[3:])
         fine = fine if stage is None else views.unbend(fine)
         if self.detail is not None:
             fine = run(self.detail, self.config.checkpointing, video.flatten(0, 1), fine, clip)
@@ -154,9 +155,7 @@ class IntactSam(MediViSTA):
 
     def _embed_batch(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor, Clip]:
         """Return the frames [M,C,H,W], what `embed` makes of them, and how they form clips."""
-        video: Tensor = batch["video"]
-        self._check_video(video)
-        clip = Clip(video.shape[0], video.shape[1], batch.get("frame_real"))
+        video, clip = self._read_video(batch)
         image = batch["features"] if "features" in batch else self.embed(video, clip.real)
         return video.flatten(0, 1), image.flatten(0, 1), clip
 
@@ -200,9 +199,4 @@ class IntactSam(MediViSTA):
             prompt = {**prompt, "box": find_box(torch.as_tensor(prompt["mask"]).float() > 0.5)}
         places = self.prompt_encoder.positions(*one.image.shape[2:])
         mask = self.mask_decoder.mask(one, places, *self._encoded(one, prompt), prompt.get("boxed"))
-        return unprompted + _at_frame_size(mask)[0, 0]
-
-
-def _at_frame_size(logits: Tensor) -> Tensor:
-    """[M,K,H/4,W/4] -> [M,K,H,W], bilinear as in SAM."""
-    return F.interpolate(logits, scale_factor=PATCH / 4, mode="bilinear", align_corners=False)
+        return unprompted + resized(mask, unprompted)[0, 0]

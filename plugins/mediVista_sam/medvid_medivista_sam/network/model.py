@@ -113,9 +113,7 @@ class MediViSTA(nn.Module):
         return torch.unflatten(features.image, 0, (clip.clips, clip.frames))
 
     def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[Features, Clip]:
-        video: Tensor = batch["video"]
-        self._check_video(video)
-        clip = Clip(video.shape[0], video.shape[1], batch.get("frame_real"))
+        video, clip = self._read_video(batch)
         if self.config.wiring != "fusion":  # its encoder expects frames as SAM does
             video = min_max(video, clip.real)
         return self.encode(video, clip), clip
@@ -150,7 +148,9 @@ class MediViSTA(nn.Module):
         logits: Tensor = self.mask_decoder(features.image, places, sparse, dense, features.skips, checkpointing, given)
         return logits
 
-    def _check_video(self, video: Tensor) -> None:
+    def _read_video(self, batch: Mapping[str, Any]) -> tuple[Tensor, Clip]:
+        """Return the video of a batch, and how its frames form clips. ConfigError: it has another shape."""
+        video: Tensor = batch["video"]
         channels, height, width = video.shape[2:]
         if channels != count_channels(self.config):
             wanted = "RGB frames with model.colour=true" if self.config.colour else "grey frames, of one"
@@ -160,6 +160,7 @@ class MediViSTA(nn.Module):
                 f"Frames of {height}x{width} pixels do not fit: height and width must be multiples of {PATCH} "
                 "(clip.size)."
             )
+        return video, Clip(video.shape[0], video.shape[1], batch.get("frame_real"))
 
     def _prompts(self, batch: Mapping[str, Any]) -> Sequence[Sequence[Prompt]]:
         """Return the batch's prompts, or in training prompts drawn from its target."""

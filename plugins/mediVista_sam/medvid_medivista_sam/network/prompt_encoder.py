@@ -33,14 +33,6 @@ class FourierPositions(nn.Module):
             angle = 2 * math.pi * ((2 * places.float() - 1) @ matrix)
             return torch.cat([angle.sin(), angle.cos()], -1)
 
-    def grid(self, height: int, width: int) -> Tensor:
-        """Features of the centres of a grid's cells, [1,D,height,width]."""
-        device = self.get_buffer("positional_encoding_gaussian_matrix").device
-        y = (torch.arange(height, device=device) + 0.5) / height
-        x = (torch.arange(width, device=device) + 0.5) / width
-        places = torch.stack([x.expand(height, width), y[:, None].expand(height, width)], -1)
-        return cast(Tensor, self(places)).permute(2, 0, 1)[None]
-
 
 class PromptEncoder(nn.Module):
     """Points and boxes become sparse tokens, a mask a dense map that is added to the image embedding."""
@@ -63,8 +55,12 @@ class PromptEncoder(nn.Module):
         self.no_mask_embed = nn.Embedding(1, dim)
 
     def positions(self, height: int, width: int) -> Tensor:
-        """Positions of the image embedding's cells, [1,D,height,width]."""
-        return self.pe_layer.grid(height, width)
+        """Positions of the centres of the image embedding's cells, [1,D,height,width]."""
+        device = self.pe_layer.get_buffer("positional_encoding_gaussian_matrix").device
+        y = (torch.arange(height, device=device) + 0.5) / height
+        x = (torch.arange(width, device=device) + 0.5) / width
+        places = torch.stack([x.expand(height, width), y[:, None].expand(height, width)], -1)
+        return cast(Tensor, self.pe_layer(places)).permute(2, 0, 1)[None]
 
     def sparse(
         self,
