@@ -249,3 +249,14 @@ def test_a_planned_run_tells_structures_apart_by_colour_alone(tmp_path):
     main(["--model", "medivista-sam", "--data", str(tmp_path / "data"), *words, "--out", str(tmp_path / "run")])
     assert load_model(tmp_path / "run").medvid.clip.channels == 3
     assert json.loads((tmp_path / "run" / "run.json").read_text(encoding="utf-8"))["results"]["dice"] > 0.85
+
+
+@torch.no_grad()
+def test_a_given_mask_is_inside_from_a_half():
+    model, video, mask = intact(1), torch.rand(1, 1, 1, 32, 32), torch.zeros(32, 32)
+    mask[8:20, 4:24] = 1
+    whole, half = (
+        model({"video": video, "prompts": [[{"class": 1, "frame": 0, "mask": value * mask}]]})["mask"]
+        for value in (1.0, 0.5)
+    )
+    assert torch.equal(half, whole)

@@ -196,7 +196,7 @@ class IntactSam(MediViSTA):
 
     def _prompted(self, one: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
         if prompt.get("mask") is not None and prompt.get("box") is None:  # SAM follows a mask alone poorly
-            prompt = {**prompt, "box": find_box(torch.as_tensor(prompt["mask"]).float() > 0.5)}
+            prompt = {**prompt, "box": find_box(torch.as_tensor(prompt["mask"]).float() >= 0.5)}
         places = self.prompt_encoder.positions(*one.image.shape[2:])
         mask = self.mask_decoder.mask(one, places, *self._encoded(one, prompt), prompt.get("boxed"))
         return unprompted + resized(mask, unprompted)[0, 0]
