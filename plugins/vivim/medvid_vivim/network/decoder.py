@@ -95,22 +95,18 @@ class Decoder(nn.Module):
         return cast(Tensor, self.linear_fuse(torch.cat(maps[::-1], 1)))
 
     def _fused_first(self, stages: Sequence[Tensor]) -> Tensor:
-        """Fused before resizing; including the batch norm if that can be folded."""
-        weights, bias = self._fused()
-        fused = F.conv2d(stages[0], weights[0][:, :, None, None], bias)
-        for x, weight in zip(stages[1:], weights[1:], strict=True):
-            fused += resized(F.conv2d(x, weight[:, :, None, None]), fused)
-        return fused
-
-    def _fused(self) -> tuple[list[Tensor], Tensor]:
-        """One matrix [E,C_i] for each stage, and one bias [E]; a batch norm that can be folded is part of them."""
+        """Fused before resizing, by one matrix [E,C_i] for each stage; with the batch norm if that can be folded."""
         # the convolution sees the last stage first
         fuse = self.linear_fuse.weight.flatten(1).chunk(len(self.linear_c), dim=1)[::-1]
         projections = [cast(Projection, layer).proj for layer in self.linear_c]
         weights = [w @ p.weight for w, p in zip(fuse, projections, strict=True)]
         bias = torch.stack([w @ p.bias for w, p in zip(fuse, projections, strict=True)]).sum(0)
-        if not self._can_fold_norm():
-            return weights, bias
-        norm = self.batch_norm
-        scale = norm.weight * torch.rsqrt(cast(Tensor, norm.running_var) + norm.eps)
-        return [scale[:, None] * w for w in weights], scale * (bias - cast(Tensor, norm.running_mean)) + norm.bias
+        if self._can_fold_norm():
+            norm = self.batch_norm
+            scale = norm.weight * torch.rsqrt(cast(Tensor, norm.running_var) + norm.eps)
+            weights = [scale[:, None] * w for w in weights]
+            bias = scale * (bias - cast(Tensor, norm.running_mean)) + norm.bias
+        fused = F.conv2d(stages[0], weights[0][:, :, None, None], bias)
+        for x, weight in zip(stages[1:], weights[1:], strict=True):
+            fused += resized(F.conv2d(x, weight[:, :, None, None]), fused)
+        return fused

@@ -4,31 +4,14 @@ import math
 from collections.abc import Sequence
 from typing import ClassVar, cast
 
-import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
-from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer, depthwise_conv
+from medvid_scan import BidirectionalMixer, MambaMixer, SpatioTemporalMixer
 from medvid_standard.layers import AliasedModule, TemporalStage
 from medvid_vivim.config import VivimConfig
-from medvid_vivim.network.segformer import EPS, DropPath, drop_path_rate, on_grid
-
-Grid = tuple[int, int, int]
-"""Grid of a clip's tokens: T, h, w."""
-
-
-class ClipConv(nn.Module):
-    """Depth-wise 3x3x3 convolution over (t, row, column), padded with zeros in time too."""
-
-    def __init__(self, width: int) -> None:
-        super().__init__()
-        self.dwconv = nn.Conv3d(width, width, 3, padding=1, groups=width)
-
-    def forward(self, tokens: Tensor, grid: Grid) -> Tensor:
-        """Tokens [B,T*h*w,C] -> [B,T*h*w,C]."""
-        weight, bias = self.dwconv.weight.squeeze(1), cast(Tensor, self.dwconv.bias)
-        return depthwise_conv(torch.unflatten(tokens, 1, grid), weight, bias).flatten(1, 3)
+from medvid_vivim.network.segformer import EPS, DropPath, Grid, GridConv, drop_path_rate, on_grid
 
 
 class DetailFFN(nn.Module):
@@ -37,7 +20,7 @@ class DetailFFN(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
         self.fc1 = nn.Linear(width, 4 * width)
-        self.dwconv = ClipConv(4 * width)
+        self.dwconv = GridConv(nn.Conv3d(4 * width, 4 * width, 3, padding=1, groups=4 * width))
         self.fc2 = nn.Linear(4 * width, width)
 
     def forward(self, tokens: Tensor, grid: Grid) -> Tensor:

@@ -17,6 +17,9 @@ from medvid_vivim.config import VivimConfig
 
 EPS = 1e-5
 
+Grid = tuple[int, int, int]
+"""Grid of a clip's tokens: T, h, w."""
+
 
 class DropPath(nn.Module):
     """Stochastic depth: in training, zero a sample's residual with probability p and scale the others by 1/(1-p)."""
@@ -112,17 +115,17 @@ class Attention(nn.Module):
         return cast(Tensor, self.output["dense"](self.get_submodule("self")(tokens, height, width)))
 
 
-class FrameConv(nn.Module):
-    """Depth-wise 3x3 convolution of tokens laid out on their grid."""
+class GridConv(nn.Module):
+    """Applies a depth-wise convolution, over frames or over clips and padded with zeros, to tokens on their grid."""
 
-    def __init__(self, width: int) -> None:
+    def __init__(self, dwconv: nn.Conv2d | nn.Conv3d) -> None:
         super().__init__()
-        self.dwconv = nn.Conv2d(width, width, 3, padding=1, groups=width)
+        self.dwconv = dwconv
 
-    def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
-        """Tokens [M,h*w,C] -> [M,h*w,C]."""
-        weight, bias = self.dwconv.weight, cast(Tensor, self.dwconv.bias)
-        return depthwise_conv(torch.unflatten(tokens, 1, (1, height, width)), weight, bias).flatten(1, 3)
+    def forward(self, tokens: Tensor, grid: Grid) -> Tensor:
+        """Tokens [B,T*h*w,C] -> [B,T*h*w,C]."""
+        weight = self.dwconv.weight.flatten(1, -3)  # [C,1,3,3] over frames, [C,3,3,3] over clips
+        return depthwise_conv(torch.unflatten(tokens, 1, grid), weight, cast(Tensor, self.dwconv.bias)).flatten(1, 3)
 
 
 class MixFFN(nn.Module):
@@ -131,12 +134,12 @@ class MixFFN(nn.Module):
     def __init__(self, width: int) -> None:
         super().__init__()
         self.dense1 = nn.Linear(width, 4 * width)
-        self.dwconv = FrameConv(4 * width)
+        self.dwconv = GridConv(nn.Conv2d(4 * width, 4 * width, 3, padding=1, groups=4 * width))
         self.dense2 = nn.Linear(4 * width, width)
 
     def forward(self, tokens: Tensor, height: int, width: int) -> Tensor:
         """Tokens [M,h*w,C] -> [M,h*w,C]."""
-        return cast(Tensor, self.dense2(F.gelu(self.dwconv(self.dense1(tokens), height, width))))
+        return cast(Tensor, self.dense2(F.gelu(self.dwconv(self.dense1(tokens), (1, height, width)))))
 
 
 class SegformerLayer(nn.Module):
