@@ -175,22 +175,20 @@ class SpikingNet(nn.Module):
     def __init__(self, config: SNNConfig, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
         analog = config.analog_stages if isinstance(config, CNNSNNConfig) else 0
-        sources = (3, *config.widths)
-        self.stem = nn.Sequential(
-            *(
-                layer
-                for stage in range(analog)
-                for layer in _analog_stage(sources[stage], config.widths[stage], config.depth)
-            )
-        )
-        body: list[nn.Module] = []
+        self.stem = nn.Sequential()
+        self.body = nn.ModuleList()
+        source = 3
         mean_square = 1.0 if analog == 0 else 0.5  # a normalised frame, or ReLU of normalised features
-        for stage in range(analog, len(config.widths)):
-            for number in range(config.depth):
-                source, stride = (sources[stage], 2) if number == 0 else (config.widths[stage], 1)
-                body.append(SpikingConv(source, config.widths[stage], stride, config.tau, mean_square))
-                mean_square = EXPECTED_RATE
-        self.body = nn.ModuleList(body)
+        for stage, target in enumerate(config.widths):
+            for stride in (2, *[1] * (config.depth - 1)):
+                if stage < analog:
+                    conv = nn.Conv2d(source, target, 3, stride, 1, bias=False)
+                    nn.init.kaiming_normal_(conv.weight, nonlinearity="relu")
+                    self.stem.extend([conv, nn.BatchNorm2d(target), nn.ReLU(inplace=True)])
+                else:
+                    self.body.append(SpikingConv(source, target, stride, config.tau, mean_square))
+                    mean_square = EXPECTED_RATE
+                source = target
         self.last = SpikingLast(config.widths[-1], config.width, config.recurrent, config.tau)
         self.readout = Readout(config.readout_tau)
         self.pool = Pool(config.width)
@@ -231,12 +229,3 @@ class SpikingNet(nn.Module):
         features = membranes.transpose(0, 1)
         pooled, pool = self.pool.step(features, real, state.pool)
         return self.heads(features, pooled), SpikingState(tuple(voltages), last, membrane, pool)
-
-
-def _analog_stage(source: int, target: int, depth: int) -> list[nn.Module]:
-    layers: list[nn.Module] = []
-    for number in range(depth):
-        conv = nn.Conv2d(source if number == 0 else target, target, 3, 2 if number == 0 else 1, 1, bias=False)
-        nn.init.kaiming_normal_(conv.weight, nonlinearity="relu")
-        layers += [conv, nn.BatchNorm2d(target), nn.ReLU(inplace=True)]
-    return layers
