@@ -278,6 +278,11 @@ def test_motion_of_a_still_video_is_none():
     assert branch(torch.randn(1, 2, 3, 1, 1)).shape == (1, 2, branch.width)
 
 
+@pytest.mark.parametrize("width", [1, 3])
+def test_motion_may_be_as_narrow_as_the_settings_allow(width):
+    assert MotionBranch(width)(torch.randn(1, 2, 3, 8, 8)).shape == (1, 2, 3 * 16 * 16 + width * 4 * 4)
+
+
 def test_time_gaps_take_effect_and_must_be_known():
     model = network(time_gaps=True).eval()
     batch = batch_of()

@@ -100,7 +100,7 @@ class MotionBranch(nn.Module):
 
     def __init__(self, width: int) -> None:
         super().__init__()
-        widths = (width // 4, width // 2, width)
+        widths = (max(1, width // 4), max(1, width // 2), width)
         layers: list[nn.Module] = []
         for source, target in zip((3, *widths), widths, strict=False):
             # no norm for each frame separately: that would remove how fast things move
