@@ -53,10 +53,3 @@ def mean_features(features: Tensor, frame_real: Tensor) -> Tensor:
 def log_mean_probability(logs: Sequence[Tensor]) -> Tensor:
     """Return the log of the mean probability, from log probabilities [B,K]."""
     return torch.stack(list(logs)).logsumexp(0) - math.log(len(logs))
-
-
-def over_steps(logits: Sequence[Tensor]) -> list[Tensor]:
-    """If any logits have steps, return all as [B,T',K]: logits of whole clips [B,K] are repeated at every step."""
-    if all(each.dim() == 2 for each in logits):
-        return list(logits)
-    return [each if each.dim() == 3 else each[:, None] for each in logits]

@@ -10,13 +10,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Video, as_batch
 from medvid_two_stream.config import TORCHVISION_IMAGE, TwoStreamConfig
-from medvid_two_stream.network.decision import (
-    log_mean_probability,
-    log_probability,
-    mean_features,
-    only_output,
-    over_steps,
-)
+from medvid_two_stream.network.decision import log_mean_probability, log_probability, mean_features, only_output
 from medvid_two_stream.network.inputs import look, shuffled, uniform_temporal_subsample
 from medvid_two_stream.network.stream import Stream
 from medvid_two_stream.network.trunks import make_stream
@@ -112,7 +106,8 @@ class TwoStream(nn.Module):
 
     def _fused(self, logits: list[Tensor]) -> Tensor:
         """Return the weighted mean of logits, [B,K], or [B,T',K] if any have steps."""
-        every = over_steps(logits)
+        if any(each.dim() == 3 for each in logits):  # those of whole clips count at every step
+            logits = [each if each.dim() == 3 else each[:, None] for each in logits]
         if self.config.fusion == "sum":
-            return cast(Tensor, sum(every)) / len(every)
-        return cast(Tensor, sum(weight * each for weight, each in zip(self.weights.softmax(0), every, strict=True)))
+            return cast(Tensor, sum(logits)) / len(logits)
+        return cast(Tensor, sum(weight * each for weight, each in zip(self.weights.softmax(0), logits, strict=True)))
