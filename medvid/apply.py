@@ -9,6 +9,7 @@ from typing import cast
 
 import torch
 
+from medvid.cohort.concealing import name_frames
 from medvid.cohort.notes import case_notes
 from medvid.faults import report_failed
 from medvid.formatting import counted
@@ -27,7 +28,7 @@ from medvid.prediction.results import Predicted, Request, Writer
 from medvid.prediction.studies import unread_clips
 from medvid.prediction.videos import Opened
 from medvid.prediction.windows import Windows
-from medvid.prediction.writing import TABLE, name_frames, read_mask, write_list, write_masks
+from medvid.prediction.writing import TABLE, read_mask, write_list, write_masks
 from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.assessment import write_assessment
 from medvid.reports.card import Card, make_assessment_card

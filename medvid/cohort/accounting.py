@@ -21,7 +21,7 @@ _EXAMPLES = 3
 
 
 def describe_unread_files(
-    index: Index, root: Path, layout: str, settings: object, given: Path | None = None, counts_masks: bool = True
+    index: Index, root: Path, layout: str, given: Path | None = None, counts_masks: bool = True
 ) -> list[Note]:
     """Return a remark for each reason why videos, pictures or masks are not read.
 
@@ -31,7 +31,6 @@ def describe_unread_files(
         index: what the layout has read.
         root: the data set's folder. Of its tables, only one that is named like the layout stands for the folder.
         layout: the name of the layout.
-        settings: its settings.
         given: the path that the user gave, which may be a folder above ``root``.
         counts_masks: whether to count the files that are named like masks, which prediction does not need.
     """
@@ -48,8 +47,7 @@ def describe_unread_files(
     remarks: list[Note] = []
     for reason, own in unread.items():
         if reason and own:
-            may_name = may_name_files(videos, own, getattr(settings, "group_column", ""))
-            examples = few(_choose_examples(own) if may_name else _list_endings(own), _EXAMPLES)
+            examples = few(_choose_examples(own) if may_name_files(videos, own) else _list_endings(own), _EXAMPLES)
             count = f"{'' if found.is_complete else 'at least '}{counted(len(own), 'file')}"
             text = f"{count} with videos, pictures or masks not read, as {reason}: {examples}"
             remarks.append(Remark("finding", text))

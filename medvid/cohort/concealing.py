@@ -8,6 +8,7 @@ import unicodedata
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 from medvid.cohort.known_files import recall
 from medvid.cohort.pseudonyms import is_pseudonym, pseudonym
@@ -33,15 +34,15 @@ def conceal_id(given_id: str) -> str:
     return pseudonym("patient", given_id)
 
 
-def conceal_ids(index: Index, group_column: str = "") -> Index:
-    """Return the data with pseudonyms for the ids that identify a patient, and with their files in ``paths``.
+def is_identifying(column: str) -> bool:
+    """Whether a column holds names or record numbers. Its cells must be in a case's ``metadata`` to be concealed."""
+    return _COLUMN.fullmatch(column) is not None
 
-    The ``group_column`` is the column of a table from which the patients' ids were taken.
-    """
+
+def conceal_ids(index: Index) -> Index:
+    """Return the data with pseudonyms for the ids that identify a patient, and with their files in ``paths``."""
     videos = [video for case in (*index.cases, *index.unlabelled) for video in (case, *case.clips)]
     repeated = set[str]().union(*map(_find_repeated, () if index.synthetic else videos))
-    if _COLUMN.fullmatch(group_column):
-        repeated.update(*(_list_spellings(video.listed_group or video.group_id) for video in videos))
     if not repeated:
         return index
     names = {name for video in videos for name in _list_names(video)}
@@ -76,11 +77,22 @@ def conceal_ids(index: Index, group_column: str = "") -> Index:
     )
 
 
-def may_name_files(videos: Sequence[Case], files: Iterable[str], group_column: str) -> bool:
+def name_frames(case: Case) -> list[str]:
+    """Return the names of the frames' own files, so that masks can be paired with them; else their numbers.
+
+    If a pseudonym has replaced the case's id, its files may name the patient too. Only short numbers are then kept.
+    """
+    source = case.streams["video"]
+    names = [Path(path).stem for path in source.paths] if source.reader == "frames" else []
+    if names and is_pseudonym(case.case_id) and case.case_id not in source.paths[0]:
+        names = [name for name in names if re.fullmatch(r"0*\d{1,4}", name)]
+    return names if len({name.lower() for name in names}) == case.frames else [f"{i:05d}" for i in range(case.frames)]
+
+
+def may_name_files(videos: Sequence[Case], files: Iterable[str]) -> bool:
     """Whether a report may name further files: the ids show such names already, and nothing points to identifiers."""
     return (
-        not _COLUMN.fullmatch(group_column)
-        and all(re.search(r"\.(?!dcm|dicom|ima)[a-z]\w*$", file.lower()) for file in files)
+        all(re.search(r"\.(?!dcm|dicom|ima)[a-z]\w*$", file.lower()) for file in files)
         and all(video.case_id.split("/")[0] in "".join(video.streams["video"].paths[:1]) for video in videos)
         and not any(video.study_uid or _list_identifying_cells(video) for video in videos)
     )
@@ -97,7 +109,7 @@ def _rename(case: Case, renamed: Mapping[str, str]) -> Case:
 
 
 def _list_identifying_cells(case: Case) -> list[str]:
-    return [cell for column, cell in case.metadata.items() if _COLUMN.fullmatch(column)]
+    return [cell for column, cell in case.metadata.items() if is_identifying(column)]
 
 
 def _list_names(case: Case) -> list[str]:

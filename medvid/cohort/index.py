@@ -89,9 +89,9 @@ def index_dataset(
     with remembering_files(root):
         index = _list_cases(spec, root, settings, unlabelled)
         if isinstance(root, Path):
-            unread = describe_unread_files(index, root, spec.name, settings, given)
+            unread = describe_unread_files(index, root, spec.name, given)
             index = replace(index, notes=(*index.notes, *unread))
-        return index if keep_ids else conceal_ids(index, getattr(settings, "group_column", ""))
+        return index if keep_ids else conceal_ids(index)
 
 
 def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:

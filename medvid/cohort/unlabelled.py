@@ -49,8 +49,7 @@ def _join_listings(composed: ResolvedConfig, index: Index) -> Index:
     if composed.dataset.unlabelled or index.unannotated:
         try:
             own = NewData.list_videos(composed.dataset, root, config.dataset.config)
-            group_column = getattr(config.dataset.config, "group_column", "")
-            own = own if config.split.keep_ids else conceal_ids(own, group_column)
+            own = own if config.split.keep_ids else conceal_ids(own)
             videos += [case for case in own.cases if case.case_id not in known]
             skipped |= {name: reason for name, reason in own.skipped.items() if name not in known}
         except DataError as error:  # the labelled videos can still be trained on

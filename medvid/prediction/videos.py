@@ -125,7 +125,7 @@ def list_videos(composed: ResolvedConfig, counts_unread: bool = False) -> Index:
     index: Index = resolve(spec.unlabelled)(root, settings) if spec.unlabelled else index_data(composed)
     notes = []
     if counts_unread and isinstance(root, Path):
-        notes = describe_unread_files(index, root, spec.name, settings, composed.given_data, counts_masks=False)
+        notes = describe_unread_files(index, root, spec.name, composed.given_data, counts_masks=False)
     cases = [replace(drop_masks(case), targets={}, frame_targets={}, points={}) for case in index.cases]
     return conceal_ids(replace(index, cases=tuple(cases), notes=tuple(notes)))
 

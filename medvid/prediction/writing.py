@@ -15,7 +15,7 @@ from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.case_folders import MADE
 from medvid.prediction.colours import palette
 from medvid.system.background import map_behind, while_wanted
-from medvid_core.data.cases import Array, Case
+from medvid_core.data.cases import Array
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.metrics.base import Integers
@@ -49,13 +49,6 @@ def write_list(out: Path) -> Path | None:
     rows.sort(key=lambda row: float(row["estimated_dice"]) if row.get("doubtful") == "yes" else math.inf)
     write_rows(out / LIST, rows)
     return out / LIST
-
-
-def name_frames(case: Case) -> list[str]:
-    """Return the names of the frames' own files, so that masks can be paired with them; else their numbers."""
-    source = case.streams["video"]
-    names = [Path(path).stem for path in source.paths] if source.reader == "frames" else []
-    return names if len({name.lower() for name in names}) == case.frames else [f"{i:05d}" for i in range(case.frames)]
 
 
 def write_masks(

@@ -273,7 +273,7 @@ def test_a_layout_gives_its_own_reasons_on_the_console(tmp_path, capsys):
         case_id="a1", group_id="a", frames=1, streams={"video": Source(reader="video", paths=(f"{tmp_path}/a1.avi",))}
     )
     left_out = {"Edge/*": "", "old": "they are old", str(tmp_path / "b.avi"): ""}
-    remarks = describe_unread_files(Index(cases=(case,), outputs=(), left_out=left_out), tmp_path, "mine", None)
+    remarks = describe_unread_files(Index(cases=(case,), outputs=(), left_out=left_out), tmp_path, "mine")
     assert [remark.text.partition(", as ")[2] for remark in remarks] == [
         "the layout mine finds no case for them: a2.avi",
         "they are old: old/1.avi, old/2.avi",

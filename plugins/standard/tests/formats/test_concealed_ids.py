@@ -18,6 +18,7 @@ from medvid.cohort.index import open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.unlabelled import add_unlabelled
+from medvid.prediction.videos import list_videos
 from medvid.settings.composition import compose
 from medvid.testing.parity import load_module
 from medvid_core.data.cases import Case, Index, Source
@@ -153,16 +154,30 @@ def test_a_cv_from_before_pseudonyms_goes_on_with_its_ids(export, tmp_path):
     assert sorted(row["case_id"][2:] for row in read_rows(tmp_path / "cv/cases.csv")) == NAMES
 
 
-def test_record_numbers_that_name_the_patients_are_concealed_in_unlabelled_videos_too(tmp_path):
+@pytest.fixture
+def numbered(tmp_path):
+    """A manifest whose patients and files are named by record numbers. The last two have no mask."""
+    folder = tmp_path / "data"
+    folder.mkdir()
     rows = ["file,mask,MRN"]
-    Image.fromarray(255 * np.tri(16, dtype=np.uint8)).save(tmp_path / "mask.png")
+    Image.fromarray(255 * np.tri(16, dtype=np.uint8)).save(folder / "mask.png")
     for number in range(6):
         pixels = np.random.default_rng(number).integers(0, 255, (16, 16), np.uint8)
-        Image.fromarray(pixels).save(tmp_path / f"88400{number}_a.png")
+        Image.fromarray(pixels).save(folder / f"88400{number}_a.png")
         rows.append(f"88400{number}_a.png,{'mask.png' if number < 4 else ''},88400{number}")
-    (tmp_path / "manifest.csv").write_text("\n".join(rows))
-    composed = compose(registry(), "unet", str(tmp_path), ["dataset.group_column=MRN"])
+    (folder / "manifest.csv").write_text("\n".join(rows))
+    return folder
+
+
+def test_record_numbers_that_name_the_patients_are_concealed_in_unlabelled_videos_too(numbered):
+    composed = compose(registry(), "unet", str(numbered), ["dataset.group_column=MRN"])
     data = add_unlabelled(composed, open_data(composed))
     assert [case.group_id for case in data.unlabelled] == [conceal_id("884004"), conceal_id("884005")]
     assert all(is_pseudonym(case.case_id) for case in data.unlabelled)
     assert "cannot be matched" not in str(data.notes)
+
+
+def test_record_numbers_that_name_the_patients_are_concealed_in_predictions(numbered):
+    index = list_videos(compose(registry(), "unet", str(numbered), ["dataset.group_column=MRN"]))
+    assert [case.group_id for case in index.cases] == [conceal_id(f"88400{number}") for number in range(6)]
+    assert "88400" not in str([(case.case_id, case.metadata) for case in index.cases])

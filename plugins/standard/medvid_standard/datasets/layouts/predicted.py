@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from medvid.cohort.concealing import name_frames
 from medvid.cohort.new_data import NewData
 from medvid.cohort.recordings import video_fingerprint
 from medvid.formatting import counted
@@ -131,7 +132,9 @@ def _case(prediction: _Prediction, video: Case, files: Sequence[Path], masks: Ma
     """Return a video with its predicted masks, and without any annotation of its own."""
     frames = video.streams["video"]
     names = [Path(path) for path in frames.paths] if frames.reader == "frames" else []
-    if len({path.stem.lower() for path in names}) == video.frames:
+    written = name_frames(replace(video, case_id=prediction.name))
+    are_renamed = written != [path.stem for path in names] and {file.stem for file in files} <= set(written)
+    if len({path.stem.lower() for path in names}) == video.frames and not are_renamed:
         paths = pair(names, files, str(prediction.folder / "masks"), sparse=True)
     else:
         paths, _ = by_number(files, video.frames, prediction.folder, sparse=True, first=0)

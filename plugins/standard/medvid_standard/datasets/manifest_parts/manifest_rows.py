@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from medvid.cohort.concealing import is_identifying
 from medvid.cohort.identity import names_patients
 from medvid.cohort.new_data import NewData
 from medvid.evaluation.analysis.shortcuts.columns import MOST_COLUMNS
@@ -121,6 +122,9 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
         if name in table.found:
             _put(rows, name, _numbers(table, name, alone=len(numbers) == 1))
     _share_patients(list(rows.values()))
+    if is_identifying(config.group_column):  # as metadata, its cells are concealed wherever the cases go
+        for cells in rows.values():
+            cells[config.group_column] = cells["group_id"]
     if annotated and len(table.header) - len(table.found) > MOST_COLUMNS:
         table.notes.append(
             Remark(
