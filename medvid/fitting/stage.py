@@ -29,6 +29,7 @@ from medvid_core.cases import UNLABELLED, Case, Sample
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import list_labelled_frames
 from medvid_core.errors import DataError
+from medvid_core.models.build import describe
 
 _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
@@ -53,7 +54,7 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     with session.stop.waiting():
         stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
     if session.info.lesions and not before.equal(nn.utils.parameters_to_vector(stage.parameters())):
-        session.network.medvid = replace(session.info, lesions={})  # type: ignore[assignment]
+        session.network.medvid = replace(describe(session.network), lesions={})  # type: ignore[assignment]
         session.note(
             "the threshold of lesions in --weights was for the earlier stage: train.lesion_threshold applies, where "
             "null fits a new one, and 0 keeps every lesion"

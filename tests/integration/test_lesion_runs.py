@@ -214,10 +214,12 @@ def test_a_threshold_lasts_only_while_its_stage_is_unchanged(strength, kept, mon
     session.accelerator.gather_objects = lambda own: [own]
     output = OutputSpec(name="mask", task="segmentation", classes=("polyp",))
     info = medvid.create_model("unet", outputs=[output], preset="tiny").medvid
-    session.info = session.network.medvid = replace(info, lesions={"threshold": 0.6})
+    session.info = replace(info, lesions={"threshold": 0.6})
+    session.network.medvid = replace(session.info, constants=("grade",))  # as a probe that was fitted before leaves it
     monkeypatch.setattr(stage, "_fit_and_judge", lambda layer, *_: torch.nn.init.constant_(layer.strength, strength))
     stage.fit_temporal_stage(stage.TemporalStage(torch.nn.Identity()), session)
     assert session.network.medvid.lesions == kept
+    assert session.network.medvid.constants == ("grade",)
 
 
 @pytest.mark.slow
