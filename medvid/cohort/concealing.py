@@ -16,7 +16,7 @@ from medvid.media.files import FileVersion
 from medvid_core.data.cases import Case, Index, replace_fields
 from medvid_core.data.readers.formats import format_named
 from medvid_core.errors import DataError
-from medvid_core.remarks import Note
+from medvid_core.remarks import Note, Remark, has_code
 
 _COLUMN = re.compile(
     r"(pat|patient|patients|subject|participant|person|first|last|sur|family|given|full)\W?_?name"
@@ -26,6 +26,9 @@ _COLUMN = re.compile(
 _PLACEHOLDER = re.compile(
     r"anon|anonym\w*|deid\w*|unknown|removed|redacted|none|null|noname|name|dummy|x{3,}|test|demo|phantom|sample"
     r"|patient|subject|volunteer|case|study"
+)
+_NAMED_IMAGES = Remark(
+    "note", "the names of its images identify the patient, so predicted masks are named by number", code="named_images"
 )
 
 
@@ -47,8 +50,9 @@ def conceal_ids(index: Index) -> Index:
         return index
     names = {name for video in videos for name in _list_names(video)}
     renamed = {name: conceal_id(name) for name in names if _list_phrases(name) & repeated}
-    if any(video.case_id in renamed for video in videos):  # so are the files whose headers could not be read
-        renamed |= {name: conceal_id(name) for name in index.skipped.keys() - names if not is_pseudonym(name)}
+    if any(video.case_id in renamed for video in videos):  # so are files with an unreadable header, or an empty cell
+        blank = {video.case_id for video in videos if "" in _list_identifying_cells(video)}
+        renamed |= {name: conceal_id(name) for name in (index.skipped.keys() - names) | blank if not is_pseudonym(name)}
     paths = {renamed[name]: name for name in index.skipped if name in renamed}
     for video in videos:
         if video.case_id in renamed:
@@ -68,8 +72,8 @@ def conceal_ids(index: Index) -> Index:
 
     return replace(
         index,
-        cases=tuple(_rename(case, renamed) for case in index.cases),
-        unlabelled=tuple(_rename(case, renamed) for case in index.unlabelled),
+        cases=tuple(_rename(case, renamed, repeated) for case in index.cases),
+        unlabelled=tuple(_rename(case, renamed, repeated) for case in index.unlabelled),
         skipped={renamed.get(name, name): conceal_text(reason) for name, reason in index.skipped.items()},
         unannotated=frozenset(renamed.get(name, name) for name in index.unannotated),
         notes=tuple(map(conceal_note, index.notes)),
@@ -78,14 +82,10 @@ def conceal_ids(index: Index) -> Index:
 
 
 def name_frames(case: Case) -> list[str]:
-    """Return the names of the frames' own files, so that masks can be paired with them; else their numbers.
-
-    If a pseudonym has replaced the case's id, its files may name the patient too. Only short numbers are then kept.
-    """
+    """Return the names of the frames' own files, so that masks can be paired with them; else their numbers."""
     source = case.streams["video"]
-    names = [Path(path).stem for path in source.paths] if source.reader == "frames" else []
-    if names and is_pseudonym(case.case_id) and case.case_id not in source.paths[0]:
-        names = [name for name in names if re.fullmatch(r"0*\d{1,4}", name)]
+    is_allowed = source.reader == "frames" and not has_code(case.notes, _NAMED_IMAGES.code)
+    names = [Path(path).stem for path in source.paths] if is_allowed else []
     return names if len({name.lower() for name in names}) == case.frames else [f"{i:05d}" for i in range(case.frames)]
 
 
@@ -98,13 +98,17 @@ def may_name_files(videos: Sequence[Case], files: Iterable[str]) -> bool:
     )
 
 
-def _rename(case: Case, renamed: Mapping[str, str]) -> Case:
+def _rename(case: Case, renamed: Mapping[str, str], repeated: set[str]) -> Case:
     ids = {field: getattr(case, field) for field in ("case_id", "group_id", "listed_group", "study_id")}
+    source = case.streams["video"]
+    images = {Path(path).stem for path in (*source.paths[:1], *source.paths[-1:])} if source.reader == "frames" else ()
+    names_patient = any(image in renamed or _list_phrases(image) & repeated for image in images)
     return replace_fields(
         case,
+        notes=(*case.notes, _NAMED_IMAGES) if names_patient else case.notes,
         **{field: renamed.get(name, name) for field, name in ids.items()},
         metadata={column: renamed.get(cell, cell) for column, cell in case.metadata.items()},
-        clips=tuple(_rename(clip, renamed) for clip in case.clips),
+        clips=tuple(_rename(clip, renamed, repeated) for clip in case.clips),
     )
 
 

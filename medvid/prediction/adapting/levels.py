@@ -105,7 +105,8 @@ def measure_levels(values: Floats, frames: int = 1) -> Levels:
 
 
 def _recall_levels(scaling: Scaling) -> Levels:
-    files = FileVersion.of_frames(scaling.source.paths, scaling.frames, scaling.choose_frames())
+    paths = scaling.source.paths
+    files = FileVersion.of_frames(paths, scaling.frames, scaling.choose_frames() if len(paths) > 1 else [0])
     with suppress(TypeError):  # a plugin's options may not be hashable
         return _measure_once(scaling, files)
     return scaling.measure()

@@ -85,7 +85,8 @@ class Captions:
         most_lines = len(rows) + sum(map(len, legends))
         most_of_track = self._px(_CURVE) + self._px(_BAND) + 3 * self._px(_GAP)
         canvas = Image.new("RGB", (width, (1 + most_lines) * self._px(_LINE) + len(tracks) * most_of_track))
-        self.pen, top = ImageDraw.Draw(canvas), self._px(_MARGIN)
+        self.pen = ImageDraw.Draw(canvas)
+        top = self._px(_MARGIN)
         for row in rows:
             self.pen.text((self._px(_MARGIN), top), row, fill=_TEXT, font=font(size))
             top += self._px(_LINE)

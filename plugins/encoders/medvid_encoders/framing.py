@@ -34,11 +34,12 @@ class Framing:
     def __call__(self, case: Case, indices: Array, real: Array, clip: ClipConfig) -> tuple[Array, Array, Box]:
         """Return RGB frames, uint8 [T,H,W,3]; ``real`` as it is; and the part of the source that they show."""
         source = case.streams["video"]
+        has_sector = self.design.sector and is_dicom(source)
+        files = tuple(map(FileVersion.of, source.paths)) if has_sector else ()
         parts = []
         for numbers in portions(source, indices.tolist()):
             images = read_images(source, numbers)
-            if self.design.sector and is_dicom(source):
-                files = FileVersion.of_frames(source.paths, case.frames, range(case.frames))
+            if has_sector:
                 images = images * _sector_of(source, case.frames, files)[..., None]
             fan = find_crop(case, clip) or Box(0, 0, *images.shape[1:3])
             images, box = fit(_cut(images, fan), clip.size, self.design)

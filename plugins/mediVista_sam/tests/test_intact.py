@@ -253,7 +253,9 @@ def test_a_planned_run_tells_structures_apart_by_colour_alone(tmp_path):
 
 @torch.no_grad()
 def test_a_given_mask_is_inside_from_a_half():
-    model, video, mask = intact(1), torch.rand(1, 1, 1, 32, 32), torch.zeros(32, 32)
+    model = intact(1)
+    video = torch.rand(1, 1, 1, 32, 32)
+    mask = torch.zeros(32, 32)
     mask[8:20, 4:24] = 1
     whole, half = (
         model({"video": video, "prompts": [[{"class": 1, "frame": 0, "mask": value * mask}]]})["mask"]

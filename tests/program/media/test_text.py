@@ -102,7 +102,8 @@ def test_a_case_without_text_is_left_as_it_is(tmp_path):
 
 
 def test_a_folder_is_searched_again_if_a_later_frame_is_replaced(tmp_path):
-    video, name = tissue(5), letters()
+    video = tissue(5)
+    name = letters()
     case = case_of(tmp_path, video)
     np.testing.assert_array_equal(read_shown(case, 2), video[2])
     video[2, name] = 255

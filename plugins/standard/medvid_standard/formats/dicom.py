@@ -140,8 +140,12 @@ class _Header(NamedTuple):
     segmentation: bool
 
 
-_PlainHeader = tuple[tuple[Frame, ...], PlainInfo | str, bool]
-"""A `_Header` as plain data without its path, which may name a patient."""
+class _PlainHeader(NamedTuple):
+    """A `_Header` as plain data without its path, which may name a patient."""
+
+    frames: tuple[Frame, ...]
+    info: PlainInfo | str
+    segmentation: bool
 
 
 @functools.lru_cache(maxsize=32768)  # about two kilobytes for each frame that is laid out
@@ -149,7 +153,7 @@ def _header(file: FileVersion, key: str) -> _Header:
     def learn() -> _PlainHeader:
         frames, info, segmentation = _read_header(file.path, file.size)
         plain = info if isinstance(info, str) else PlainInfo.pack(info)
-        return tuple(replace(frame, path="") for frame in frames), plain, segmentation
+        return _PlainHeader(tuple(replace(frame, path="") for frame in frames), plain, segmentation)
 
     frames, info, segmentation = recall(f"DICOM header {key}", file, _PlainHeader, learn)
     if isinstance(info, str):  # a decoder that was missing may have been installed since

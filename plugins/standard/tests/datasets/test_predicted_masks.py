@@ -222,20 +222,22 @@ def test_without_a_drawn_frame_the_scores_come_with_a_caution(project, medvid):
     assert f"Caution:</strong> {MODEL_LABELLED_NOTE}" in (root / "run" / "report.html").read_text("utf-8")
 
 
-@pytest.mark.parametrize(("prefix", "first_mask"), [("884001_", "00000.png"), ("000", "0001.png")])
-def test_masks_do_not_repeat_a_record_number_from_the_names_of_their_frames(medvid, project, prefix, first_mask):
+@pytest.mark.parametrize("clip", ["884001", "harmless"])
+@pytest.mark.parametrize(("prefix", "first_mask"), [("884001_", "00000.png"), ("frame_", "frame_1.png")])
+def test_masks_do_not_repeat_a_record_number_from_their_frames(medvid, project, clip, prefix, first_mask):
     root = project(ONE)
-    folder = (root / "clips/c").rename(root / "clips/884001")
+    folder = (root / "clips/c").rename(root / "clips" / clip)
     for number in range(1, FRAMES + 1):
         (folder / f"img{number}.png").rename(folder / f"{prefix}{number}.png")
-    (root / "clips/manifest.csv").write_text("file,MRN\n884001,884001")
+    (root / "clips/manifest.csv").write_text(f"file,MRN\n{clip},884001")
     out = root / "concealed"
     words = ["--out", out, "--no-video", "dataset.group_column=MRN"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(FrameBlock, "masks", lambda block: [(k, truth(k, ONE)) for k in block.frames])
         medvid("predict", root / "m.safetensors", root / "clips/manifest.csv", *words)
     files = sorted(out.rglob("*.*"))
-    assert [file.name for file in files if b"884001" in file.read_bytes() or "884001" in str(file)] == ["paths.csv"]
+    telling = [file for file in files if b"884001" in file.read_bytes() or "884001" in str(file.relative_to(out))]
+    assert [file.name for file in telling] == (["paths.csv"] if clip == "884001" else [])
     assert min(file.name for file in out.glob("*/masks/*")) == first_mask
     (case,) = opened(out, f"dataset.videos={root / 'clips'}")[0].values()
     assert np.array_equal(masks_of(case), [truth(frame, ONE) for frame in range(FRAMES)])

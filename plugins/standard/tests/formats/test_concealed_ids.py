@@ -12,7 +12,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cli.main import main
-from medvid.cohort.concealing import conceal_id, conceal_ids
+from medvid.cohort.concealing import conceal_id, conceal_ids, name_frames
 from medvid.cohort.folds import Folds
 from medvid.cohort.index import open_data
 from medvid.cohort.memory import Memory
@@ -181,3 +181,12 @@ def test_record_numbers_that_name_the_patients_are_concealed_in_predictions(numb
     index = list_videos(compose(registry(), "unet", str(numbered), ["dataset.group_column=MRN"]))
     assert [case.group_id for case in index.cases] == [conceal_id(f"88400{number}") for number in range(6)]
     assert "88400" not in str([(case.case_id, case.metadata) for case in index.cases])
+
+
+def test_a_row_without_its_record_number_is_concealed_like_the_others(numbered):
+    table = numbered / "manifest.csv"
+    table.write_text(table.read_text().replace("mask.png,884003", "mask.png,"))
+    index = list_videos(compose(registry(), "unet", str(numbered), ["dataset.group_column=MRN"]))
+    assert [case.case_id for case in index.cases] == [conceal_id(f"88400{number}_a") for number in range(6)]
+    assert all(is_pseudonym(case.group_id) for case in index.cases)
+    assert [name_frames(case) for case in index.cases] == [["00000"]] * 6

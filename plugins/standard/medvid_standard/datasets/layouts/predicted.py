@@ -12,7 +12,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-from medvid.cohort.concealing import name_frames
 from medvid.cohort.new_data import NewData
 from medvid.cohort.recordings import video_fingerprint
 from medvid.formatting import counted
@@ -35,7 +34,7 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.mask_numbers import by_number
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
-from medvid_standard.datasets.masks.model_masks import are_predicted
+from medvid_standard.datasets.masks.model_masks import are_numbered, are_predicted
 from medvid_standard.datasets.stills import divide_stills
 
 LAYOUT = "what medvid-run predict wrote: a folder for each video, with masks/ and made.json"
@@ -132,9 +131,7 @@ def _case(prediction: _Prediction, video: Case, files: Sequence[Path], masks: Ma
     """Return a video with its predicted masks, and without any annotation of its own."""
     frames = video.streams["video"]
     names = [Path(path) for path in frames.paths] if frames.reader == "frames" else []
-    written = name_frames(replace(video, case_id=prediction.name))
-    are_renamed = written != [path.stem for path in names] and {file.stem for file in files} <= set(written)
-    if len({path.stem.lower() for path in names}) == video.frames and not are_renamed:
+    if len({path.stem.lower() for path in names}) == video.frames and not are_numbered(files[0], video.frames):
         paths = pair(names, files, str(prediction.folder / "masks"), sparse=True)
     else:
         paths, _ = by_number(files, video.frames, prediction.folder, sparse=True, first=0)

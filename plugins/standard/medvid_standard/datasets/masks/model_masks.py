@@ -84,6 +84,12 @@ def _record(path: str | Path) -> dict[str, object]:
     return found if isinstance(found.get("classes"), list) and isinstance(found.get("crc32"), dict) else {}
 
 
+def are_numbered(mask: Path, frames: int) -> bool:
+    """Whether ``predict`` has named a mask and the others of its video by the numbers of their frames."""
+    checksums = _record(mask).get("crc32")
+    return isinstance(checksums, dict) and checksums.keys() == {f"{frame:05d}" for frame in range(frames)}
+
+
 def are_predicted(paths: Iterable[str | Path]) -> bool:
     """Whether ``predict`` wrote some of these masks, whatever has been corrected since."""
     files = [path for path in paths if path]

@@ -78,7 +78,8 @@ def spans_in_cell(text: str, where: str, named: bool) -> list[Span]:
     """
     text = re.sub(r"[^\S\n]+", " ", text)
     signs = "".join(sign if len(sign := plain(char)) == 1 else char for char in text)  # labels keep their own
-    found, stop = [], 0
+    found = []
+    stop = 0
     while first := _NO_SEPARATOR.search(signs, stop):
         at = first.start()
         patterns = (_LABELLED_RANGE, _LABELLED_PLACE) if named else (_RANGE,)
