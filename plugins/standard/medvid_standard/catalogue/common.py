@@ -1,6 +1,6 @@
 """What the entries of the catalogue share."""
 
-import functools
+from typing import Any
 
 from medvid_core.specs import Card
 
@@ -18,4 +18,7 @@ TASKS = (
 DENSE_TASKS = ("segmentation",)
 LICENSE = "Apache-2.0"
 
-make_card = functools.partial(Card, code_license=LICENSE)
+
+def make_card(**fields: Any) -> Card:
+    """Return the card of an entry, with this package's licence."""
+    return Card(code_license=LICENSE, **fields)
