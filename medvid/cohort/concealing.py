@@ -53,6 +53,8 @@ def conceal_ids(index: Index) -> Index:
     if any(video.case_id in renamed for video in videos):  # so are files with an unreadable header, or an empty cell
         blank = {video.case_id for video in videos if "" in _list_identifying_cells(video)}
         renamed |= {name: conceal_id(name) for name in (index.skipped.keys() - names) | blank if not is_pseudonym(name)}
+    images = {image for video in videos for image in _list_images(video)}
+    telling = {image for image in images if image in renamed or _list_phrases(image) & repeated}
     paths = {renamed[name]: name for name in index.skipped if name in renamed}
     for video in videos:
         if video.case_id in renamed:
@@ -72,8 +74,8 @@ def conceal_ids(index: Index) -> Index:
 
     return replace(
         index,
-        cases=tuple(_rename(case, renamed, repeated) for case in index.cases),
-        unlabelled=tuple(_rename(case, renamed, repeated) for case in index.unlabelled),
+        cases=tuple(_rename(case, renamed, telling) for case in index.cases),
+        unlabelled=tuple(_rename(case, renamed, telling) for case in index.unlabelled),
         skipped={renamed.get(name, name): conceal_text(reason) for name, reason in index.skipped.items()},
         unannotated=frozenset(renamed.get(name, name) for name in index.unannotated),
         notes=tuple(map(conceal_note, index.notes)),
@@ -83,10 +85,13 @@ def conceal_ids(index: Index) -> Index:
 
 def name_frames(case: Case) -> list[str]:
     """Return the names of the frames' own files, so that masks can be paired with them; else their numbers."""
-    source = case.streams["video"]
-    is_allowed = source.reader == "frames" and not has_code(case.notes, _NAMED_IMAGES.code)
-    names = [Path(path).stem for path in source.paths] if is_allowed else []
-    return names if len({name.lower() for name in names}) == case.frames else [f"{i:05d}" for i in range(case.frames)]
+    names = [] if has_code(case.notes, _NAMED_IMAGES.code) else _list_images(case)
+    return names if len({name.lower() for name in names}) == case.frames else number_frames(case.frames)
+
+
+def number_frames(count: int) -> list[str]:
+    """Return the names of masks that are not named after images."""
+    return [f"{frame:05d}" for frame in range(count)]
 
 
 def may_name_files(videos: Sequence[Case], files: Iterable[str]) -> bool:
@@ -98,17 +103,21 @@ def may_name_files(videos: Sequence[Case], files: Iterable[str]) -> bool:
     )
 
 
-def _rename(case: Case, renamed: Mapping[str, str], repeated: set[str]) -> Case:
-    ids = {field: getattr(case, field) for field in ("case_id", "group_id", "listed_group", "study_id")}
+def _list_images(case: Case) -> list[str]:
+    """Return the names of a case's images, without their endings; none if it is another kind of video."""
     source = case.streams["video"]
-    images = {Path(path).stem for path in (*source.paths[:1], *source.paths[-1:])} if source.reader == "frames" else ()
-    names_patient = any(image in renamed or _list_phrases(image) & repeated for image in images)
+    return [Path(path).stem for path in source.paths] if source.reader == "frames" else []
+
+
+def _rename(case: Case, renamed: Mapping[str, str], telling: set[str]) -> Case:
+    """Replace a case's ids, and note if one of its images has a ``telling`` name, which identifies a patient."""
+    ids = {field: getattr(case, field) for field in ("case_id", "group_id", "listed_group", "study_id")}
     return replace_fields(
         case,
-        notes=(*case.notes, _NAMED_IMAGES) if names_patient else case.notes,
+        notes=(*case.notes, _NAMED_IMAGES) if telling and telling.intersection(_list_images(case)) else case.notes,
         **{field: renamed.get(name, name) for field, name in ids.items()},
         metadata={column: renamed.get(cell, cell) for column, cell in case.metadata.items()},
-        clips=tuple(_rename(clip, renamed, repeated) for clip in case.clips),
+        clips=tuple(_rename(clip, renamed, telling) for clip in case.clips),
     )
 
 

@@ -424,3 +424,15 @@ def test_only_the_table_of_paths_names_the_patient_of_a_cine(stand_in, tmp_path)
     assert sum(path.suffix == ".png" and path.parts[0] == "masks" for path in written) == FRAMES
     telling = [path for path, held in written.items() if re.search(b"Quillfeather|90817263", bytes(path) + held)]
     assert telling == [Path("paths.csv")]
+
+
+def test_a_project_holds_record_numbers_only_in_its_private_table(tmp_path):
+    data = tmp_path / "data"
+    data.mkdir()
+    Image.fromarray(255 * np.tri(16, dtype=np.uint8)).save(data / "mask.png")
+    Image.fromarray(np.random.default_rng(0).integers(0, 255, (16, 16), np.uint8)).save(data / "884001_a.png")
+    (data / "manifest.csv").write_text("file,mask,MRN\n884001_a.png,mask.png,884001")
+    project = Project(data, tmp_path / "drawn", settings=["dataset.group_column=MRN"])
+    assert len(project.videos) == 1
+    files = [file for file in project.out.rglob("*") if file.is_file()]
+    assert [file.name for file in files if b"884001" in file.read_bytes()] == ["paths.csv"]

@@ -190,3 +190,11 @@ def test_a_row_without_its_record_number_is_concealed_like_the_others(numbered):
     assert [case.case_id for case in index.cases] == [conceal_id(f"88400{number}_a") for number in range(6)]
     assert all(is_pseudonym(case.group_id) for case in index.cases)
     assert [name_frames(case) for case in index.cases] == [["00000"]] * 6
+
+
+@pytest.mark.parametrize(("middle", "second"), [("b_884001", "00001"), ("b", "b")])
+def test_any_image_that_names_the_patient_makes_masks_numbered(middle, second):
+    source = Source(reader="frames", paths=tuple(f"clip/{name}.png" for name in ("a", middle, "c")))
+    case = Case(case_id="clip", group_id="p1", frames=3, streams={"video": source}, metadata={"MRN": "884001"})
+    (concealed,) = conceal_ids(Index(cases=(case,), outputs=())).cases
+    assert name_frames(concealed)[1] == second

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from medvid.cohort.concealing import number_frames
 from medvid.media.frames import class_colours, read_raw_mask
 from medvid.prediction.colours import palette
 from medvid.settings.parsing import quoted_setting
@@ -87,7 +88,7 @@ def _record(path: str | Path) -> dict[str, object]:
 def are_numbered(mask: Path, frames: int) -> bool:
     """Whether ``predict`` has named a mask and the others of its video by the numbers of their frames."""
     checksums = _record(mask).get("crc32")
-    return isinstance(checksums, dict) and checksums.keys() == {f"{frame:05d}" for frame in range(frames)}
+    return isinstance(checksums, dict) and checksums.keys() == set(number_frames(frames))
 
 
 def are_predicted(paths: Iterable[str | Path]) -> bool:
