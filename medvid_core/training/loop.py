@@ -2,7 +2,7 @@
 
 `train_loop` repeats the following until the last step, an early stop or a request to stop:
 
-1. Take the clips of the step from the loader (`medvid_core.data.training_clips`).
+1. Take the clips of the step from the loader (`medvid_core.training.feeder`).
 2. Compute the loss and update the weights (`medvid_core.training.step`).
 3. Log the step, validate if that is due (`medvid_core.training.validate`), and save a checkpoint if that is due.
 
@@ -15,18 +15,11 @@ never depends on the number of loader workers.
 """
 
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from collections.abc import Mapping
 from typing import NoReturn
 
-import torch
-from torch.utils.data import DataLoader
-
-from medvid_core.cases import Batch, Sample
-from medvid_core.data.batches import expand_batch, to_device
 from medvid_core.data.sampling import steps_per_epoch
-from medvid_core.data.training_clips import build_loader, start_loader
-from medvid_core.errors import MedvidError
+from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.step import train_step
 from medvid_core.training.trainer import Trainer
 from medvid_core.training.validate import keep_best, validate
@@ -43,7 +36,7 @@ def train_loop(trainer: Trainer) -> None:
         return
     state = trainer.state
     last_step = trainer.batches.last_step
-    feeder = _BatchFeeder(trainer)
+    feeder = BatchFeeder(trainer)
     if state.validation_due:  # the run was stopped before it finished a validation
         validate(trainer)
         trainer.save()
@@ -119,62 +112,3 @@ class _Schedule:
         if self.trainer.strategy.should_save(overdue) or self.is_validation_step or stop_requested:
             self.trainer.save()
             self.saved_at_s = self.state.seconds
-
-
-class _BatchFeeder:
-    """Runs the loader, and gives this process the micro-batches of each step."""
-
-    def __init__(self, trainer: Trainer) -> None:
-        self.trainer = trainer
-        self.device = trainer.accelerator.device
-        self.dataset = trainer.dataset
-        self.clip_plan = self.dataset.clips
-
-    def start(self) -> None:
-        """Start the loader at the trainer's current step."""
-        loader = self._build_loader(self.trainer.workers, pin=self.device.type == "cuda")
-        with self.trainer.stop.waiting():
-            self.micro_batches = start_loader(loader)
-
-    def load_next_step(self) -> list[Batch]:
-        """Return the micro-batches of the next step, normalised and on the device."""
-        cache = self.clip_plan.frame_cache
-        if cache and self.trainer.run.main and (remark := cache.remark()):
-            self.trainer.progress.note(str(remark))
-        micro_batches = self._wait_for_micro_batches()
-        if not self.dataset.compact:
-            return micro_batches
-        return [expand_batch(batch, self.clip_plan.spec, self.clip_plan.config.padding) for batch in micro_batches]
-
-    def _wait_for_micro_batches(self) -> list[Batch]:
-        stop = self.trainer.stop
-        count = self.trainer.train.accumulate
-        with stop.waiting():
-            try:
-                return _take(self.micro_batches, count, self.device)
-            except RuntimeError:
-                if stop.alone or not stop.asked:
-                    raise
-                # The signal has killed the workers too. Load this step anew without them: other processes wait for it.
-                return _take(iter(self._build_loader(workers=0, pin=False)), count, self.device)
-
-    def _build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
-        trainer = self.trainer
-        remaining = replace(trainer.batches, first_step=trainer.state.step, choose_clips=trainer.method.choose_clips)
-        return build_loader(self.dataset, remaining, workers, pin=pin)
-
-
-def _take(micro_batches: Iterator[Batch], count: int, device: torch.device) -> list[Batch]:
-    """Take the next ``count`` micro-batches from the loader, and move them to the device.
-
-    Raises:
-        MedvidError: no clip can be read any more, or loading failed for a reason other than the data.
-        RuntimeError: a loader worker was killed.
-    """
-    try:
-        return [to_device(next(micro_batches), device) for _ in range(count)]
-    except MedvidError as error:  # PyTorch puts a worker's traceback into the message; keep the message alone
-        message = str(error).rpartition(f"{type(error).__module__}.{type(error).__name__}: ")[2]
-        raise type(error)(message.strip()) from None
-    except (ConnectionError, EOFError) as error:  # the worker is dying, but PyTorch has not noticed yet
-        raise RuntimeError("DataLoader worker ended while it handed over a batch") from error

@@ -20,7 +20,7 @@ from medvid_core.data.sampling import ClipKey, RankBatches, window
 from medvid_core.data.training_clips import TrainingClips, build_loader
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_core.training.loop import _take
+from medvid_core.training.feeder import _take
 from medvid_standard.datasets.layouts.echo_phantom import index
 from medvid_standard.phantoms.echo import EchoPhantomConfig
 

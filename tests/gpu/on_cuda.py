@@ -20,7 +20,7 @@ import torchvision.transforms.v2  # noqa: F401
 
 from medvid.cli.main import main
 from medvid.training import finish
-from medvid_core.training import loop, step
+from medvid_core.training import feeder, loop, step
 
 
 class Observer:
@@ -28,7 +28,7 @@ class Observer:
 
     def __init__(self, patch):
         self.steps, self.in_steps, self.elsewhere, self.summed_on = [], set(), set(), set()
-        self._wrap(patch, loop._BatchFeeder, "load_next_step", before=self._begin)
+        self._wrap(patch, feeder.BatchFeeder, "load_next_step", before=self._begin)
         self._wrap(patch, loop._Schedule, "finish_step", after=self._end)
         # several processes hand these numbers to NCCL
         self._wrap(

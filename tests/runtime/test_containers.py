@@ -72,17 +72,17 @@ class Hanging:
 
 def test_sigterm_ends_a_run_that_waits_for_loading_processes(medvid, capsys, tmp_path, monkeypatch):
     """What was learnt is saved, and the run goes on to the same end."""
-    from medvid_core.training import loop
+    from medvid_core.training import feeder
 
-    real = loop.build_loader
+    real = feeder.build_loader
     words = (*WORDS, "dataset.size=[40,40]", "train.workers=1", "train.epochs=10", "train.max_steps=4")
-    monkeypatch.setattr(loop, "build_loader", lambda clips, batches, _, pin: Hanging(real(clips, batches, 0, pin)))
+    monkeypatch.setattr(feeder, "build_loader", lambda clips, batches, _, pin: Hanging(real(clips, batches, 0, pin)))
     run = tmp_path / "run"
     with pytest.raises(SystemExit):
         medvid(*words, "--out", run)
     last = capsys.readouterr().err.splitlines()[-1]
     assert last == f"medvid-run: Stopped at step 2. Resume with: medvid-run train --resume {run}"
-    monkeypatch.setattr(loop, "build_loader", lambda clips, batches, _, pin: real(clips, batches, 0, pin))
+    monkeypatch.setattr(feeder, "build_loader", lambda clips, batches, _, pin: real(clips, batches, 0, pin))
     medvid("train", "--resume", run)
     steps = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     assert [line["step"] for line in steps if line["kind"] == "train"] == [1, 2, 3, 4]

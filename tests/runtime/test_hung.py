@@ -138,9 +138,9 @@ ONE_OF_TWO = """
 import os, signal, sys
 from medvid.system import signals
 from medvid.cli.main import main
-from medvid_core.training import loop
+from medvid_core.training import feeder
 
-signals.GRACE_S, real, calls = 2.0, loop._take, []
+signals.GRACE_S, real, calls = 2.0, feeder._take, []
 
 def hanging(*given):
     calls.append(None)
@@ -150,7 +150,7 @@ def hanging(*given):
             os.read(os.pipe()[0], 1)
     return real(*given)
 
-loop._take = hanging
+feeder._take = hanging
 main(sys.argv[1:])
 """
 

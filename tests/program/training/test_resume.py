@@ -18,7 +18,7 @@ from medvid.training import outcome
 from medvid_core.errors import quoted
 from medvid_core.io import checkpoint
 from medvid_core.runs.record import Run
-from medvid_core.training import loop
+from medvid_core.training import feeder, loop
 
 WORDS = (
     "preset=tiny",
@@ -161,7 +161,7 @@ def test_a_loading_process_that_dies_during_the_handover_counts_as_killed(tmp_pa
         raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
 
     with pytest.raises(RuntimeError) as caught:
-        loop._take(dying(), 2, torch.device("cpu"))
+        feeder._take(dying(), 2, torch.device("cpu"))
     assert "A process that loads clips was killed" in outcome._mishap(caught.value, tmp_path)
 
 
