@@ -84,6 +84,8 @@ def pytest_collection():
 def pytest_runtest_setup(item):
     if os.name == "nt" and item.get_closest_marker("posix"):
         pytest.skip("needs signals, forks, links or permissions as POSIX has them")
+    if item.get_closest_marker("gpu") and not importlib.import_module("torch").cuda.is_available():
+        pytest.skip("needs a CUDA GPU")
 
 
 def pytest_collection_modifyitems(config, items):

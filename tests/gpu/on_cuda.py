@@ -28,6 +28,8 @@ class Observer:
 
     def __init__(self, patch):
         self.steps, self.in_steps, self.elsewhere, self.summed_on = [], set(), set(), set()
+        self.validations = []
+        self._count_calls(patch, loop, "validate", self.validations)
         self._wrap(patch, feeder.BatchFeeder, "load_next_step", before=self._begin)
         self._wrap(patch, loop._Schedule, "finish_step", after=self._end)
         # several processes hand these numbers to NCCL
@@ -50,13 +52,25 @@ class Observer:
         setattr(owner, name, wrapped)
         patch.callback(setattr, owner, name, function)
 
+    @staticmethod
+    def _count_calls(patch, owner, name, calls):
+        function = getattr(owner, name)
+
+        def counted(*args, **kwargs):
+            with standin.counting() as counts:
+                calls.append(vars(counts))
+                return function(*args, **kwargs)
+
+        setattr(owner, name, counted)
+        patch.callback(setattr, owner, name, function)
+
     def _begin(self, *_):
         self.elsewhere |= standin.PRODUCTS
-        standin.WAITS.clear()
+        self._waits_before = standin.WAITS.copy()
         standin.PRODUCTS.clear()
 
     def _end(self):
-        self.steps.append(dict(standin.WAITS))
+        self.steps.append(dict(standin.WAITS - self._waits_before))
         self.in_steps |= standin.PRODUCTS
         standin.PRODUCTS.clear()
 
@@ -67,6 +81,7 @@ def run(command):
     standin.PRODUCTS.clear()
     with contextlib.ExitStack() as patch, contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
         seen = Observer(patch)
+        counts = patch.enter_context(standin.counting())
         try:
             main(shlex.split(command))
         except Exception, SystemExit:
@@ -75,6 +90,8 @@ def run(command):
         "error": error,
         "said": said.getvalue(),
         "waits": seen.steps,
+        "counts": vars(counts),
+        "validations": seen.validations,
         "in_steps": sorted(seen.in_steps),
         "elsewhere": sorted(seen.elsewhere | standin.PRODUCTS),
         "summed_on": sorted(seen.summed_on),

@@ -1,8 +1,9 @@
 """A stand-in for a CUDA GPU: tensors say ``cuda:0`` down to PyTorch's dispatcher, and hold their numbers on the CPU.
 
 PyTorch's own autocast for CUDA, its gradient scaler, autograd and Accelerate's branches for CUDA all run. The stand-in
-refuses what CUDA refuses (mixed devices, ``.numpy()``, generators of the CPU), and counts where the host would wait for
-the GPU. It says nothing about speed, or about the kernels of cuDNN, cuBLAS, NCCL and Triton.
+refuses what CUDA refuses (mixed devices, ``.numpy()``, generators of the CPU), and counts waits for the GPU, copied
+bytes and launches: see `counting`. It has streams and events, but computes all work at once, and cannot capture graphs.
+It says nothing about speed, races between streams, or the kernels of cuDNN, cuBLAS, NCCL and Triton.
 
 It needs Linux and a CUDA build of PyTorch, and it changes the process for good: see ``on_cuda.py``.
 """
@@ -10,9 +11,11 @@ It needs Linux and a CUDA build of PyTorch, and it changes the process for good:
 import collections
 import contextlib
 import ctypes
+import dataclasses
 import importlib
 import sys
 import threading
+import time
 import types
 import weakref
 from pathlib import Path
@@ -32,6 +35,15 @@ CUDA, CPU = torch.device("cuda", 0), torch.device("cpu")
 WAITS = collections.Counter()
 """Where in medvid the host has waited for the GPU, and how often. A copy from memory that is not pinned counts too."""
 
+LATE_WAITS = collections.Counter()
+"""Where the host has waited for an event with later work in the queue, so that the GPU stayed busy."""
+
+SENT, RETURNED = collections.Counter(), collections.Counter()
+"""How many bytes each line of medvid has copied to the GPU, and back."""
+
+LAUNCHES = collections.Counter()
+"""How often each operator has computed on the GPU. Views, allocations and copies to or from the host do not count."""
+
 PRODUCTS = set()
 """How convolutions and matrix products were computed: their type, TF32 in matrix products, cuDNN's autotuner."""
 
@@ -40,10 +52,35 @@ _ANY_DEVICES = {"copy_", "_to_copy", "_has_compatible_shallow_copy_type"}
 _INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 _READING = {"_local_scalar_dense", "is_nonzero", "equal", "allclose", "_linalg_check_errors"}
 _SIZED_BY_VALUES = {"nonzero", "masked_select", "_unique2", "unique_dim", "unique_consecutive", "bincount"}
+_WITHOUT_KERNEL = {"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "_unsafe_view", "set_"}
 _PRODUCTS = {"convolution", "mm", "addmm", "bmm"}
 _WIDENED = {"convolution", "convolution_backward", "avg_pool3d", "avg_pool3d_backward"}
 """Unlike CUDA, the CPU cannot pool in 3-D in half precision. And in bfloat16, its gradient of a 3-D convolution over
 two frames holds uninitialised memory."""
+
+
+@dataclasses.dataclass
+class Counts:
+    """What a block of code has added to the counters of the same names."""
+
+    waits: collections.Counter
+    late_waits: collections.Counter
+    sent: collections.Counter
+    returned: collections.Counter
+    launches: collections.Counter
+
+
+@contextlib.contextmanager
+def counting():
+    """Yield `Counts`, which are filled in when the block ends. Blocks may be nested."""
+    counters = WAITS, LATE_WAITS, SENT, RETURNED, LAUNCHES
+    before = [counter.copy() for counter in counters]
+    added = [collections.Counter() for _ in counters]
+    try:
+        yield Counts(*added)
+    finally:
+        for difference, counter, earlier in zip(added, counters, before, strict=True):
+            difference.update(counter - earlier)
 
 
 class OnCuda(Tensor):
@@ -73,6 +110,9 @@ class OnCuda(Tensor):
         made = self.detach().clone()
         memo[id(self)] = torch.nn.Parameter(made, self.requires_grad) if isinstance(self, torch.nn.Parameter) else made
         return memo[id(self)]
+
+    def record_stream(self, stream):
+        pass
 
     def tolist(self):
         return self.detach().cpu().tolist()
@@ -109,8 +149,11 @@ def _run(operation, args, kwargs):
             name,
             *tree_map(_held, (args, kwargs | {"pin_memory": False} if kwargs.get("pin_memory") else kwargs)),
         )
+    _count_work(operation, name, args, found, from_gpu, to_gpu)
     if name == "copy_":
         return args[0]
+    if name == "_to_copy" and not to_gpu and kwargs.get("non_blocking"):
+        return _pin(found)
     if not to_gpu:
         return found
     if operation._schema.is_mutable and not operation._schema.returns:
@@ -164,13 +207,25 @@ def _waits(name, args, kwargs, from_gpu, to_gpu):
     return name in _READING or name in _SIZED_BY_VALUES
 
 
+def _count_work(operation, name, args, result, from_gpu, to_gpu):
+    """Count an operation as a copy between host and GPU, or as a launch."""
+    if name == "copy_":
+        from_gpu, to_gpu = not _on_host(args[1]), not _on_host(args[0])
+    if name in ("copy_", "_to_copy") and from_gpu != to_gpu:
+        (SENT if to_gpu else RETURNED)[_caller()] += result.nbytes
+    elif name == "_local_scalar_dense":
+        RETURNED[_caller()] += args[0].itemsize
+    elif not (operation.is_view or torch.Tag.inplace_view in operation.tags or name in _WITHOUT_KERNEL):
+        LAUNCHES[name] += 1
+
+
 def _caller():
     """Return the innermost line of medvid that is being run, outside its helpers for copies."""
     frame = sys._getframe(1)
     while frame:
-        _, found, rest = frame.f_code.co_filename.rpartition("/medvid_")
-        if found and not rest.endswith("transfers.py"):
-            return f"medvid_{rest}:{frame.f_lineno}"
+        module = frame.f_globals.get("__name__", "")
+        if module.startswith("medvid") and not module.endswith(".transfers"):
+            return f"{module.replace('.', '/')}.py:{frame.f_lineno}"
         frame = frame.f_back
     return "?"
 
@@ -312,7 +367,8 @@ def _pretend_card():
     idle = "_lazy_init set_device synchronize empty_cache manual_seed_all reset_peak_memory_stats set_rng_state"
     answers = {
         **dict.fromkeys(idle.split()),
-        **dict.fromkeys(("current_device", "_exchange_device", "_maybe_exchange_device", "memory_allocated"), 0),
+        **dict.fromkeys(("current_device", "_exchange_device", "_maybe_exchange_device"), 0),
+        **dict.fromkeys(("memory_allocated", "memory_reserved"), 0),
         "is_available": True,
         "is_bf16_supported": True,
         "is_current_stream_capturing": False,
@@ -322,6 +378,7 @@ def _pretend_card():
         "get_device_capability": (card.major, card.minor),
         "get_rng_state": torch.get_rng_state(),
         "max_memory_allocated": 2**20,
+        "max_memory_reserved": 2**20,
         "mem_get_info": (card.total_memory, card.total_memory),
     }
     for name, answer in answers.items():
@@ -329,6 +386,73 @@ def _pretend_card():
     torch.cuda.synchronize = lambda *_: WAITS.update([f"{_caller()} synchronize"])
     torch.backends.cudnn.enabled = False
     importlib.import_module("medvid_scan.probe_triton").failure = lambda: None
+
+
+class _Event:
+    """`torch.cuda.Event`. It has always happened, since the stand-in computes at once."""
+
+    def __init__(self, enable_timing=False, blocking=False, interprocess=False, external=False):
+        self._launches = self._time = None
+
+    def record(self, stream=None):
+        self._launches, self._time = LAUNCHES.total(), time.perf_counter()
+
+    def wait(self, stream=None):
+        pass
+
+    def query(self):
+        return True
+
+    def synchronize(self):
+        if self._launches is not None:
+            (WAITS if self._launches == LAUNCHES.total() else LATE_WAITS)[f"{_caller()} event"] += 1
+
+    def elapsed_time(self, end_event):
+        return 1000 * (end_event._time - self._time)
+
+
+class _Stream(contextlib.nullcontext):
+    """`torch.cuda.Stream`."""
+
+    device, cuda_stream = CUDA, 0
+
+    def __init__(self, device=None, priority=0):
+        super().__init__(self)
+
+    def wait_stream(self, stream):
+        pass
+
+    def wait_event(self, event):
+        pass
+
+    def record_event(self, event=None):
+        event = event or _Event()
+        event.record(self)
+        return event
+
+    def query(self):
+        return True
+
+    def is_capturing(self):
+        return False
+
+    def synchronize(self):
+        WAITS[f"{_caller()} synchronize"] += 1
+
+
+def _refuse_graph(*_, **__):
+    raise RuntimeError("the stand-in cannot capture CUDA graphs")
+
+
+def _pretend_streams():
+    """Offer streams and events, and let every attempt to capture a graph fail before it has run anything."""
+    default = _Stream()
+    torch.cuda.Stream, torch.cuda.Event = _Stream, _Event
+    torch.cuda.current_stream = torch.cuda.default_stream = lambda device=None: default
+    torch.cuda.stream = contextlib.nullcontext
+    torch.cuda.set_stream = lambda stream: None
+    torch.cuda.CUDAGraph = torch.cuda.graph = torch.cuda.graph_pool_handle = _refuse_graph
+    torch.cuda.make_graphed_callables = _refuse_graph
 
 
 def _pretend_pinning():
@@ -371,6 +495,7 @@ def cuda():
     torch._C._ensureCUDADeviceGuardSet()
     _pretend_context()
     _pretend_card()
+    _pretend_streams()
     _pretend_pinning()
     _keep_parameters()
     threading.Thread.run = _in_this_thread()(threading.Thread.run)

@@ -22,7 +22,6 @@ pytestmark = pytest.mark.slow
 needs_standin = pytest.mark.skipif(
     sys.platform != "linux" or not torch.version.cuda, reason="needs PyTorch for CUDA on Linux"
 )
-needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 
 PATIENTS, FRAMES, SIDE = 6, 8, 32
 SHORT = (
@@ -148,7 +147,7 @@ def on_gpu(tmp_path_factory):
 
 @pytest.mark.parametrize("name", RUNS)
 @pytest.mark.parametrize(
-    "device", [pytest.param("on_standin", marks=needs_standin), pytest.param("on_gpu", marks=needs_gpu)]
+    "device", [pytest.param("on_standin", marks=needs_standin), pytest.param("on_gpu", marks=pytest.mark.gpu)]
 )
 def test_a_planned_run_trains_and_predicts_on_the_device(request, device, name):
     folder, seen = request.getfixturevalue(device)
