@@ -1,7 +1,7 @@
 """Run commands of medvid-run on the CUDA stand-in, and print what was seen as one line of JSON.
 
 ``python on_cuda.py COMMAND…``, with the words of each command as one argument. With ``--steps-only`` first, a
-training ends after its steps. With ``--real`` first, the commands use this machine's GPU, and no waits are seen.
+training ends after its steps.
 """
 
 import contextlib
@@ -101,8 +101,8 @@ def run(command):
 
 if __name__ == "__main__":
     commands = sys.argv[1:]
-    option = commands.pop(0) if commands[0] in ("--steps-only", "--real") else ""
-    if option == "--steps-only":
+    if commands[0] == "--steps-only":
+        del commands[0]
         finish.fit_after_training = finish.evaluate = finish.write_report = loop.validate = lambda *_: None
-    with contextlib.nullcontext() if option == "--real" else standin.cuda():
+    with standin.cuda():
         print(json.dumps([run(command) for command in commands]))

@@ -1,10 +1,11 @@
-"""Every published method and each row of its tables, with the preprocessor's networks, on the stand-in for a GPU."""
+"""Every published method and each row of its tables, with the preprocessor's networks, on a GPU and its stand-in."""
 
 import functools
 import itertools
 import json
 import os
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -15,6 +16,7 @@ import numpy as np
 import pytest
 import torch
 
+from medvid import StoredRun
 from medvid.settings.parsing import as_word
 from medvid_core import plugins
 from medvid_core.specs import ModelSpec
@@ -85,10 +87,21 @@ def write_video(path):
         file.mux(stream.encode())
 
 
-def run_on_standin(folder, commands):
-    """Run named commands in one process, and return what `on_cuda.run` saw of each."""
+def write_inputs(folder):
     write_video(folder / "clip.mp4")
     torch.save({name: torch.tensor(1e-3).expand(shape) for name, shape in SHAPES.items()}, folder / "regressor.pth")
+
+
+def list_commands(name):
+    return {
+        name: f"{RUNS[name]} --out {name}",
+        f"predict-{name}": f"predict {name} clip.mp4 --no-video --out predicted-{name}",
+    }
+
+
+def run_on_standin(folder, commands):
+    """Run named commands in one process, and return what `on_cuda.run` saw of each."""
+    write_inputs(folder)
     environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "XDG_CACHE_HOME": str(folder / "cache")}
     script = [sys.executable, Path(__file__).with_name("untrained_parts.py"), *commands.values()]
     done = subprocess.run(script, cwd=folder, env=environment, capture_output=True, text=True, check=False)
@@ -104,8 +117,7 @@ def run_model(tmp_path_factory):
     def run(model):
         commands = {}
         for name in filter(lambda name: name.startswith(model), RUNS):
-            commands[name] = f"{RUNS[name]} --out {name}"
-            commands[f"predict-{name}"] = f"predict {name} clip.mp4 --no-video --out predicted-{name}"
+            commands |= list_commands(name)
         folder = tmp_path_factory.mktemp(model)
         return folder, run_on_standin(folder, commands)
 
@@ -126,14 +138,44 @@ def test_a_method_trains_validates_and_predicts(run_model, name):
     assert len((folder / f"predicted-{name}" / "predictions.csv").read_text("utf-8").splitlines()) == 2
 
 
-def test_every_network_of_the_preprocessor_runs_on_the_gpu(tmp_path):
+@pytest.fixture
+def untrained_parts(monkeypatch):
+    runpy.run_path(str(Path(__file__).with_name("untrained_parts.py")))["replace_networks"](monkeypatch)
+
+
+@pytest.mark.gpu
+@pytest.mark.usefixtures("untrained_parts")
+@pytest.mark.parametrize("name", RUNS)
+def test_a_method_trains_validates_and_predicts_on_a_real_gpu(on_card, tmp_path, name):
+    write_inputs(tmp_path)
+    for command in list_commands(name).values():
+        on_card(tmp_path, command)
+    run = StoredRun(tmp_path / name)
+    assert (run.status, run.record["hardware"]["device_type"]) == ("done", "cuda")
+    assert np.isfinite([line["loss"] for line in run.log if line["kind"] == "train"]).all()
+    assert len((tmp_path / f"predicted-{name}" / "predictions.csv").read_text("utf-8").splitlines()) == 2
+
+
+def list_preprocessing():
+    """Return commands that use every network of the preprocessor, by the name of their segmenter."""
     words = f"preprocess --model two-stream {SMALL['two-stream']} dataset.patients=2 model.inputs=[masked-rgb,flow]"
     networks = zip(itertools.cycle(DETECTORS), SEGMENTERS, itertools.cycle(FLOW_NETWORKS))
-    commands = {
+    return {
         mask: f"{words} preprocess.person={person} preprocess.mask={mask} preprocess.flow={flow}"
         for person, mask, flow in networks
     }
-    for command in run_on_standin(tmp_path, commands).values():
+
+
+@pytest.mark.gpu
+@pytest.mark.usefixtures("untrained_parts")
+@pytest.mark.parametrize("mask", SEGMENTERS)
+def test_every_network_of_the_preprocessor_runs_on_a_real_gpu(on_card, tmp_path, mask):
+    output = on_card(tmp_path, list_preprocessing()[mask])
+    assert "person, mask, flow of 2 cases, 0 from the cache, 2 computed" in output
+
+
+def test_every_network_of_the_preprocessor_runs_on_the_standin(tmp_path):
+    for command in run_on_standin(tmp_path, list_preprocessing()).values():
         assert not command["error"], command["said"] + command["error"]
         assert "person, mask, flow of 2 cases, 0 from the cache, 2 computed" in command["said"]
         assert command["elsewhere"] == [["torch.float32", False, False]]

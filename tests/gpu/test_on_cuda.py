@@ -1,4 +1,4 @@
-"""The four systems on a stand-in for a CUDA GPU: devices, autocast, and how often the host waits."""
+"""The four systems on a real GPU, and on its stand-in: devices, autocast, and how often the host waits."""
 
 import json
 import os
@@ -10,6 +10,8 @@ import av
 import numpy as np
 import pytest
 import torch
+
+from medvid import StoredRun
 
 pytestmark = [
     pytest.mark.slow,
@@ -69,14 +71,35 @@ def on_standin(folder, *words):
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return tmp_path_factory.mktemp("standin")
+    folder = tmp_path_factory.mktemp("standin")
+    write_clip(folder / "clip.mp4")
+    return folder
+
+
+@pytest.fixture(scope="module")
+def card_folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("card")
+    write_clip(folder / "clip.mp4")
+    return folder
 
 
 @pytest.fixture(scope="module")
 def seen(folder):
-    write_clip(folder / "clip.mp4")
     commands = [f"{command} --out {name}" for name, command in COMMANDS.items()]
     return dict(zip(COMMANDS, on_standin(folder, "-m", "on_cuda", *commands), strict=True))
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("name", PLANS | OTHERS)
+def test_a_system_trains_and_is_used_on_a_real_gpu(on_card, card_folder, name):
+    on_card(card_folder, f"{COMMANDS[name]} --out {name}")
+    run = StoredRun(card_folder / name)
+    assert (run.status, run.record["hardware"]["device_type"]) == ("done", "cuda")
+    assert np.isfinite([line["loss"] for line in run.log if line["kind"] == "train"]).all()
+    for use, command in USES.items():
+        if command.split()[1] == name:
+            on_card(card_folder, f"{command} --out {use}")
+            assert list((card_folder / use).glob("*.csv"))
 
 
 @pytest.mark.exhaustive

@@ -113,8 +113,8 @@ def write_manifest(path, rows):
         writer.writerows(rows)
 
 
-def run_all(folder, *options):
-    """Train and predict in one process, and return what `on_cuda.run` saw of each command."""
+def write_inputs(folder):
+    """Write the videos and manifests, and return the commands that train and predict, by name."""
     for number in range(2 * PATIENTS):
         write_video(folder, number)
     commands = {}
@@ -125,36 +125,42 @@ def run_all(folder, *options):
         )
         commands[name] = f"--data {name}.csv {SHORT} {words} --out {name}"
         commands[f"predict-{name}"] = f"predict {name} new-{name}.csv --no-video --out predicted-{name}"
-    environment = {**os.environ, "XDG_CACHE_HOME": str(folder / "cache")}
-    environment |= {} if "--real" in options else {"CUDA_VISIBLE_DEVICES": ""}
-    script = [sys.executable, Path(__file__).with_name("on_cuda.py"), *options, *commands.values()]
-    done = subprocess.run(script, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return dict(zip(commands, json.loads(done.stdout.splitlines()[-1]), strict=True))
+    return commands
 
 
 @pytest.fixture(scope="module")
 def on_standin(tmp_path_factory):
+    """Train and predict in one process. Return the folder, and what `on_cuda.run` saw of each command."""
     folder = tmp_path_factory.mktemp("standin")
-    return folder, run_all(folder)
+    commands = write_inputs(folder)
+    environment = {**os.environ, "XDG_CACHE_HOME": str(folder / "cache"), "CUDA_VISIBLE_DEVICES": ""}
+    script = [sys.executable, Path(__file__).with_name("on_cuda.py"), *commands.values()]
+    done = subprocess.run(script, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return folder, dict(zip(commands, json.loads(done.stdout.splitlines()[-1]), strict=True))
 
 
-@pytest.fixture(scope="module")
-def on_gpu(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("gpu")
-    return folder, run_all(folder, "--real")
-
-
+@needs_standin
 @pytest.mark.parametrize("name", RUNS)
-@pytest.mark.parametrize(
-    "device", [pytest.param("on_standin", marks=needs_standin), pytest.param("on_gpu", marks=pytest.mark.gpu)]
-)
-def test_a_planned_run_trains_and_predicts_on_the_device(request, device, name):
-    folder, seen = request.getfixturevalue(device)
+def test_a_planned_run_trains_and_predicts_on_the_standin(on_standin, name):
+    folder, seen = on_standin
     for command in (seen[name], seen[f"predict-{name}"]):
         assert not command["error"], command["said"] + command["error"]
         assert not re.search("same device|cuda:0|left out [^ ]+:", command["said"])  # as the reason for skipping a part
-        assert command["elsewhere"] or device == "on_gpu"  # the stand-in has seen the network's products
+        assert command["elsewhere"]  # the stand-in has seen the network's products
+    require_run_and_prediction(folder, name)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("name", RUNS)
+def test_a_planned_run_trains_and_predicts_on_a_real_gpu(on_card, tmp_path, name):
+    commands = write_inputs(tmp_path)
+    on_card(tmp_path, commands[name])
+    on_card(tmp_path, commands[f"predict-{name}"])
+    require_run_and_prediction(tmp_path, name)
+
+
+def require_run_and_prediction(folder, name):
     record = json.loads((folder / name / "run.json").read_text("utf-8"))
     assert (record["status"], record["hardware"]["device_type"]) == ("done", "cuda")
     assert any(origin.startswith("plan") for origin in record["origins"].values())

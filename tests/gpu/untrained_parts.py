@@ -3,6 +3,7 @@
 import runpy
 from pathlib import Path
 
+import pytest
 import torch
 import torchvision
 
@@ -36,9 +37,14 @@ def favour_people(classifier, name):
     classifier.bias.data[weights.Published("person", name, ()).class_number("person")] = 20
 
 
+def replace_networks(patch):
+    patch.setattr(torchvision.models, "get_model", build_cheaply)
+    patch.setattr(TrainingRequest, "fetch", lambda *_: Path(__file__))
+    patch.setattr(weights.Published, "find", lambda *_: Path(__file__))
+    patch.setattr(weights, "read_state", lambda path: {})
+    patch.setattr(flow, "UPDATES", 1)
+
+
 if __name__ == "__main__":
-    torchvision.models.get_model = build_cheaply
-    TrainingRequest.fetch = weights.Published.find = lambda *_: Path(__file__)
-    weights.read_state = lambda path: {}
-    flow.UPDATES = 1
+    replace_networks(pytest.MonkeyPatch())
     runpy.run_module("on_cuda", run_name="__main__")

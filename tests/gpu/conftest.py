@@ -1,0 +1,33 @@
+"""Run commands on this machine's real GPU."""
+
+import contextlib
+import functools
+import io
+import re
+import shlex
+
+import pytest
+
+
+@pytest.fixture(scope="session")
+def on_card(medvid):
+    """Return a function that runs a command in a folder, only once, and returns what it printed.
+
+    A test asks for all the commands that it needs, so that any process of ``pytest -n`` can run it.
+    """
+
+    @functools.cache
+    def run(folder, command):
+        output = io.StringIO()
+        try:
+            with pytest.MonkeyPatch.context() as patch, contextlib.redirect_stdout(output):
+                patch.chdir(folder)
+                patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
+                patch.setattr("sys.stderr", output)
+                medvid(*shlex.split(command))
+        finally:
+            print(f"medvid-run {command}\n{output.getvalue()}")
+        assert not re.search("same device|left out [^ ]+:", output.getvalue())  # as the reason for skipping a case
+        return output.getvalue()
+
+    return run
