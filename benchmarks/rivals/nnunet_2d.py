@@ -3,6 +3,9 @@
 The planner, network, augmentation, loss and optimiser are nnU-Net's. Two changes favour it on a CPU: a batch of two, so
 that it takes more steps, and a schedule that ends with the time. It predicts without mirroring. The data and the Dice
 are those of ``varied_unet.py``.
+
+With ``--gpu``, it keeps its own batch and gets twelve workers. The seconds are then those of the clock from its third
+step on, so neither preprocessing nor compiling is charged.
 """
 
 import argparse
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
 DATASET = "Dataset001_Frames"
 BATCH = 2
+GPU_WORKERS, GPU_WARMUP_STEPS = 12, 2
 FLAT_SPACING = (999, 1, 1)
 """How nnU-Net marks a picture that is no volume."""
 
@@ -42,33 +46,42 @@ def write_dataset(data: Path, folder: Path) -> dict:
     return about
 
 
-def train(about: dict, root: Path, seconds: float) -> nnUNetPredictor:
+def train(about: dict, root: Path, seconds: float, on_gpu: bool) -> nnUNetPredictor:
     """Plan, preprocess and train, and return nnU-Net's predictor."""
     from nnunetv2.experiment_planning import plan_and_preprocess_api as preparation
     from nnunetv2.inference.predict_from_raw_data import nnUNetPredictor
     from nnunetv2.training.nnUNetTrainer.nnUNetTrainer import nnUNetTrainer
 
-    preparation.extract_fingerprints([1], num_processes=1)
+    processes = GPU_WORKERS if on_gpu else 1
+    preparation.extract_fingerprints([1], num_processes=processes)
     preparation.plan_experiments([1])
-    preparation.preprocess([1], configurations=("2d",), num_processes=(1,))
+    preparation.preprocess([1], configurations=("2d",), num_processes=(processes,))
     plans = json.loads((root / "nnUNet_preprocessed" / DATASET / "nnUNetPlans.json").read_text("utf-8"))
-    plans["configurations"]["2d"]["batch_size"] = BATCH
-    device = torch.device("cpu")
+    if not on_gpu:
+        plans["configurations"]["2d"]["batch_size"] = BATCH
+    device, clock = (torch.device("cuda"), time.perf_counter) if on_gpu else (torch.device("cpu"), time.process_time)
     trainer = nnUNetTrainer(plans | {"continue_training": False}, "2d", "all", about, device)
-    os.environ["nnUNet_n_proc_DA"] = "0"  # noqa: SIM112  # augment in this process, so that the time counts
+    # on a CPU, augment in this process, so that the time counts
+    os.environ["nnUNet_n_proc_DA"] = str(GPU_WORKERS if on_gpu else 0)  # noqa: SIM112
+    torch.backends.cudnn.benchmark = True  # as its own command does
     trainer.on_train_start()
     trainer.network.train()
-    start = time.process_time()
+    for _ in range(GPU_WARMUP_STEPS if on_gpu else 0):
+        trainer.train_step(next(trainer.dataloader_train))
+    start = clock()
     steps = 0
-    while (done := (time.process_time() - start) / seconds) < 1:
+    while (done := (clock() - start) / seconds) < 1:
         for group in trainer.optimizer.param_groups:
             group["lr"] = trainer.initial_lr * (1 - done) ** 0.9
         trainer.train_step(next(trainer.dataloader_train))
         steps += 1
     print(steps, "steps")
+    if on_gpu:
+        trainer.dataloader_train._finish()
+        trainer.dataloader_val._finish()
     trainer.set_deep_supervision_enabled(False)
     predictor = nnUNetPredictor(
-        use_mirroring=False, perform_everything_on_device=False, device=device, allow_tqdm=False
+        use_mirroring=False, perform_everything_on_device=on_gpu, device=device, allow_tqdm=False
     )
     weights = [trainer.network.state_dict()]
     predictor.manual_initialization(
@@ -88,6 +101,7 @@ def main() -> None:
     parser.add_argument("seconds", type=float, help="CPU time of the training")
     parser.add_argument("training", type=Path)
     parser.add_argument("test", type=Path)
+    parser.add_argument("--gpu", action="store_true")
     arguments = parser.parse_args()
     torch.manual_seed(0)
     with tempfile.TemporaryDirectory() as scratch:
@@ -95,7 +109,7 @@ def main() -> None:
         folders = {name: str(root / name) for name in ("nnUNet_raw", "nnUNet_preprocessed", "nnUNet_results")}
         os.environ.update(folders, nnUNet_n_proc_DA="1")  # nnU-Net reads these when it is imported
         about = write_dataset(arguments.training, root / "nnUNet_raw" / DATASET)
-        predictor = train(about, root, arguments.seconds)
+        predictor = train(about, root, arguments.seconds, arguments.gpu)
     dice = []
     for frames, masks in read_videos(arguments.test, "L"):
         predicted = np.stack([predict(predictor, frame) for frame in frames])
