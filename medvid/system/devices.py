@@ -2,7 +2,7 @@
 
 import atexit
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
 from typing import Any, Protocol, cast
@@ -103,16 +103,45 @@ def require_device(name: str) -> None:
 
 @contextmanager
 def cuda_kernels(tf32: bool | None, cudnn_benchmark: bool | None) -> Iterator[None]:
-    """Set PyTorch's switches until the block ends; None leaves one as it is."""
+    """Set PyTorch's switches until the block ends; None leaves one as it is.
+
+    cuDNN keeps the first kernel that it has chosen for a shape. So trial steps need the switches of the run too.
+    """
     cudnn = torch.backends.cudnn
-    # allow_tf32 also sets the newer fp32_precision; after setting only that, parts of PyTorch refuse to read the older
-    wanted = (torch.backends.cuda.matmul, "allow_tf32", tf32), (cudnn, "allow_tf32", tf32)
     with ExitStack() as stack:
-        for owner, name, value in (*wanted, (cudnn, "benchmark", cudnn_benchmark)):
-            if value is not None:
-                stack.callback(setattr, owner, name, getattr(owner, name))
-                setattr(owner, name, value)
+        if tf32 is not None:
+            matmul = torch.backends.cuda.matmul
+            stack.enter_context(_switch_tf32(matmul, [matmul], tf32))
+            stack.enter_context(_switch_tf32(cudnn, [cudnn.conv, cudnn.rnn], tf32))  # type: ignore[attr-defined]
+        if cudnn_benchmark is not None:
+            stack.callback(setattr, cudnn, "benchmark", cudnn.benchmark)
+            cudnn.benchmark = cudnn_benchmark
         yield
+
+
+@contextmanager
+def _switch_tf32(library: Any, operations: Sequence[Any], is_allowed: bool) -> Iterator[None]:
+    """Set a library's older ``allow_tf32`` and the newer ``fp32_precision`` of its operations, and restore both.
+
+    Kernels follow the newer switch. PyTorch refuses to read the older one while the two disagree, as they do in a
+    program that has set only the newer.
+    """
+    precisions = [operation.fp32_precision for operation in operations]
+    try:
+        was_allowed = library.allow_tf32
+    except RuntimeError:
+        was_allowed = "tf32" not in precisions
+    library.allow_tf32 = is_allowed
+    for operation in operations:
+        operation.fp32_precision = "tf32" if is_allowed else "ieee"
+    try:
+        yield
+    finally:
+        library.allow_tf32 = was_allowed
+        for operation, precision in zip(operations, precisions, strict=True):
+            operation.fp32_precision = "none"  # it follows the general switch again, if that gives its former value
+            if operation.fp32_precision != precision:
+                operation.fp32_precision = precision
 
 
 class Placeable(Protocol):

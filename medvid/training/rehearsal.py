@@ -129,7 +129,7 @@ class TrialStep:
 
     def compute_gradients(self, batch: Batch) -> None:
         """Pass a micro-batch forward and backward."""
-        compute_gradients(self.trainer, [batch])
+        self.trainer.run_passes(partial(compute_gradients, self.trainer), [batch])
 
     def take(self, batch: Batch) -> None:
         """Take a whole step, with the same clips in each of its micro-batches."""

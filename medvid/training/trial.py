@@ -18,6 +18,7 @@ from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
 from medvid.own.probing import copy_module, describe_probabilities, find_leaves, leave_no_trace, quote_error
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
+from medvid.system.devices import cuda_kernels
 from medvid.training.loss_module import UNTRAINED_PARAMETERS
 from medvid_core.cases import Batch
 from medvid_core.data.batches import collate, to_device
@@ -40,7 +41,8 @@ def try_own_code(session: Session) -> list[str]:
         _try_temporal_stage(session)
         has_own_step = is_own(session.info.name) or session.info.spec.base or isinstance(session.loss, FunctionLoss)
         if has_own_step and not session.config.train.shard:  # a sharded network may not fit on one device
-            notes += _try_step_within_memory(session)
+            with cuda_kernels(session.config.train.tf32, session.config.train.cudnn_benchmark):
+                notes += _try_step_within_memory(session)
     return notes
 
 
