@@ -26,6 +26,7 @@ from medvid.prediction.order import find_orders
 from medvid.prediction.pipeline import segment_case
 from medvid.prediction.resemblance import summarise, summarise_length
 from medvid.prediction.windows import Windows
+from medvid.system.gpu_errors import explain_gpu_error
 from medvid_core.arrays import Floats
 from medvid_core.cases import UNLABELLED, Case
 from medvid_core.data.readers import read_case_masks
@@ -116,7 +117,7 @@ def record_form(session: Session, videos: Sequence[Case]) -> ScannerForm | None:
     try:
         form = fit_form(form, trials, training[:most], harmonise_all(info, unseen[:most]), min(most, CHANGED_CLIPS))
     except Exception as error:  # a plugin's code meets unusual videos here, and the run's results are still to come
-        if trouble(error):
+        if trouble(error) or explain_gpu_error(error):
             raise
         session.note(f"the estimate of the masks' quality could not be fitted, and keeps its defaults: {error}")
     return form

@@ -23,6 +23,7 @@ from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, Self
 
+from medvid.system.cards import find_current_card, use_card
 from medvid_core.data.cases import Case
 from medvid_core.data.readers.formats import format_named
 from medvid_core.errors import PluginError
@@ -43,6 +44,7 @@ class Job[T]:
 
     def __init__(self, call: Callable[[], T], dropped: threading.Event) -> None:
         self.call, self.future, self._context, self._dropped = call, Future[T](), contextvars.copy_context(), dropped
+        self._card = find_current_card()
         self._context.run(_READER.set, None)  # a call that itself predicts must not wait for its own thread
         self._context.run(_DROPPED.set, dropped)
 
@@ -50,7 +52,9 @@ class Job[T]:
         """Make the call, unless it was cancelled, and keep its result or error."""
         if self.future.set_running_or_notify_cancel():
             try:
-                self.future.set_result(self._context.run(self.call))
+                with use_card(self._card):
+                    result = self._context.run(self.call)
+                self.future.set_result(result)
             except BaseException as error:
                 self.future.set_exception(error)
 

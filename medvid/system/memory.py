@@ -22,6 +22,13 @@ def peak_bytes(step: Callable[[], object], device: torch.device) -> float:
     return tensors.peak
 
 
+def measure_room(device: torch.device) -> int:
+    """Return the bytes that this process could still allocate on a CUDA GPU, beside what other programs hold."""
+    free, total = torch.cuda.mem_get_info(device)
+    allowed = int(total * torch.cuda.get_per_process_memory_fraction(device))
+    return min(free + torch.cuda.memory_reserved(device), allowed) - torch.cuda.memory_allocated(device)
+
+
 class _Tensors(TorchDispatchMode):
     """Counts the bytes of the tensors that operations return, as long as they live."""
 

@@ -15,6 +15,7 @@ from medvid.system import devices
 from medvid.system.console import keep_log, open_console
 from medvid.system.environment import now
 from medvid.system.folder import from_main, refuse_run, reserved, run_folder
+from medvid.system.gpu_errors import explain_gpu_error
 from medvid.system.progress import Progress
 from medvid.system.sharing import collector_restored
 from medvid.system.signals import StopRequest
@@ -103,6 +104,8 @@ def _mishap(error: Exception, directory: Path) -> str:
     """Return in words what has happened to the machine, not to the program; empty for anything else."""
     if isinstance(error, MedvidError):
         return str(error)
+    if explanation := explain_gpu_error(error, remedy="Close other programs that use it."):
+        return explanation
     if told := trouble(error):
         is_unnamed = isinstance(error, OSError) and not error.filename  # a failed write names no file
         return f"{directory}: {told}." if is_unnamed else f"{told}."

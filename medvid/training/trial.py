@@ -19,6 +19,7 @@ from medvid.own.probing import copy_module, describe_probabilities, find_leaves,
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.system.devices import cuda_kernels
+from medvid.system.gpu_errors import explain_gpu_error
 from medvid.training.loss_module import UNTRAINED_PARAMETERS
 from medvid_core.cases import Batch
 from medvid_core.data.batches import collate, to_device
@@ -187,7 +188,7 @@ def _explain_failure(subject: str, advice: str = "") -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if isinstance(error, MedvidError) or is_out_of_memory(error):
+        if isinstance(error, MedvidError) or explain_gpu_error(error):
             raise
         details = "".join(f" {note}" for note in getattr(error, "__notes__", ()))
         raise ConfigError(f"{subject}: {quote_error(error)}.{details}{advice}") from error

@@ -23,8 +23,9 @@ def train(vtus, tmp_path, monkeypatch):
     """Train on a card that has room for so many clips once so many steps are done; return the run and its tensors."""
     data, real_step = vtus(), loop.train_step
 
-    def run(name, room=99, after=0, error=CUDA, settings=(), crash_at=None, resume=False):
+    def run(name, room=99, after=0, until=99, error=CUDA, settings=(), crash_at=None, resume=False):
         step, failed = 0, weakref.WeakSet()
+        run.attempts = attempts = {}  # the clips in each pass of each step
 
         def fail(*_):
             raise error[0](error[1])
@@ -32,7 +33,9 @@ def train(vtus, tmp_path, monkeypatch):
         class Card(nn.Module):
             def forward(self, frames):
                 assert not failed, "a failed attempt still holds memory"
-                if step >= after and len(frames) > room and frames.shape[-1] == 24:
+                if self.training:
+                    attempts.setdefault(step, []).append(len(frames))
+                if after <= step < until and len(frames) > room and frames.shape[-1] == 24:
                     failed.add(frames)
                     frames.register_hook(fail) if frames.requires_grad else fail()
                 return frames
@@ -81,9 +84,23 @@ def test_a_resumed_run_divides_at_the_same_step_although_it_has_room(train):
     torch.testing.assert_close(train("crashed", resume=True)[1], train("whole", room=2, after=1)[1], rtol=0, atol=0)
 
 
-def test_a_clip_that_does_not_fit_ends_the_run(train):
+def test_whole_batches_are_tried_at_doubling_intervals_and_return_with_the_room(train):
+    settings = {"train.max_steps": 11, "train.evaluate_every": 99}
+    with pytest.raises(RuntimeError, match="a crash"):
+        train("crashed", room=2, after=1, until=6, crash_at=9, settings=settings)
+    whole = train("whole", room=2, after=1, until=6, settings=settings)[1]
+    in_vain, divided = [4, 2, 2], [2, 2]
+    assert [train.attempts[step] for step in range(1, 11)] == [in_vain] * 2 + [divided, in_vain] + [divided] * 3 + [
+        [4]
+    ] * 3
+    torch.testing.assert_close(train("crashed", resume=True)[1], whole, rtol=0, atol=0)
+
+
+def test_a_clip_that_does_not_fit_ends_the_run_and_leaves_no_limit(train):
     with pytest.raises(MedvidError, match="full at step 2, even with one clip at a time"):
         train("run", room=0, after=1)
+    train("run", resume=True)
+    assert [train.attempts[step] for step in (1, 2, 3)] == [[4]] * 3
 
 
 WEAK_SECOND_CARD = """

@@ -195,4 +195,4 @@ def test_processes_meet_patiently_before_they_share_buffers(monkeypatch):
     accelerator = SimpleNamespace(num_processes=2, device="cpu", wait_for_everyone=lambda: calls.append("meet"))
     monkeypatch.setattr(torch.distributed, "broadcast", lambda *_, **__: calls.append("broadcast"))
     share_buffers(accelerator, torch.nn.BatchNorm1d(1))
-    assert calls == ["meet", *["broadcast"] * 3]
+    assert calls == ["meet", "broadcast", "broadcast"]  # one for the statistics, and one for the count

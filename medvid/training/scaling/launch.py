@@ -9,12 +9,18 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from medvid.system.console import Printer
+from medvid.system.gpu_errors import FREE_MEMORY, explain_gpu_error
 from medvid.system.speaker import is_one_of_several
 from medvid.system.workers import limit_threads
-from medvid_core.errors import MedvidError, is_out_of_memory
+from medvid_core.errors import MedvidError
 
 _NO_TRAINING = ("evaluate", "predict", "stream", "explain", "calibrate", "features", "preprocess", "serve")
 _ALONE = "report data annotate calibrate explain board cardiobench pull import serve stream export push doctor plugins"
+
+_SAVE_MEMORY = (
+    f"{FREE_MEMORY} In training, you can also raise train.accumulate, or use train.checkpointing=true or a smaller "
+    "clip.size."
+)
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # see mallopt(3)
 
@@ -24,7 +30,7 @@ def surround_command(arguments: Namespace, printer: Printer) -> Iterator[None]:
     """Look after cores, memory and processes. Several processes watch one another, and finish together.
 
     Raises:
-        MedvidError: a GPU's memory is full, or as `hosts.join_processes`.
+        MedvidError: a GPU's memory is full, cuDNN does not work, or as `hosts.join_processes`.
     """
     from_python = getattr(arguments, "from_python", False)
     with ExitStack() as stack:
@@ -48,12 +54,9 @@ def surround_command(arguments: Namespace, printer: Printer) -> Iterator[None]:
                 yield
                 accelerator.wait_for_everyone()  # the main process may still fail while it writes the results
         except RuntimeError as error:
-            if not is_out_of_memory(error):
+            if not (explanation := explain_gpu_error(error, remedy=_SAVE_MEMORY)):
                 raise
-            raise MedvidError(
-                "The GPU's memory is full. Close other programs that use it, or add --device cpu. In training, you can "
-                "also raise train.accumulate, or use train.checkpointing=true or a smaller clip.size."
-            ) from error
+            raise MedvidError(explanation) from error
 
 
 def _check_launcher(command: str) -> None:

@@ -9,11 +9,12 @@ from typing import Any, cast
 
 import torch
 from accelerate.utils import DistributedDataParallelKwargs
-from torch import Tensor, distributed, nn
+from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
 from medvid.fitting.session import Session
 from medvid.own.changes import get_changes
+from medvid.training.buffers import broadcast_buffers
 from medvid_core.errors import ConfigError
 from medvid_core.optional_methods import find_methods
 from medvid_core.remarks import Note, Remark
@@ -121,6 +122,8 @@ class DataParallel(Strategy):
         for weight in itertools.compress(weights, are_used):
             own = torch.zeros_like(weight) if weight.grad is None else weight.grad
             weight.grad = accelerator.reduce(own, "mean")
+        if self.session.data.unlabelled:  # each process's teacher then has the statistics that a checkpoint would store
+            broadcast_buffers(accelerator, self.session.network)
         # A memory bank may grow unevenly, and is then not shared.
         if loss is not None and len(set(accelerator.gather_objects(tuple(each.shape for each in loss.buffers())))) == 1:
             share_buffers(accelerator, loss)
@@ -141,11 +144,7 @@ class DataParallel(Strategy):
 def share_buffers(accelerator: Accelerator, module: nn.Module) -> None:
     """Give a module the buffers of the main process, such as its batch-norm statistics."""
     accelerator.wait_for_everyone()  # the main process may be saving, and NCCL would not wait for that
-    for buffer in module.buffers() if accelerator.num_processes > 1 else ():
-        shared = buffer.to(accelerator.device).contiguous()  # NCCL takes only contiguous tensors on the GPU
-        distributed.broadcast(shared, src=0)
-        if shared is not buffer:
-            buffer.copy_(shared)
+    broadcast_buffers(accelerator, module)
 
 
 @contextmanager

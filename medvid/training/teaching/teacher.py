@@ -4,6 +4,8 @@ The teacher sees a clip or patch unchanged. The network sees it augmented, and o
 pasted into it. It thereby learns to find in a hard view what the teacher has found in an easy one. The ordinary loss
 serves labelled and unlabelled clips alike. See Tarvainen and Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023)
 and BCP (Bai et al., CVPR 2023).
+
+The teachers of all processes have the same batch-norm statistics: `DataParallel.share_gradients` sees to that.
 """
 
 from collections.abc import Mapping
@@ -18,7 +20,6 @@ from medvid.fitting.session import Session
 from medvid.own.network import set_to_evaluation
 from medvid.planning.workload import REPEATS, WARM_UP
 from medvid.prediction.adapting.reading import harmonise_all
-from medvid.training.scaling.strategies import share_buffers
 from medvid.training.teaching.perturbing import change_tone, draw_boxes, move_clips
 from medvid_core import send
 from medvid_core.cases import UNLABELLED, Batch, Case
@@ -83,7 +84,6 @@ class MeanTeacher(TrainingMethod):
         """Give the unlabelled clips the teacher's masks, augment them, and paste boxes into some."""
         if step < self.first_step:
             return batch
-        share_buffers(self.session.accelerator, self.session.scored_network)  # as a resumed run would have them
         readable = {place: name for place, name in enumerate(batch["case_id"]) if not batch["problem"][place]}
         places = [place for place, name in readable.items() if name in self.unlabelled]
         if not places:

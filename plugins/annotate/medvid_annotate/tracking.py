@@ -4,6 +4,7 @@ import io
 import threading
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -13,6 +14,7 @@ import numpy as np
 import torch
 from scipy import ndimage
 
+from medvid.system.cards import use_card
 from medvid_annotate.drawings import Drawing, Mark, Size, Track
 from medvid_annotate.refining import refine
 from medvid_core.arrays import Array
@@ -103,6 +105,14 @@ def follow(model: Any, image: Callable[[int], torch.Tensor], frames: range, draw
         yield Found(steps.to(torch.int8).numpy(), np.array(scores, np.float32))
 
 
+@contextmanager
+def _take_turn(model: Any) -> Iterator[None]:
+    """Wait until no other thread uses the network, and compute on its card."""
+    device = next(model.parameters()).device if isinstance(model, torch.nn.Module) else None
+    with _NETWORK, use_card(device):
+        yield
+
+
 def _run(
     model: Any, image: Callable[[int], torch.Tensor], frames: range, prompts: Sequence[dict[str, Any]]
 ) -> Iterator[list[torch.Tensor]]:
@@ -112,11 +122,11 @@ def _run(
         DataError: SAM 2 takes clicks for most of the picture, as it takes a click into a heart for the whole sector.
     """
     numbered = [{"class": number, "frame": frames[0], **prompt} for number, prompt in enumerate(prompts, 1)]
-    with _NETWORK:
+    with _take_turn(model):
         steps = model.follow(image, frames, numbered)
     clicked = [number for number, prompt in enumerate(prompts) if "points" in prompt and "box" not in prompt]
     for frame in frames:
-        with _NETWORK:
+        with _take_turn(model):
             seen = next(steps)
             found = [each.float().cpu() for each in (seen.logits, seen.present.sigmoid(), seen.quality)]
         if frame == frames[0] and any(_fills_picture(found[0][number], image(frame)) for number in clicked):

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from medvid.formatting import counted
+from medvid.system.gpu_errors import explain_gpu_error
 from medvid_annotate.page.pixels import Pixels, to_runs
 from medvid_annotate.project import Project
 from medvid_core.errors import ConfigError, MedvidError, trouble
@@ -22,6 +23,8 @@ def sentence(error: Exception) -> str:
         return str(error)
     if trouble(error):
         return f"{trouble(error)}."
+    if explanation := explain_gpu_error(error):
+        return explanation
     traceback.print_exception(error)
     return f"This failed unexpectedly ({type(error).__name__}: {error}). The terminal shows the details."
 

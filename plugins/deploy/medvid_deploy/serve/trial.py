@@ -19,6 +19,7 @@ from medvid.media.held import hold_frames
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.results import Predicted
+from medvid.system.cards import use_card
 from medvid.system.open_files import release_files
 from medvid_core.errors import DataError, MedvidError, StoppedError
 from medvid_core.io.json import write_json
@@ -116,7 +117,7 @@ class Trial:
             if not in_time or unwanted.is_set():
                 busy = BusyError(f"The model was busy for {wait_s} s. Send the clip again later, or raise --max-wait.")
                 raise DataError(str(busy)) from busy
-            with self._scratch() as folder:
+            with use_card(self.predictor.device), self._scratch() as folder:
                 self._require_wanted()
                 yield folder
         finally:

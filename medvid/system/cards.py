@@ -1,0 +1,30 @@
+"""Let a thread compute on the chosen GPU. Imports no torch.
+
+CUDA's current card is a setting of each thread, and a new thread starts on the first card. Tensors name their own card,
+but streams, events, pinned memory and a device without a number follow the thread's.
+"""
+
+import sys
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import torch
+
+
+def find_current_card() -> torch.device | None:
+    """Return the CUDA GPU of this thread; None if the process uses none."""
+    torch = sys.modules.get("torch")
+    if torch is None or not hasattr(torch, "cuda") or not torch.cuda.is_initialized():  # it may be half imported
+        return None
+    card: torch.device = torch.device("cuda", torch.cuda.current_device())
+    return card
+
+
+def use_card(device: torch.device | None) -> AbstractContextManager[object]:
+    """Make a CUDA GPU the current one of this thread until the block ends. For other devices, do nothing."""
+    if device is None or device.type != "cuda":
+        return nullcontext()
+    import torch
+
+    return torch.cuda.device(device)
