@@ -1,6 +1,6 @@
 """The plain way to predict masks on a GPU: send bytes, resize, run full batches in bfloat16, enlarge, return bytes.
 
-It has none of medvid's normalising, blending, cautions and temporal stage, so no complete predictor can be faster.
+It has none of medvid's normalising, blending, cautions and temporal stage.
 """
 
 import numpy as np
