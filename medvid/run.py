@@ -53,6 +53,7 @@ def train_settled(
     from medvid.training.first_record import begin_run
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
     from medvid.training.precision import check_precision
+    from medvid.training.replay import replay_steps
     from medvid.training.scaling.strategies import enable_checkpointing
     from medvid.training.setup import assemble_session, build_learner
     from medvid.training.trainer import build_trackers, build_trainer, choose_method, choose_strategy, keep_frames
@@ -86,7 +87,8 @@ def train_settled(
         ):
             with save_if_interrupted(start, trainer), keep_frames(session, trainer) as caching_trainer:
                 rescore_earlier_best(trainer)  # only for a run that an earlier release has begun
-                train_loop(keep_last_validation(caching_trainer, cache))
+                with replay_steps(session, caching_trainer) as replaying_trainer:
+                    train_loop(keep_last_validation(replaying_trainer, cache))
             with end_if_interrupted(start, trainer):
                 fitted = fit_after_training(session, strategy, cache)
                 results = evaluate(fitted, trainer.observers)

@@ -145,7 +145,7 @@ def medvid_run_started(run: Any, cases: Sequence[Case], clip: Any) -> None:
 def medvid_step_ended(run: Any, step: int, values: Mapping[str, float]) -> None:
     """Observe the loss, its parts and the learning rate, which ``values`` holds.
 
-    It is called after each optimiser step.
+    It is called once for each optimiser step. On a GPU, up to two further steps may have begun by then.
     """
 
 

@@ -375,6 +375,10 @@ class ModelSpec:
             of their names; the others are frozen.
         shard_units: the class names of its repeated blocks. ``train.shard`` and ``train.checkpointing`` work on these.
         unused_parameters: glob patterns of the parameters that receive no gradient.
+        capturable: whether training on one GPU may replay the network's kernels as a CUDA graph, without calling it
+            again. Set it only if nothing but tensors can make one call differ from the next: the network counts no
+            calls, and draws no random numbers outside PyTorch. medvid itself notices a network that reads values on
+            the host or sends any, and then calls it as usual.
         streaming: whether the network can run on live video, through the methods ``initial_state(clips: int)`` and
             ``step(batch, state) -> outputs, state``. Scoring and prediction then keep the state through a video too,
             unless the initial state is None.
@@ -408,6 +412,7 @@ class ModelSpec:
     trainable: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     shard_units: tuple[str, ...] = ()
     unused_parameters: tuple[str, ...] = ()
+    capturable: bool = False
     streaming: bool = False
     prompts: str = ""
     card: Card = Card()
@@ -482,6 +487,7 @@ class LossSpec:
         config: a reference to the dataclass of its settings, ``loss.…``; see `ModelSpec.config`.
         streams: the streams that it reads besides the annotation and the model's own, such as a covariate.
         unlabelled: whether it also learns from videos without annotation. Training then samples these like all others.
+        capturable: whether its kernels may be replayed as a CUDA graph; see `ModelSpec.capturable`.
     """
 
     name: str
@@ -490,6 +496,7 @@ class LossSpec:
     config: str = NO_SETTINGS
     streams: tuple[str, ...] = ()
     unlabelled: bool = False
+    capturable: bool = False
     card: Card = Card()
 
 

@@ -7,10 +7,11 @@ et al., arXiv 2502.16982).
 PyTorch's Muon takes no convolutions. Both it and timm's compute in bfloat16, which most CPUs emulate slowly.
 """
 
+import functools
 import math
-from collections.abc import Iterable
-from itertools import compress
-from typing import Any
+from collections.abc import Iterable, Sequence
+from itertools import chain, compress, islice
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -39,22 +40,48 @@ class Muon(torch.optim.AdamW):
         self.momentum = momentum
         for group in self.param_groups:  # by position, since sharding replaces the parameters
             group["is_matrix"] = [_is_matrix(weight) for weight in group["params"]]
-        self._step_supports_amp_scaling = False  # with fp16, the scaler must unscale gradients and skip bad steps
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Update the parameters. This consumes the gradients of the matrices, so that AdamW passes over them."""
-        for group in self.param_groups:
-            for weight in compress(group["params"], group["is_matrix"]):
-                if weight.grad is None:
-                    continue
-                if not (state := self.state[weight]):
-                    state.update(step=torch.zeros(()), exp_avg=torch.zeros_like(weight))  # AdamW's loader needs a step
-                average = state["exp_avg"].lerp_(weight.grad, 1 - self.momentum)
-                update = _compute_update(weight.grad.lerp(average, self.momentum))  # Nesterov's look ahead
-                weight.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=group["lr"])
-                weight.grad = None
+        """Update the parameters. This consumes the gradients of the matrices, so that AdamW passes over them.
+
+        Nothing in it reads a value on the host, and a group's learning rate may be a tensor.
+        """
+        matrices = [
+            [weight for weight in compress(group["params"], group["is_matrix"]) if weight.grad is not None]
+            for group in self.param_groups
+        ]
+        if weights := list(chain.from_iterable(matrices)):
+            updates = iter(_compute_updates(self._advance_momentum(weights)))
+            for group, group_weights in zip(self.param_groups, matrices, strict=True):
+                if group_weights:
+                    self._apply_updates(group, group_weights, list(islice(updates, len(group_weights))))
         super().step()
+
+    def _advance_momentum(self, weights: list[Tensor]) -> list[Tensor]:
+        """Take the gradients from the weights into their momentum, and return Nesterov's look ahead."""
+        gradients = [cast(Tensor, weight.grad) for weight in weights]
+        for weight in weights:
+            weight.grad = None
+            if not (state := self.state[weight]):
+                state.update(step=torch.zeros(()), exp_avg=torch.zeros_like(weight))  # AdamW's loader needs a step
+        averages = [self.state[weight]["exp_avg"] for weight in weights]
+        # With fp16, the gradient scaler sets these two attributes, and leaves it to a fused optimiser to heed them.
+        if (scale := getattr(self, "grad_scale", None)) is not None:
+            torch._foreach_div_(gradients, scale)
+        if (found_inf := getattr(self, "found_inf", None)) is not None:
+            has_overflowed = found_inf > 0
+            gradients = [torch.where(has_overflowed, *pair) for pair in zip(averages, gradients, strict=True)]
+        torch._foreach_lerp_(averages, gradients, 1 - self.momentum)
+        return list(torch._foreach_lerp(gradients, averages, self.momentum))
+
+    def _apply_updates(self, group: dict[str, Any], weights: list[Tensor], updates: list[Tensor]) -> None:
+        lr = group["lr"]
+        if (found_inf := getattr(self, "found_inf", None)) is not None:
+            lr = lr * (found_inf == 0)
+        torch._foreach_mul_(weights, 1 - lr * group["weight_decay"])
+        torch._foreach_mul_(updates, lr)
+        torch._foreach_sub_(weights, updates)
 
 
 def _is_matrix(weight: Tensor) -> bool:
@@ -64,38 +91,67 @@ def _is_matrix(weight: Tensor) -> bool:
     return NARROWEST <= min(len(weight), math.prod(weight.shape[1:])) <= WIDEST
 
 
-def _compute_update(direction: Tensor) -> Tensor:
-    """Orthogonalise a direction as a matrix with a row for each output channel, and scale it to `UPDATE_RMS`."""
-    if hasattr(direction, "full_tensor"):  # with train.shard, each process has only some of the rows
+def _compute_updates(directions: list[Tensor]) -> list[Tensor]:
+    """Orthogonalise each direction as a matrix with a row for each output channel, and scale it to `UPDATE_RMS`."""
+    if hasattr(directions[0], "full_tensor"):  # with train.shard, each process has only some of the rows
         from torch.distributed.tensor import DTensor, distribute_tensor
 
-        assert isinstance(direction, DTensor)
-        whole = _compute_update(direction.full_tensor()).contiguous()
-        return distribute_tensor(whole, direction.device_mesh, direction.placements, src_data_rank=None)
-    channels_last = direction.movedim(1, -1)  # as our convolutions store their weights, which saves a copy
-    matrix = channels_last.flatten(1)
-    is_tall = matrix.shape[0] > matrix.shape[1]
-    wide = matrix.T if is_tall else matrix
-    blocks = wide.tensor_split(max(1, len(wide) // BLOCK))
-    update = torch.cat([orthogonalise(block) for block in blocks]).mul_(UPDATE_RMS * math.sqrt(wide.shape[1]))
-    return (update.T if is_tall else update).reshape(channels_last.shape).movedim(-1, 1)
+        shards = cast(list[DTensor], directions)
+        updates = _compute_updates([shard.full_tensor() for shard in shards])
+        return [
+            distribute_tensor(update.contiguous(), shard.device_mesh, shard.placements, src_data_rank=None)
+            for update, shard in zip(updates, shards, strict=True)
+        ]
+    # Channels come last, as our convolutions store their weights, which saves a copy.
+    updates = [direction.movedim(1, -1).contiguous() for direction in directions]
+    blocks = [block for update in updates for block in _split_into_blocks(update.flatten(1))]
+    by_shape: dict[torch.Size, list[Tensor]] = {}
+    for block in blocks:
+        by_shape.setdefault(block.shape, []).append(block)
+    orthogonal = orthogonalise([torch.stack(same_shape) for same_shape in by_shape.values()])
+    torch._foreach_mul_(orthogonal, [UPDATE_RMS * math.sqrt(columns) for _, columns in by_shape])
+    for same_shape, results in zip(by_shape.values(), orthogonal, strict=True):
+        torch._foreach_copy_(same_shape, results.unbind())  # the blocks are views of the updates
+    return [update.movedim(-1, 1) for update in updates]
 
 
-def orthogonalise(matrix: Tensor) -> Tensor:
-    """Return a wide matrix with the same singular vectors, whose singular values are near 1 unless they were tiny.
+def _split_into_blocks(matrix: Tensor) -> tuple[Tensor, ...]:
+    """Return views of a matrix, or of its transpose if it is tall, with at least `BLOCK` rows where it has so many."""
+    wide = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
+    return wide.tensor_split(max(1, len(wide) // BLOCK))
 
-    Each iteration multiplies the matrix by a polynomial of its Gram matrix. These factors are small and square, so they
-    are collected first, and the long matrix itself takes part in only two products.
+
+def orthogonalise(stacks: Sequence[Tensor]) -> list[Tensor]:
+    """Return wide matrices with the same singular vectors, whose singular values are near 1 unless they were tiny.
+
+    Each iteration multiplies a matrix by a polynomial of its Gram matrix. These factors are small and square, so they
+    are collected first, for all matrices with equally many rows at once. A long matrix takes part in only two products.
+
+    Args:
+        stacks: matrices [N,rows,columns], with at least as many columns as rows.
     """
+    results: dict[int, Tensor] = {}
+    for rows in {stack.shape[1] for stack in stacks}:
+        members = {index: stack for index, stack in enumerate(stacks) if stack.shape[1] == rows}
+        grams = torch.cat([stack @ stack.mT for stack in members.values()])
+        factors = _find_whitening_factors(grams).split([len(stack) for stack in members.values()])
+        for (index, stack), factor in zip(members.items(), factors, strict=True):
+            results[index] = factor @ stack
+    return [results[index] for index in range(len(stacks))]
+
+
+def _find_whitening_factors(grams: Tensor) -> Tensor:
+    """Return the product of Newton-Schulz's factors for each Gram matrix [N,rows,rows]."""
     constant, linear, quadratic = NEWTON_SCHULZ
-    matrix = matrix / matrix.norm().clamp(min=1e-12)
-    gram = matrix @ matrix.T
-    bound = gram.norm().clamp(min=1 / len(gram))  # no eigenvalue is larger, and the iteration needs them below 1
-    gram, factors = gram / bound, list[Tensor]()
+    squared_norms = grams.diagonal(dim1=1, dim2=2).sum(1).clamp(min=1e-24)[:, None, None]
+    grams = grams / squared_norms
+    # No eigenvalue is larger than this bound, and the iteration needs them below 1.
+    bounds = torch.linalg.matrix_norm(grams, keepdim=True).clamp(min=1 / grams.shape[1])
+    grams = grams / bounds
+    factors: list[Tensor] = []
     for _ in range(ITERATIONS):
         if factors:
-            gram = factors[-1] @ gram @ factors[-1]
-        factors.append(torch.addmm(gram, gram, gram, beta=linear, alpha=quadratic))
-        factors[-1].diagonal().add_(constant)
-    result: Tensor = (torch.linalg.multi_dot(factors[::-1]) / bound.sqrt()) @ matrix
-    return result
+            grams = factors[-1] @ grams @ factors[-1]
+        factors.append(torch.baddbmm(grams, grams, grams, beta=linear, alpha=quadratic))
+        factors[-1].diagonal(dim1=1, dim2=2).add_(constant)
+    return functools.reduce(torch.bmm, reversed(factors)) * (bounds * squared_norms).rsqrt()

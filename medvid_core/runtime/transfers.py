@@ -4,6 +4,7 @@ The host queues kernels ahead of the GPU. A plain copy in either direction makes
 so does indexing with a mask; the GPU then idles until the queue has filled again.
 """
 
+import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -18,6 +19,29 @@ def send(values: Tensor | float | Sequence[Any], device: torch.device, dtype: to
     if device.type != "cuda" or torch.compiler.is_compiling() or (isinstance(values, Tensor) and not values.is_cpu):
         return torch.as_tensor(values, dtype=dtype, device=device)
     return torch.as_tensor(values, dtype=dtype, device="cpu").pin_memory().to(device, non_blocking=True)
+
+
+def send_constant(values: Sequence[float], like: Tensor) -> Tensor:
+    """Return numbers that are the same in every step, on the device and in the type of a tensor, to be read only.
+
+    A CUDA GPU gets them once and keeps them, so that a step which uses them can be captured as a CUDA graph.
+    """
+    if not like.is_cuda or torch.compiler.is_compiling():
+        return send(values, like.device, like.dtype)
+    return _keep_on_device(tuple(values), like.device, like.dtype)
+
+
+@functools.cache
+def _keep_on_device(values: tuple[float, ...], device: torch.device, dtype: torch.dtype) -> Tensor:
+    with torch.inference_mode(False):  # training may use what a validation has sent
+        return send(values, device, dtype)
+
+
+def copy_tensors(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy many tensors with one kernel for each type."""
+    for dtype in {target.dtype for target in targets}:
+        pairs = [pair for pair in zip(targets, sources, strict=True) if pair[0].dtype == dtype]
+        torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
 
 
 def keep_original(moved: Tensor, original: Tensor) -> Tensor:
@@ -37,3 +61,17 @@ def on_host(tensor: Tensor) -> Tensor:
         if (original._version, tensor._version) == noted[1:]:
             return original.to(tensor.dtype)
     return tensor.cpu()
+
+
+class PendingCopy:
+    """A copy from a device to the host, which waits only when it is read, and not for the kernels queued after it."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._copy = tensor.to("cpu", non_blocking=tensor.is_cuda)
+        self._arrival = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+
+    def read(self) -> Tensor:
+        """Return the tensor on the host."""
+        if self._arrival is not None:
+            self._arrival.synchronize()
+        return self._copy

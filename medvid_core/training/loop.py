@@ -6,6 +6,9 @@
 2. Compute the loss and update the weights (`medvid_core.training.step`).
 3. Log the step, validate if that is due (`medvid_core.training.validate`), and save a checkpoint if that is due.
 
+On a GPU, the host queues the next steps before it reads the loss of the last one, so that the GPU never waits. All
+steps are read and logged before any weights are scored or stored.
+
 A step's batch holds ``train.batch_size`` clips. It is divided among the processes (one for each GPU), and each process
 divides its share into ``train.accumulate`` micro-batches, whose gradients are added up.
 
@@ -15,14 +18,18 @@ never depends on the number of loader workers.
 """
 
 import time
-from collections.abc import Mapping
-from typing import NoReturn
+from collections import deque
+from typing import NamedTuple, NoReturn
 
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.step import train_step
 from medvid_core.training.trainer import Trainer
 from medvid_core.training.validate import keep_best, validate
+from medvid_core.training.values import StepValues
+
+_STEPS_AHEAD = 2
+"""The number of steps that the host may have queued on a GPU without having read their loss."""
 
 
 def train_loop(trainer: Trainer) -> None:
@@ -43,15 +50,20 @@ def train_loop(trainer: Trainer) -> None:
     feeder.start()
     schedule = _Schedule(trainer)
     trainer.model.train()
-    while state.step < last_step and not _should_stop_early(trainer):
-        lr = trainer.learning_rate(state.step)
-        micro_batches = feeder.load_next_step()
-        values, stop_requested = train_step(trainer, micro_batches, lr, trainer.stop.asked)
-        schedule.finish_step(values, lr)
-        schedule.validate_if_due(stop_requested)
-        schedule.save_if_due(stop_requested)
-        if stop_requested:
-            _stop_together(trainer)
+    try:
+        while state.step < last_step and not _should_stop_early(trainer):
+            lr = trainer.learning_rate(state.step)
+            micro_batches = feeder.load_next_step()
+            values, stop_requested = train_step(trainer, micro_batches, lr, trainer.stop.asked)
+            schedule.finish_step(values, lr)
+            schedule.validate_if_due(stop_requested)
+            schedule.save_if_due(stop_requested)
+            if stop_requested:
+                _stop_together(trainer)
+    except KeyboardInterrupt, RuntimeError:
+        if trainer.stop.interrupted:  # the caller saves the weights, which must not have diverged
+            schedule.log_steps()
+        raise
     if state.step < last_step:
         trainer.progress.say(f"Early stop: {trainer.train.patience} evaluations without improvement.")
 
@@ -68,6 +80,14 @@ def _stop_together(trainer: Trainer) -> NoReturn:
     raise KeyboardInterrupt
 
 
+class _QueuedStep(NamedTuple):
+    """A step that is not yet logged. The first one has the number 1."""
+
+    number: int
+    lr: float
+    values: StepValues
+
+
 class _Schedule:
     """Counts steps and seconds, and derives the validations and the checkpoints from them."""
 
@@ -79,6 +99,8 @@ class _Schedule:
         self.validate_every = self.epoch_steps * self.trainer.train.evaluate_every
         self.started_at = time.perf_counter() - self.state.seconds  # as if the run had never been stopped
         self.saved_at_s = self.state.seconds
+        self.queued_steps: deque[_QueuedStep] = deque()
+        self.steps_ahead = _STEPS_AHEAD if trainer.accelerator.device.type == "cuda" else 0
         validation_interval = self.validate_every if trainer.validation_cases else 0
         trainer.progress.start_training(self.last_step, self.state.step, self.epoch_steps, validation_interval)
 
@@ -87,21 +109,33 @@ class _Schedule:
         """Whether the step that has just finished is followed by a validation."""
         return self.state.step % self.validate_every == 0 or self.state.step == self.last_step
 
-    def finish_step(self, values: Mapping[str, float], lr: float) -> None:
-        """Advance the step counter, and pass the step's loss to the log, the observers and the progress bar."""
+    def finish_step(self, values: StepValues, lr: float) -> None:
+        """Advance the step counter, and log the steps that the device should have finished by now."""
+        self.state.step += 1
+        self.queued_steps.append(_QueuedStep(self.state.step, lr, values))
+        self.log_steps(except_last=self.steps_ahead)
+
+    def log_steps(self, except_last: int = 0) -> None:
+        """Pass the loss of the queued steps to the log, the observers and the progress bar.
+
+        Raises:
+            MedvidError: training has diverged.
+        """
         trainer = self.trainer
-        state = self.state
-        epoch = state.step // self.epoch_steps
-        state.step += 1
-        state.seconds = time.perf_counter() - self.started_at
-        trainer.run.log(kind="train", step=state.step, epoch=epoch, lr=lr, seconds=round(state.seconds, 3), **values)
-        trainer.observers.notify("medvid_step_ended", run=trainer.run, step=state.step, values={**values, "lr": lr})
-        trainer.progress.show_step(state.step, values["loss"])
+        while len(self.queued_steps) > except_last:
+            step, lr, pending_values = self.queued_steps.popleft()
+            values = pending_values.read()
+            self.state.seconds = time.perf_counter() - self.started_at
+            epoch = (step - 1) // self.epoch_steps
+            trainer.run.log(kind="train", step=step, epoch=epoch, lr=lr, seconds=round(self.state.seconds, 3), **values)
+            trainer.observers.notify("medvid_step_ended", run=trainer.run, step=step, values={**values, "lr": lr})
+            trainer.progress.show_step(step, values["loss"])
 
     def validate_if_due(self, stop_requested: bool) -> None:
         """Validate every ``train.evaluate_every`` epochs. After a request to stop, leave that to the resumed run."""
         self.state.validation_due = self.is_validation_step
         if self.is_validation_step and not stop_requested:
+            self.log_steps()
             with self.trainer.progress.time_validation():
                 validate(self.trainer)
 
@@ -110,5 +144,6 @@ class _Schedule:
         overdue = self.state.seconds - self.saved_at_s > self.trainer.train.save_every_s
         # Keep `should_save` first in the `or`: it may consult the other processes, so every process must call it.
         if self.trainer.strategy.should_save(overdue) or self.is_validation_step or stop_requested:
+            self.log_steps()
             self.trainer.save()
             self.saved_at_s = self.state.seconds

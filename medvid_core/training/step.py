@@ -6,8 +6,9 @@
    drops those that could not be read, and counts the labels in what remains, over all processes.
 2. It passes each micro-batch forward and backward, so that the gradients add up. If the GPU's memory runs out,
    `Trainer.run_passes` may begin again with smaller micro-batches.
-3. It limits the norm of the gradients if asked to, and ends the run if training has diverged.
-4. It updates the weights and their moving average.
+3. It limits the norm of the gradients if asked to, and updates the weights and their moving average.
+
+Nothing in a step waits for a GPU. The values to log come back later (`medvid_core.training.values`).
 
 A loss has one or more named parts, such as Dice and cross-entropy. Before the forward pass, ``loss.counts(batch)``
 gives a *count* for each part, such as the number of labelled pixels. After it, ``loss(outputs, batch)`` gives a *sum*,
@@ -33,11 +34,11 @@ from torch.optim.swa_utils import get_ema_multi_avg_fn
 from medvid_core.cases import Batch
 from medvid_core.contract import check_logits, check_loss_parts, describe_batch_on_error, mapping_of
 from medvid_core.data.batches import drop_clips
-from medvid_core.errors import MedvidError, PluginError
-from medvid_core.runtime.transfers import send
-from medvid_core.training.checkpoint import suggest_weights_option
+from medvid_core.errors import PluginError
+from medvid_core.runtime.transfers import copy_tensors, send
 from medvid_core.training.trainer import Trainer
 from medvid_core.training.unreadable import list_changes, record_changes
+from medvid_core.training.values import StepValues
 
 
 class _MicroBatch(NamedTuple):
@@ -51,7 +52,7 @@ class _MicroBatch(NamedTuple):
     is_usable: bool
 
 
-def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bool) -> tuple[dict[str, float], bool]:
+def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bool) -> tuple[StepValues, bool]:
     """Do one optimiser step. All processes call this together.
 
     Args:
@@ -61,21 +62,17 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
         stop: whether this process was asked to stop.
 
     Returns:
-        The values to log (the loss, its parts if it has several, and the gradient norm), and whether any process was
-        asked to stop.
+        The values to log, and whether any process was asked to stop.
     """
     step = trainer.state.step
-    for group in trainer.optimizer.param_groups:
-        group["lr"] = lr * group.get("lr_scale", 1.0)
+    _set_learning_rate(trainer, lr)
     for listener in trainer.listeners:
         listener.announce_step(step, trainer.batches.last_step)
     micro_batches = [_change_batch(trainer, batch, number) for number, batch in enumerate(micro_batches)]
     losses, counts, stop_requested = trainer.run_passes(partial(compute_gradients, trainer, stop=stop), micro_batches)
     trainer.strategy.share_gradients()
-    gradient_norm = _limit_gradient_norm(trainer)
-    values = _collect_logged_values(trainer, losses, list(counts), gradient_norm)
-    _check_finite(trainer, values, micro_batches)
-    trainer.optimizer.step()
+    gradient_norm = trainer.run_update(update_weights, trainer, lr)
+    values = _collect_logged_values(trainer, losses, list(counts), gradient_norm, micro_batches)
     trainer.optimizer.zero_grad()
     for listener in trainer.listeners:
         listener.report_step(step + 1)
@@ -186,13 +183,24 @@ def _accumulate_gradients(
         is_left_alone = len(batch["case_id"]) == 1 < trainer.batches.clips_at_once  # the other clips were unreadable
         statistics = contextlib.nullcontext() if is_usable and not is_left_alone else freeze_batch_norms(trainer.model)
         with contextlib.nullcontext() if is_last else accelerator.no_sync(trainer.model), statistics:
-            sums = _compute_loss(trainer, batch, counts)
-            losses = {part: value / counts[part] if is_usable else 0 * value for part, value in sums.items()}
-            # The gradients of the processes will be averaged. Multiply by their number to get the sum.
-            trainer.strategy.backward(torch.stack(list(losses.values())).sum() * accelerator.num_processes)
+            if is_usable:
+                losses = trainer.run_micro_batch(backpropagate, trainer, batch, counts)
+            else:
+                losses = backpropagate(trainer, batch, counts, is_usable=False)
         for part, value in losses.items():
-            total[part] = total[part] + value.detach() if part in total else value.detach()
+            total[part] = total[part] + value if part in total else value
     return total
+
+
+def backpropagate(
+    trainer: Trainer, batch: Batch, counts: Mapping[str, Tensor], is_usable: bool = True
+) -> dict[str, Tensor]:
+    """Add the gradients of one micro-batch, and return its contribution to each term of the loss."""
+    sums = _compute_loss(trainer, batch, counts)
+    losses = {term: value / counts[term] if is_usable else 0 * value for term, value in sums.items()}
+    # The gradients of the processes will be averaged. Multiply by their number to get the sum.
+    trainer.strategy.backward(torch.stack(list(losses.values())).sum() * trainer.accelerator.num_processes)
+    return {term: value.detach() for term, value in losses.items()}
 
 
 def _compute_loss(trainer: Trainer, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -233,7 +241,24 @@ def _set_seed(seed: int, device: torch.device) -> None:
         torch.manual_seed(seed)
 
 
-# -- 3. Before the update ----------------------------------------------------------------------------------------------
+# -- 3. The update -----------------------------------------------------------------------------------------------------
+
+
+def update_weights(trainer: Trainer, lr: float | Tensor) -> Tensor:
+    """Let the optimiser take its step, and return the norm that the gradients had.
+
+    A CUDA graph passes the learning rate as a tensor, so that it can change between replays.
+    """
+    if isinstance(lr, Tensor):
+        _set_learning_rate(trainer, lr)
+    gradient_norm = _limit_gradient_norm(trainer)
+    trainer.optimizer.step()
+    return gradient_norm
+
+
+def _set_learning_rate(trainer: Trainer, lr: float | Tensor) -> None:
+    for group in trainer.optimizer.param_groups:
+        group["lr"] = lr * group.get("lr_scale", 1.0)
 
 
 def _limit_gradient_norm(trainer: Trainer) -> Tensor:
@@ -248,37 +273,21 @@ def _limit_gradient_norm(trainer: Trainer) -> Tensor:
 
 
 def _collect_logged_values(
-    trainer: Trainer, losses: Mapping[str, Tensor], parts: Sequence[str], gradient_norm: Tensor
-) -> dict[str, float]:
-    """Return the loss over all processes, its parts if there are several, and the gradient norm, as Python numbers.
-
-    They come from the device in one transfer. This is the only place where a step waits for the GPU.
-    """
+    trainer: Trainer,
+    losses: Mapping[str, Tensor],
+    terms: Sequence[str],
+    gradient_norm: Tensor,
+    micro_batches: Sequence[Batch],
+) -> StepValues:
+    """Add up the terms of the loss over all processes, and send them to the host with the gradient norm."""
     zero = torch.zeros((), device=trainer.accelerator.device)
-    summed = _sum_over_processes(trainer, torch.stack([losses.get(part, zero) for part in parts]))
-    *numbers, norm = torch.cat([summed, send(gradient_norm, summed.device)[None]]).tolist()
-    by_part = dict(zip(parts, numbers, strict=True))
-    # The parts that this process computed come in the loss's own order, followed by those that only others computed.
-    logged = {part: by_part[part] for part in (*losses, *(part for part in parts if by_part[part]))}
-    return {"loss": sum(logged.values()), **(logged if len(logged) > 1 else {}), "grad_norm": norm}
-
-
-def _check_finite(trainer: Trainer, values: Mapping[str, float], micro_batches: Sequence[Batch]) -> None:
-    """End the run if training has diverged. With fp16, the gradient scaler itself skips steps that overflow."""
-    if not math.isfinite(values["loss"]):
-        symptom = f"loss is {values['loss']}"
-    elif not math.isfinite(values["grad_norm"]) and trainer.accelerator.scaler is None:
-        symptom = f"norm of the gradient is {values['grad_norm']}"
-    else:
-        return
-    weights_option = suggest_weights_option(trainer.run.directory)
-    cases = ", ".join(case_id for batch in micro_batches for case_id in batch["case_id"])
-    in_float32 = "" if trainer.train.precision == "no" else ", in float32 (train.precision=no)"
-    raise MedvidError(
-        f"The {symptom} at step {trainer.state.step + 1} (cases {cases}). Start a new run with a lower "
-        f"optimizer.lr (here {trainer.base_rate:g}){in_float32} or with optimizer.clip_norm=1"
-        f"{f'; {weights_option} takes over what was learnt' if weights_option else ''}."
-    )
+    summed = _sum_over_processes(trainer, torch.stack([losses.get(term, zero) for term in terms]))
+    numbers = torch.cat([summed, send(gradient_norm, summed.device)[None]])
+    case_ids = [case_id for batch in micro_batches for case_id in batch["case_id"]]
+    values = StepValues(trainer, numbers, terms, own_terms=list(losses), case_ids=case_ids)
+    if not numbers.is_cuda:  # nothing is gained by reading them later
+        values.read()
+    return values
 
 
 def average_decay(decay: float, step: int) -> float:
@@ -293,5 +302,4 @@ def update_average(average: nn.Module, network: nn.Module, decay: float) -> None
     """Move the average of the parameters; buffers are copied."""
     with torch.no_grad():
         get_ema_multi_avg_fn(decay)([*average.parameters()], [*network.parameters()], None)  # type: ignore[no-untyped-call]
-        for kept_buffer, new_buffer in zip(average.buffers(), network.buffers(), strict=True):
-            kept_buffer.copy_(new_buffer)
+        copy_tensors([*average.buffers()], [*network.buffers()])

@@ -152,6 +152,8 @@ class Trainer(RunContext):
         loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
         base: the file that holds the frozen weights, if model files store only the trained ones.
         run_passes: calls a function on a step's micro-batches. It may divide them further if memory runs out.
+        run_micro_batch: calls `medvid_core.training.step.backpropagate`, or replays a CUDA graph of it.
+        run_update: does the same for `medvid_core.training.step.update_weights`.
         after_saving: is called whenever a checkpoint has been written.
     """
 
@@ -180,6 +182,8 @@ class Trainer(RunContext):
     loss_module: nn.Module | None = None
     base: Base | None = None
     run_passes: Callable[..., Any] = operator.call
+    run_micro_batch: Callable[..., dict[str, Tensor]] = operator.call
+    run_update: Callable[..., Tensor] = operator.call
     after_saving: Callable[[], None] = lambda: None
 
     @property

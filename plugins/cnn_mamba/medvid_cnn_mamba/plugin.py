@@ -169,6 +169,7 @@ def _on_encoder(name: str, build: str, config: str, card: Card, streaming: bool 
         inherits_clips=False,
         streaming=streaming,
         shard_units=_BLOCKS,
+        capturable=True,
         clip=_CLIP,
         recipe=_RECIPE,
         importers=_IMPORTERS,

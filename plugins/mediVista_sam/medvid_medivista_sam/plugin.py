@@ -293,6 +293,7 @@ def medvid_models() -> list[ModelSpec]:
             variant="medvid_medivista_sam.config:describe_variant",
             unused_parameters=(*PROMPT_ONLY, "temporal_stage.*"),  # the stage is trained last
             shard_units=("SpatioTemporalBlock", "FusionBlock"),
+            capturable=True,
             prompts="medvid_standard.prompts.follow",
             card=Card(
                 summary=(

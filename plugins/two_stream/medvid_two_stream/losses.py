@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import send
+from medvid_core import send_constant
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_two_stream.config import TwoStreamLossConfig
@@ -50,7 +50,7 @@ class TwoStreamLoss:
 
     def _each(self, logits: Tensor, target: Tensor, frame_real: Tensor) -> Tensor:
         """Return the loss of every clip [B]."""
-        weights = send(self.config.class_weights, logits.device, logits.dtype) if self.config.class_weights else None
+        weights = send_constant(self.config.class_weights, logits) if self.config.class_weights else None
         if logits.dim() == 2:
             return F.cross_entropy(logits, target, weights, reduction="none")
         real = real_steps(frame_real, logits.shape[1])

@@ -160,6 +160,7 @@ def medvid_models() -> list[ModelSpec]:
         implies=f"{config}:implies",
         importers=_TRUNK_WEIGHTS,
         shard_units=("Block",),
+        capturable=True,
         card=Card(
             summary="A 3D network with a branch that shows where to look and is also trained to classify.",
             paper="Fukui et al., Attention Branch Network, CVPR 2019",
@@ -262,6 +263,7 @@ def medvid_losses() -> list[LossSpec]:
             name="two-stream",
             tasks=("classification",),
             build="medvid_two_stream.losses:TwoStreamLoss",
+            capturable=True,
             config="medvid_two_stream.config:TwoStreamLossConfig",
             card=Card(
                 summary="Cross-entropy of every stream separately or of their fusion, as the network requires.",

@@ -86,6 +86,7 @@ def medvid_models() -> list[ModelSpec]:
             },
             # loss.edge=none does not read the edges, and the stage is trained last
             unused_parameters=("edgeocr_cls_head.*", "temporal_stage.*"),
+            capturable=True,
             streaming=True,
             tables=TABLES,
             variant="medvid_vivim.candidates:describe_variant",
@@ -123,6 +124,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=("segmentation",),
             build="medvid_vivim.losses:build_structure",
             config="medvid_vivim.config:StructureLossConfig",
+            capturable=True,
             card=Card(
                 summary=(
                     "Cross-entropy plus boundary-weighted intersection over union, on the middle frame of a clip or on "

@@ -6,9 +6,20 @@ import pytest
 import torch
 from torch import nn
 
-from medvid.fitting.muon import orthogonalise
+from medvid.fitting import muon
 from medvid.settings.training import OptimizerConfig
 from medvid.training.optimizer import build_optimizer
+
+
+def orthogonalise(matrix):
+    return muon.orthogonalise([matrix[None]])[0][0]
+
+
+def test_matrices_of_several_shapes_get_together_what_each_gets_alone():
+    torch.manual_seed(0)
+    stacks = [size * torch.randn(shape) for size, shape in ((1, (3, 16, 40)), (1e-5, (2, 20, 20)), (1e3, (1, 16, 99)))]
+    for stack, together in zip(stacks, muon.orthogonalise(stacks), strict=True):
+        torch.testing.assert_close(together, torch.stack([*map(orthogonalise, stack)]), atol=1e-4, rtol=0)
 
 
 @pytest.mark.parametrize("size", [1e-8, 1.0, 1e8])
@@ -61,10 +72,10 @@ def network():
 
 
 def test_biases_and_class_scores_are_left_to_adamw(network):
-    muon, adamw = take_step(network, "muon"), take_step(network, "adamw")
-    assert [key for key in muon if not torch.equal(muon[key], adamw[key])] == ["0.weight"]
-    assert muon["0.weight"].square().mean().sqrt() == pytest.approx(0.02, rel=0.2)
-    assert torch.cosine_similarity(muon["0.weight"].flatten(), adamw["0.weight"].flatten(), 0) > 0.5
+    by_muon, adamw = take_step(network, "muon"), take_step(network, "adamw")
+    assert [key for key in by_muon if not torch.equal(by_muon[key], adamw[key])] == ["0.weight"]
+    assert by_muon["0.weight"].square().mean().sqrt() == pytest.approx(0.02, rel=0.2)
+    assert torch.cosine_similarity(by_muon["0.weight"].flatten(), adamw["0.weight"].flatten(), 0) > 0.5
 
 
 def test_a_gradient_scaler_changes_nothing_but_skips_an_overflow(network):

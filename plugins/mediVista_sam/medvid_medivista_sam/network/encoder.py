@@ -7,7 +7,7 @@ import torch
 from timm.layers import Format, LayerNorm2d, PatchEmbed
 from torch import Tensor, nn
 
-from medvid_core import send
+from medvid_core import send_constant
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig, Variant
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
@@ -31,7 +31,7 @@ def patch_embedding(channels: int, dim: int, grid: int, patch: int) -> nn.Module
 
 def normalised(frames: Tensor) -> Tensor:
     """Grey or RGB frames [M,C,H,W] in 0..1 -> images [M,3,H,W] as SAM expects them."""
-    mean, std = (send(values, frames.device, frames.dtype)[:, None, None] for values in (SAM_MEAN, SAM_STD))
+    mean, std = (send_constant(values, frames)[:, None, None] for values in (SAM_MEAN, SAM_STD))
     return (255 * frames - mean) / std
 
 

@@ -7,7 +7,7 @@ import torch
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
-from medvid_core import send
+from medvid_core import send_constant
 from medvid_medivista_sam.network.layers import full_precision
 
 MASK_CHANNELS = 16
@@ -108,4 +108,4 @@ class PromptEncoder(nn.Module):
 
     def _places(self, size: tuple[int, int], places: Tensor) -> Tensor:
         """Positions of pixels' centres, [...,2] -> [...,D]."""
-        return cast(Tensor, self.pe_layer((places + 0.5) / send((size[1], size[0]), places.device, places.dtype)))
+        return cast(Tensor, self.pe_layer((places + 0.5) / send_constant((size[1], size[0]), places)))

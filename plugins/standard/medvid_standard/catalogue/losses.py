@@ -15,6 +15,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build=f"{module}:build_cross_entropy",
             config="medvid_standard.losses.config:CrossEntropyConfig",
+            capturable=True,
             card=make_card(summary="Pixel-wise cross-entropy."),
         ),
         LossSpec(
@@ -22,6 +23,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build=f"{module}:build_dice",
             config="medvid_standard.losses.config:DiceConfig",
+            capturable=True,
             card=make_card(
                 summary="One minus the soft Dice coefficient of each clip and class.",
                 paper="Milletari et al., 3DV 2016",
@@ -32,6 +34,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build=f"{module}:build_dice_ce",
             config="medvid_standard.losses.config:DiceCEConfig",
+            capturable=True,
             card=make_card(summary="Sum of soft Dice and cross-entropy."),
         ),
         LossSpec(
@@ -39,6 +42,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_focal",
             config="medvid_standard.losses.config:FocalConfig",
+            capturable=True,
             card=make_card(
                 summary="Class-balanced focal loss: pixels that are already nearly right hardly count.",
                 paper="Lin et al., ICCV 2017; in the form of Vivim's ovarian extension",
@@ -49,6 +53,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_tversky",
             config="medvid_standard.losses.config:TverskyConfig",
+            capturable=True,
             card=make_card(
                 summary="One minus the Tversky index of each frame and class: by default, false negatives cost more "
                 "than false positives.",
@@ -60,6 +65,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_focal_tversky",
             config="medvid_standard.losses.config:FocalTverskyConfig",
+            capturable=True,
             card=make_card(summary="0.4 focal + 0.6 Tversky: the recall-focused loss of Vivim's ovarian extension."),
         ),
         LossSpec(
@@ -67,6 +73,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_recall",
             config="medvid_standard.losses.config:RecallConfig",
+            capturable=True,
             card=make_card(
                 summary="Cross-entropy, each class weighted by the share of its pixels that is missed.",
                 paper="Tian et al., Striking the Right Balance: Recall Loss for Semantic Segmentation, ICRA 2022",
@@ -77,6 +84,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=DENSE_TASKS,
             build="medvid_standard.losses.imbalanced:build_boundary_ce",
             config="medvid_standard.losses.config:BoundaryCEConfig",
+            capturable=True,
             card=make_card(
                 summary="Cross-entropy with more weight on outlines: the boundary-aware loss of Vivim's ovarian "
                 "extension."
@@ -87,6 +95,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=tuple(task for task in TASKS if task != "segmentation"),
             build="medvid_standard.losses.tasks:ByTask",
             config="medvid_standard.losses.config:ByTaskConfig",
+            capturable=True,
             card=make_card(
                 summary="The usual loss for the task of each output; anomaly scores can also be learnt from labels of "
                 "whole videos.",
@@ -97,6 +106,7 @@ def medvid_losses() -> list[LossSpec]:
             name="auto",
             tasks=tuple(TASKS),
             build="medvid_standard.losses.tasks:build_auto",
+            capturable=True,
             card=make_card(summary="dice-ce for masks, and by-task for everything else."),
         ),
         LossSpec(
@@ -104,6 +114,7 @@ def medvid_losses() -> list[LossSpec]:
             tasks=("anomaly",),
             build="medvid_standard.losses.tasks:build_normal_only",
             config="medvid_standard.losses.config:NormalOnlyConfig",
+            capturable=True,
             card=make_card(summary="Mean anomaly score of normal videos, for models whose score is an error."),
         ),
     ]

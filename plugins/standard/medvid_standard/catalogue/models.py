@@ -49,6 +49,7 @@ def _unet() -> ModelSpec:
         inherits_clips=False,
         streaming=True,
         shard_units=("ResidualUnit", "BasicBlock", "Bottleneck"),
+        capturable=True,
         presets={
             "tiny": {"model.channels": (4, 8), "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},
             "small": {

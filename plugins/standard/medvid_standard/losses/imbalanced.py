@@ -11,12 +11,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import on_host, send
+from medvid_core import send_constant
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
 from medvid_core.specs import OutputSpec
 from medvid_standard.losses.config import BoundaryCEConfig, FocalConfig, FocalTverskyConfig, RecallConfig, TverskyConfig
+from medvid_standard.losses.frames import FrameSelection, select_frames
 from medvid_standard.losses.segmentation import Weighted, at_least_float32, build_for_masks
 
 _FOCAL_EPS = 1e-6
@@ -65,23 +66,20 @@ class Labelled:
 
 def labelled(outputs: Mapping[str, Tensor], batch: Batch, name: str) -> Labelled:
     """Return the annotated frames; logits [B,T,K,H,W], mask [B,T,H,W]."""
-    rows = _labelled_rows(batch)
-    logits, mask = (each.flatten(0, 1).index_select(0, rows) for each in (outputs[name], batch["mask"]))
-    logits = at_least_float32(logits)
+    frames = _select_labelled_frames(batch)
+    logits = at_least_float32(frames.take(outputs[name]))
     if logits.shape[1] == 1:
         logits = torch.cat([torch.zeros_like(logits), logits], 1)
-    return Labelled(logits, mask, rows // batch["mask"].shape[1])
+    return Labelled(logits, frames.take_masks(batch["mask"]), frames.clips)
 
 
-def _labelled_rows(batch: Batch) -> Tensor:
-    """Return the places of the annotated, real frames among all B·T, long [M]; a GPU is not waited for."""
-    frames = on_host(batch["frame_real"]) & on_host(batch["mask_labelled"])
-    return send(frames.flatten().nonzero()[:, 0], batch["mask"].device)
+def _select_labelled_frames(batch: Batch) -> FrameSelection:
+    return select_frames(batch["frame_real"] & batch["mask_labelled"])
 
 
 def labelled_in_frames(batch: Batch) -> Tensor:
     """Return how many pixels of each annotated, real frame are labelled, long [M]."""
-    pixels: Tensor = (batch["mask"].flatten(0, 1)[_labelled_rows(batch)] != UNLABELLED).flatten(1).sum(1)
+    pixels: Tensor = (_select_labelled_frames(batch).take_masks(batch["mask"]) != UNLABELLED).flatten(1).sum(1)
     return pixels
 
 
@@ -129,7 +127,7 @@ class Focal:
     def _weights(self, frames: Labelled, clips: int) -> Tensor:
         """α of every frame and class, [M,K] or [K]."""
         if not self.by_frequency:
-            return send(self.alpha, frames.logits.device, frames.logits.dtype)
+            return send_constant(self.alpha, frames.logits)
         inverse = 1 / (sums_of_clips(frames, frames.target.sum((2, 3)), clips) + 1e-6)
         return inverse / inverse.sum(1, keepdim=True)
 

@@ -7,7 +7,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import send
+from medvid_core import send_constant
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import Loss, segmentation_output
@@ -47,7 +47,7 @@ class CrossEntropy:
         if weights and len(weights) != len(output.classes):
             raise ConfigError(f"loss.class_weights has {len(weights)} values for {len(output.classes)} classes.")
         self.name = output.name
-        self.weights = torch.tensor(weights) if weights else None
+        self.weights = weights
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of labelled pixels."""
@@ -56,7 +56,7 @@ class CrossEntropy:
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed cross-entropy."""
         logits, valid, mask = at_least_float32(outputs[self.name]), labelled_pixels(batch), batch["mask"]
-        weight = None if self.weights is None else send(self.weights, logits.device, logits.dtype)
+        weight = send_constant(self.weights, logits) if self.weights else None
         if logits.shape[2] == 1:
             per_pixel = F.binary_cross_entropy_with_logits(
                 logits[:, :, 0], (mask == 1).to(logits), pos_weight=weight, reduction="none"

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid.prediction.abilities import find_abilities
-from medvid_core import send
+from medvid_core import send_constant
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.losses import Loss
@@ -48,7 +48,7 @@ def standardised(values: Tensor, output: OutputSpec) -> Tensor:
     """Return regression values [B,D] standardised by the mean and standard deviation of the training cases."""
     if not output.scale:
         return values
-    center, scale = (send(each, values.device, values.dtype) for each in (output.center, output.scale))
+    center, scale = (send_constant(numbers, values) for numbers in (output.center, output.scale))
     return (values - center) / scale
 
 
@@ -206,7 +206,7 @@ class ByTask:
         return F.mse_loss(predicted, wanted, reduction="none")
 
     def _weights(self, like: Tensor) -> Tensor | None:
-        return send(self.config.class_weights, like.device, like.dtype) if self.config.class_weights else None
+        return send_constant(self.config.class_weights, like) if self.config.class_weights else None
 
     def _frames(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
         target, known = frame_target(batch, output.name)

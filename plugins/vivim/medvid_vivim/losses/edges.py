@@ -4,11 +4,13 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import send
+from medvid_core import send_constant
 from medvid_core.data.cases import UNLABELLED
 
 RADIUS = 2
 """Largest distance, in pixels, of an edge pixel from the other side of the edge."""
+
+_SOBEL = (1, 0, -1, 2, 0, -2, 1, 0, -1)
 
 
 def edges_by_distance(mask: Tensor, classes: int) -> tuple[Tensor, Tensor]:
@@ -31,7 +33,7 @@ def edges_by_sobel(mask: Tensor, classes: int) -> tuple[Tensor, Tensor]:
     A pixel is on an edge if the Sobel filters respond to the area of some class; border pixels are repeated outside the
     image. Near unlabelled pixels edges are unknown.
     """
-    kernel = send([[1.0, 0, -1], [2, 0, -2], [1, 0, -1]], mask.device)
+    kernel = send_constant(_SOBEL, mask.new_empty(0, dtype=torch.float32)).view(3, 3)
     filters = torch.stack([kernel, kernel.T])[:, None]
     edges = torch.zeros_like(mask, dtype=torch.bool)
     for number in range(classes):

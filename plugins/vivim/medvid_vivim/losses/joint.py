@@ -6,12 +6,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_core import on_host, send
 from medvid_core.data.cases import UNLABELLED, Batch, Case
 from medvid_core.errors import ConfigError
+from medvid_standard.losses.frames import FrameSelection
 from medvid_vivim.losses.edges import edges_by_distance, edges_by_sobel
 from medvid_vivim.losses.regressor import Regressor
-from medvid_vivim.losses.structure import StructureLoss, edge_channels, of_frames
+from medvid_vivim.losses.structure import StructureLoss, edge_channels
 from medvid_vivim.network.vivim import EDGE_OUTPUT
 
 EDGE_WEIGHT, AFFINE_WEIGHT, ATTENTION_WEIGHT = 0.3, 0.3, 0.1
@@ -61,19 +61,19 @@ class EdgeLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the counts of the structure loss, pixels with known edges, and frames."""
-        mask = of_frames(batch["mask"], self.structure.supervised_on_host(batch))
+        mask = self.structure.select_supervised(batch).take_masks(batch["mask"])
         known = self.edges(mask)[1].flatten(1).sum(1)
         found = {**self.structure.counts(batch), "edge": known.sum()}
         return found if self.regressor is None else {**found, "affine": (known > 0).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the sums of all parts; this also needs the logits ``edge`` [B,T,C,H,W]."""
-        frames = self.structure.supervised_on_host(batch)
-        mask, logits = of_frames(batch["mask"], frames), of_frames(outputs[EDGE_OUTPUT], frames).float()
+        frames = self.structure.select_supervised(batch)
+        mask, logits = frames.take_masks(batch["mask"]), frames.take(outputs[EDGE_OUTPUT]).float()
         edges, known = self.edges(mask)
-        clips = send(frames.nonzero()[:, 0], mask.device)
         found = self.structure(outputs, batch)
-        found["edge"] = EDGE_WEIGHT * balanced_entropy(self.edge_logit(logits), edges, known, clips, len(frames))
+        entropy = balanced_entropy(self.edge_logit(logits), edges, known, frames.clips, len(batch["mask"]))
+        found["edge"] = EDGE_WEIGHT * entropy
         if self.regressor is not None:
             each = self.affine(self.regressor, logits, edges, known, batch, frames)
             found["affine"] = AFFINE_WEIGHT * (each * known.flatten(1).any(1)).sum()
@@ -88,7 +88,7 @@ class EdgeLoss:
         raise NotImplementedError
 
     def affine(
-        self, regressor: Regressor, logits: Tensor, edges: Tensor, known: Tensor, batch: Batch, frames: Tensor
+        self, regressor: Regressor, logits: Tensor, edges: Tensor, known: Tensor, batch: Batch, frames: FrameSelection
     ) -> Tensor:
         """Return the affine term of each supervised frame, [M]."""
         raise NotImplementedError
@@ -130,9 +130,9 @@ class ReleasedEdgeLoss(EdgeLoss):
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """As in `EdgeLoss`, plus the attention term."""
-        frames = self.structure.supervised_on_host(batch)
-        mask = of_frames(batch["mask"], frames)
-        logits, edge = (of_frames(outputs[name], frames).float() for name in (self.structure.output_name, EDGE_OUTPUT))
+        frames = self.structure.select_supervised(batch)
+        mask = frames.take_masks(batch["mask"])
+        logits, edge = (frames.take(outputs[name]).float() for name in (self.structure.output_name, EDGE_OUTPUT))
         target = torch.where(edge.detach() > ATTENTION_THRESHOLD, self.structure.targets(mask), 1.0)
         attention = self.structure.parts(logits, target, (mask != UNLABELLED)[:, None].float())
         weighted = {f"attention/{name}": ATTENTION_WEIGHT * total for name, total in attention.items()}
@@ -147,7 +147,7 @@ class ReleasedEdgeLoss(EdgeLoss):
         return logits[:, 0]
 
     def affine(
-        self, regressor: Regressor, logits: Tensor, edges: Tensor, known: Tensor, batch: Batch, frames: Tensor
+        self, regressor: Regressor, logits: Tensor, edges: Tensor, known: Tensor, batch: Batch, frames: FrameSelection
     ) -> Tensor:
         """Return the distance of a map that is 0 everywhere."""
         return regressor.distance(logits.log_softmax(1), (edges & known)[:, None])
@@ -177,20 +177,16 @@ class PaperEdgeLoss(EdgeLoss):
         return logits[:, 1] - logits[:, 0]
 
     def affine(
-        self, regressor: Regressor, logits: Tensor, edges: Tensor, known: Tensor, batch: Batch, frames: Tensor
+        self, regressor: Regressor, logits: Tensor, edges: Tensor, known: Tensor, batch: Batch, frames: FrameSelection
     ) -> Tensor:
         """Return the distance to the frame's own outlines, minus a small share of that to the first frame's."""
         predicted = logits.log_softmax(1)
         own = _distance(regressor, predicted, edges, known)
-        clips, positions = on_host(frames).nonzero().unbind(1)
-        first = (on_host(batch["frame_real"]) & on_host(batch["mask_labelled"])).int().argmax(1)[clips]
-        later = (positions != first).nonzero()[:, 0]
-        if not len(later):
-            return own
-        others, clips, first = send(torch.stack([later, clips[later], first[later]]), logits.device)
-        at_first, known_there = self.edges(batch["mask"][clips, first])
-        apart = _distance(regressor, predicted.index_select(0, others), at_first, known_there & known[others])
-        return own.index_add(0, others, apart, alpha=-FIRST_WEIGHT)
+        first = (batch["frame_real"] & batch["mask_labelled"]).int().argmax(1)[frames.clips]
+        is_later = frames.indices % frames.clip_length != first
+        at_first, known_there = self.edges(batch["mask"][frames.clips, first])
+        apart = _distance(regressor, predicted, at_first, known_there & known)
+        return own - FIRST_WEIGHT * apart * is_later
 
 
 def _distance(regressor: Regressor, predicted: Tensor, edges: Tensor, known: Tensor) -> Tensor:

@@ -6,10 +6,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_core import on_host, send
 from medvid_core.data.cases import UNLABELLED, Batch, Case
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
+from medvid_standard.losses.frames import FrameSelection, select_frames
 from medvid_vivim.config import StructureLossConfig
 
 WINDOW = 31
@@ -74,16 +74,15 @@ class StructureLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Numbers of labelled pixels (``bce``) and of frames with any (``iou``, and ``bce`` if it is weighted)."""
-        pixels = (of_frames(batch["mask"], self.supervised_on_host(batch)) != UNLABELLED).flatten(1).sum(1)
+        pixels = (self.select_supervised(batch).take_masks(batch["mask"]) != UNLABELLED).flatten(1).sum(1)
         frames = (pixels > 0).sum()
         return {"bce": frames if self.weighted else pixels.sum(), "iou": frames}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Sums of the two parts over the elements that `counts` counts; logits [B,T,K,H,W], mask [B,T,H,W]."""
-        frames = self.supervised_on_host(batch)
-        mask = of_frames(batch["mask"], frames)
-        # selecting, rather than multiplying by zero, keeps even non-finite values of other frames out
-        logits = self._binary(of_frames(outputs[self.output_name], frames).float())
+        frames = self.select_supervised(batch)
+        mask = frames.take_masks(batch["mask"])
+        logits = self._binary(frames.take(outputs[self.output_name]).float())
         return self.parts(logits, self.targets(mask), (mask != UNLABELLED)[:, None].float())
 
     def parts(self, logits: Tensor, target: Tensor, valid: Tensor) -> dict[str, Tensor]:
@@ -102,11 +101,13 @@ class StructureLoss:
         share = 1 / logits.shape[1]
         return {"bce": bce.sum() * share, "iou": iou.sum() * share}
 
-    def supervised_on_host(self, batch: Batch) -> Tensor:
-        """Return the supervised frames, bool [B,T] on the host; with ``frames: centre`` only the centre."""
-        real = on_host(batch["frame_real"])
-        supervised = real & on_host(batch["mask_labelled"])
-        return supervised & _centre(real) if self.centre_only else supervised
+    def select_supervised(self, batch: Batch) -> FrameSelection:
+        """Select the real, labelled frames; with ``frames: centre``, only the centre of each clip."""
+        real = batch["frame_real"]
+        supervised = real & batch["mask_labelled"]
+        if self.centre_only:
+            return select_frames(supervised & _centre(real), most=len(real))
+        return select_frames(supervised)
 
     def targets(self, mask: Tensor) -> Tensor:
         """Mask [M,H,W] -> binary or soft targets [M,F,H,W], one channel for each class that is treated separately."""
@@ -122,11 +123,6 @@ class StructureLoss:
             return logits
         rest = [torch.cat([logits[:, :k], logits[:, k + 1 :]], 1).logsumexp(1) for k in range(1, self.classes)]
         return logits[:, 1:] - torch.stack(rest, 1)
-
-
-def of_frames(values: Tensor, frames: Tensor) -> Tensor:
-    """Return ``values[frames]``, [B,T,...] -> [M,...]. With ``frames`` [B,T] on the host, no GPU is waited for."""
-    return values.flatten(0, 1).index_select(0, send(frames.flatten().nonzero()[:, 0], values.device))
 
 
 def edge_channels(model: nn.Module) -> int:

@@ -90,9 +90,15 @@ class Decoder(nn.Module):
         maps = []
         for x, layer in zip(stages, self.linear_c, strict=True):
             y = resized(layer(x), stages[0])
-            is_dropped = self.training and self.map_dropout and torch.rand(()) < 0.5
-            maps.append(F.dropout(y, self.map_dropout) if is_dropped else y)
+            maps.append(self._drop_at_random(y) if self.training and self.map_dropout else y)
         return cast(Tensor, self.linear_fuse(torch.cat(maps[::-1], 1)))
+
+    def _drop_at_random(self, maps: Tensor) -> Tensor:
+        """Apply ``map_dropout`` with probability 1/2."""
+        is_dropped = torch.rand((), device=maps.device) < 0.5
+        if maps.is_cpu:
+            return F.dropout(maps, self.map_dropout) if is_dropped else maps
+        return torch.where(is_dropped, F.dropout(maps, self.map_dropout), maps)  # without asking the GPU
 
     def _fused_first(self, stages: Sequence[Tensor]) -> Tensor:
         """Fused before resizing, by one matrix [E,C_i] for each stage; with the batch norm if that can be folded."""

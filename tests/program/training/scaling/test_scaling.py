@@ -80,7 +80,7 @@ def test_checkpointing_survives_a_batch_of_damaged_clips(session):
     clip, before = one_clip(saving), [buffer.clone() for buffer in saving.network.buffers()]
     saving.state.damaged[clip["case_id"]] = "unreadable"
     saving.network.train()
-    assert loop.train_step(TRAINERS[saving.run.directory], [collate([clip] * 2)], 1e-2, False)[0]["loss"] == 0
+    assert loop.train_step(TRAINERS[saving.run.directory], [collate([clip] * 2)], 1e-2, False)[0].read()["loss"] == 0
     torch.testing.assert_close(list(saving.network.buffers()), before, rtol=0, atol=0)
     assert all(module.training for module in saving.network.modules())
 

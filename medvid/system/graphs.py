@@ -1,0 +1,112 @@
+"""Record the kernels that a function launches as a CUDA graph, and launch them again with one call.
+
+A small network's step consists of thousands of kernels that each take less time than Python needs to launch them. A
+replay runs no Python. It therefore computes the same only if the function launches the same kernels every time, on
+tensors at the same addresses, and exchanges nothing with the host.
+"""
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from medvid_core.runtime.transfers import copy_tensors
+
+_COPIES = ("_to_copy", "copy_")
+
+
+class CaptureError(Exception):
+    """A function cannot be replayed as a CUDA graph; the message says why."""
+
+
+class Graph[T]:
+    """A function of tensors, captured on the current GPU. Capturing computes nothing.
+
+    Call the function once inside `warm_up` first.
+
+    Args:
+        function: takes tensors, which it must leave unchanged. It may also read and change tensors that it holds.
+        inputs: examples of its arguments. Later ones must have the same shapes and types.
+
+    Raises:
+        CaptureError: CUDA has refused the capture, or the memory has run out.
+    """
+
+    def __init__(self, function: Callable[..., T], inputs: Sequence[Tensor] = ()) -> None:
+        self._inputs = [tensor.clone() for tensor in inputs]
+        stream = _get_capture_stream(torch.cuda.current_device())
+        try:
+            self._graph = torch.cuda.CUDAGraph()
+            # The outer block restores the current stream even if the capture fails. Loaders go on in their threads.
+            with (
+                torch.cuda.stream(torch.cuda.current_stream()),
+                torch.cuda.graph(self._graph, stream=stream, capture_error_mode="thread_local"),
+            ):
+                self._outputs = function(*self._inputs)
+        except RuntimeError as error:
+            raise CaptureError(str(error.__context__ or error).partition("\n")[0]) from None
+
+    def replay(self, inputs: Sequence[Tensor] = ()) -> T:
+        """Return what the function makes of the inputs. The next replay overwrites the tensors in it."""
+        with torch.no_grad():
+            copy_tensors(self._inputs, inputs)
+        self._graph.replay()
+        return self._outputs
+
+
+@functools.cache
+def _get_capture_stream(device: int) -> torch.cuda.Stream:
+    """Return the one stream for captures on a GPU: cuBLAS keeps a workspace for each stream that it has seen."""
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
+
+
+@contextmanager
+def warm_up() -> Iterator[list[str]]:
+    """Compute on the stream of captures, so that libraries prepare it. Yield a list of what would prevent a capture."""
+    stream = _get_capture_stream(torch.cuda.current_device())
+    inspector = _Inspector()
+    torch.cuda.synchronize()
+    try:
+        with torch.cuda.stream(stream), inspector:
+            yield inspector.obstacles
+    finally:
+        torch.cuda.synchronize()
+
+
+class _Inspector(TorchDispatchMode):
+    """Lists the operators that a replay would skip or get wrong."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.obstacles: list[str] = []
+
+    def __torch_dispatch__(
+        self, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        tensors = [leaf for leaf in tree_leaves((args, kwargs, result)) if isinstance(leaf, Tensor)]
+        if obstacle := _find_obstacle(func, args, tensors):
+            self.obstacles.append(f"{func.overloadpacket.__name__} {obstacle}")
+        return result
+
+
+def _find_obstacle(operator: Any, arguments: Sequence[Any], tensors: Sequence[Tensor]) -> str:
+    """Say what keeps an operator with these inputs and outputs out of a graph; return an empty text if nothing does."""
+    name = operator.overloadpacket.__name__
+    if not any(tensor.is_cuda for tensor in tensors):
+        return "draws random numbers on the host" if torch.Tag.nondeterministic_seeded in operator.tags else ""
+    # Other operators take a single number of the host as an argument of their kernel.
+    host_tensors = [tensor for tensor in tensors if tensor.is_cpu and (tensor.ndim > 0 or name in _COPIES)]
+    if host_tensors or name == "lift_fresh":  # the latter is how torch.tensor(values, device="cuda") shows
+        return "copies between the host and the GPU"
+    if name.startswith(("index", "_index")) and isinstance(arguments[1], list | tuple):
+        has_mask = any(index is not None and index.dtype == torch.bool for index in arguments[1])
+        return "selects with a mask" if has_mask else ""
+    if {torch.Tag.data_dependent_output, torch.Tag.dynamic_output_shape} & set(operator.tags):
+        return "reads values on the host"
+    return ""

@@ -1,0 +1,64 @@
+"""The numbers that a training step reports. Reading them is the only place where training waits for a GPU."""
+
+import math
+from collections.abc import Mapping, Sequence
+
+from torch import Tensor
+
+from medvid_core.errors import MedvidError
+from medvid_core.runtime.transfers import PendingCopy
+from medvid_core.training.checkpoint import suggest_weights_option
+from medvid_core.training.trainer import Trainer
+
+
+class StepValues:
+    """The loss and the gradient norm of a step, on their way from the device.
+
+    Args:
+        trainer: has taken the step, and not yet counted it.
+        numbers: each term of the loss over all processes, followed by the gradient norm.
+        terms: the names of these terms.
+        own_terms: those that this process has computed, in the loss's own order.
+        case_ids: the cases of this process's clips.
+    """
+
+    def __init__(
+        self, trainer: Trainer, numbers: Tensor, terms: Sequence[str], own_terms: Sequence[str], case_ids: Sequence[str]
+    ) -> None:
+        self._trainer = trainer
+        self._step = trainer.state.step + 1
+        self._numbers = PendingCopy(numbers)
+        self._terms = terms
+        self._own_terms = own_terms
+        self._case_ids = case_ids
+
+    def read(self) -> dict[str, float]:
+        """Return the ``loss``, its terms if there are several, and ``grad_norm``.
+
+        Raises:
+            MedvidError: training has diverged. The weights must not be stored any more.
+        """
+        *losses, norm = self._numbers.read().tolist()
+        by_term = dict(zip(self._terms, losses, strict=True))
+        computed_terms = (*self._own_terms, *(term for term in self._terms if by_term[term]))
+        logged = {term: by_term[term] for term in computed_terms}
+        values = {"loss": sum(logged.values()), **(logged if len(logged) > 1 else {}), "grad_norm": norm}
+        self._check_finite(values)
+        return values
+
+    def _check_finite(self, values: Mapping[str, float]) -> None:
+        """End the run if training has diverged. With fp16, the gradient scaler itself skips steps that overflow."""
+        trainer = self._trainer
+        if not math.isfinite(values["loss"]):
+            symptom = f"loss is {values['loss']}"
+        elif not math.isfinite(values["grad_norm"]) and trainer.accelerator.scaler is None:
+            symptom = f"norm of the gradient is {values['grad_norm']}"
+        else:
+            return
+        weights_option = suggest_weights_option(trainer.run.directory)
+        in_float32 = "" if trainer.train.precision == "no" else ", in float32 (train.precision=no)"
+        raise MedvidError(
+            f"The {symptom} at step {self._step} (cases {', '.join(self._case_ids)}). Start a new run with a lower "
+            f"optimizer.lr (here {trainer.base_rate:g}){in_float32} or with optimizer.clip_norm=1"
+            f"{f'; {weights_option} takes over what was learnt' if weights_option else ''}."
+        )

@@ -1,0 +1,56 @@
+"""Select the frames of a batch that a loss is computed on."""
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from medvid_core.data.cases import UNLABELLED
+
+
+class FrameSelection(NamedTuple):
+    """M of the B·T frames of a batch.
+
+    Attributes:
+        indices: their indices among all frames, long [M].
+        is_selected: false for those that only fill up the selection, bool [M]; None if there are none.
+        clip_length: T.
+    """
+
+    indices: Tensor
+    is_selected: Tensor | None
+    clip_length: int
+
+    @property
+    def clips(self) -> Tensor:
+        """The clip of each frame, long [M]."""
+        return self.indices // self.clip_length
+
+    def take(self, values: Tensor, fill: float = 0) -> Tensor:
+        """Return the frames' values, [B,T,...] -> [M,...]. Not even a NaN of another frame gets into the result."""
+        taken = values.flatten(0, 1).index_select(0, self.indices)
+        if self.is_selected is None:
+            return taken
+        return taken.masked_fill(~self.is_selected.view(-1, *[1] * (taken.ndim - 1)), fill)
+
+    def take_masks(self, masks: Tensor) -> Tensor:
+        """Return the frames' masks, [B,T,H,W] -> [M,H,W]. Those that only fill up the selection are unlabelled."""
+        return self.take(masks, fill=UNLABELLED)
+
+
+def select_frames(is_wanted: Tensor, most: int | None = None) -> FrameSelection:
+    """Select the wanted frames, bool [B,T], of which there are at most ``most``, or B·T.
+
+    A CPU saves time by computing these alone. On a GPU, a shape that depends on the labels would make the host wait
+    and prevent a CUDA graph, so the selection is filled up to its greatest size.
+    """
+    if is_wanted.is_cpu:
+        return FrameSelection(is_wanted.flatten().nonzero()[:, 0], None, is_wanted.shape[1])
+    return pad_selection(is_wanted, most)
+
+
+def pad_selection(is_wanted: Tensor, most: int | None = None) -> FrameSelection:
+    """Return a selection of constant size, in which the wanted frames come first."""
+    flags = is_wanted.flatten()
+    indices = torch.argsort((~flags).to(torch.uint8), stable=True)[:most]
+    return FrameSelection(indices, flags[indices], is_wanted.shape[1])
