@@ -38,6 +38,9 @@ _TOLERANCE = 1e-4
 _NOISE_FACTOR = 4
 """Kernels that add in any order give other gradients in each call. A replay may differ so many times as much."""
 
+_MEMORY_FACTOR = 2.2
+"""A graph needs so many times its own memory to be free: for itself, for an eager step, and a reserve."""
+
 _DESCRIPTIONS = frozenset({"case_id", "group_id", "problem", "is_unavailable"})
 """The entries of a batch that are lists. A graph cannot follow them, so the captured call does not get them."""
 
@@ -211,20 +214,28 @@ class _Trial:
         Raises:
             CaptureError: there is none.
         """
+        try:
+            return self._capture_and_check()
+        except (RuntimeError, KeyError) as error:  # if the fault is not the trial's, the eager call raises it again
+            raise CaptureError(f"{type(error).__name__}: {error}".partition("\n")[0]) from None
+
+    def _capture_and_check(self) -> Graph[_Result]:
+        expected, eager_s = self._run(lambda: self.compute(*self.inputs))
+        torch.cuda.empty_cache()
+        held_bytes = torch.cuda.memory_reserved()
         with self._leave_no_trace(), warm_up() as obstacles:
-            first = _flatten(self.compute(*self.inputs))
+            repeated = _flatten(self.compute(*self.inputs))
         if obstacles:
             raise CaptureError(obstacles[0])
-        second, eager_s = self._run(lambda: self.compute(*self.inputs))
-        _require_memory_for_graph()
+        _require_memory(graph_bytes=torch.cuda.memory_reserved() - held_bytes)
         with self._leave_no_trace():
             graph = Graph(self.compute, self.inputs)
         replayed, _ = self._run(lambda: graph.replay(self.inputs))  # the first replay uploads the graph
-        for name, expected in second.items():
-            allowed = _TOLERANCE * expected.norm() + _NOISE_FACTOR * (first[name] - expected).norm()
+        for name, values in expected.items():
+            allowed = _TOLERANCE * values.norm() + _NOISE_FACTOR * (repeated[name] - values).norm()
             # With fp16, the first steps overflow on purpose, in the replay as in the eager call.
-            is_overflow = not (expected.isfinite().all() or replayed[name].isfinite().all())
-            if not (is_overflow or (replayed[name] - expected).norm() <= allowed):
+            is_overflow = not (values.isfinite().all() or replayed[name].isfinite().all())
+            if not (is_overflow or (replayed[name] - values).norm() <= allowed):
                 raise CaptureError(f"it gives other {name}")
         _, replay_s = self._run(lambda: graph.replay(self.inputs))
         if replay_s >= eager_s:
@@ -253,12 +264,12 @@ def _flatten(result: _Result) -> dict[str, Tensor]:
     return {"losses": torch.stack([*result.losses.values()]), "gradients": torch.cat(gradients)}
 
 
-def _require_memory_for_graph() -> None:
+def _require_memory(graph_bytes: int) -> None:
     """Refuse a graph unless eager steps and validations still fit beside it: it keeps its activations' memory."""
+    torch.cuda.empty_cache()
     free, total = torch.cuda.mem_get_info()
-    allowed = min(free + torch.cuda.memory_reserved(), total * torch.cuda.get_per_process_memory_fraction())
-    activations = torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated()
-    if 1.2 * (torch.cuda.max_memory_allocated() + activations) > allowed:  # a fifth is lost to fragmentation
+    allowance = total * torch.cuda.get_per_process_memory_fraction() - torch.cuda.memory_reserved()
+    if _MEMORY_FACTOR * graph_bytes > min(free, allowance):
         raise CaptureError("the GPU's memory would not suffice")
 
 

@@ -7,6 +7,7 @@ training ends after its steps.
 import contextlib
 import io
 import json
+import re
 import shlex
 import sys
 import time
@@ -21,6 +22,8 @@ import torchvision.transforms.v2  # noqa: F401
 from medvid.cli.main import main
 from medvid.training import finish
 from medvid_core.training import feeder, loop, step
+
+CAPTURING = re.compile(r"(replay|graphs)\.py")
 
 
 class Observer:
@@ -70,7 +73,9 @@ class Observer:
         standin.PRODUCTS.clear()
 
     def _end(self):
-        self.steps.append(dict(standin.WAITS - self._waits_before))
+        waits = standin.WAITS - self._waits_before
+        # the one attempt to capture a graph times and compares its calls
+        self.steps.append({where: count for where, count in waits.items() if not CAPTURING.search(where)})
         self.in_steps |= standin.PRODUCTS
         standin.PRODUCTS.clear()
 

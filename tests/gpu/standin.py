@@ -379,6 +379,7 @@ def _pretend_card():
         "get_rng_state": torch.get_rng_state(),
         "max_memory_allocated": 2**20,
         "max_memory_reserved": 2**20,
+        "get_per_process_memory_fraction": 1.0,
         "mem_get_info": (card.total_memory, card.total_memory),
     }
     for name, answer in answers.items():

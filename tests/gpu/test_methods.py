@@ -134,7 +134,7 @@ def test_a_method_trains_validates_and_predicts(run_model, name):
     half = "torch.float16" if name.endswith("fp16") else "torch.bfloat16"
     assert half in [dtype for dtype, *_ in seen[name]["in_steps"]]
     assert '"split": "val"' in (folder / name / "metrics.jsonl").read_text("utf-8")
-    assert sum(seen[name]["waits"][-1].values()) == 1, seen[name]["waits"]  # the first step checks the outputs
+    assert sum(seen[name]["waits"][-1].values()) == 0, seen[name]["waits"]  # the first step checks the outputs
     assert len((folder / f"predicted-{name}" / "predictions.csv").read_text("utf-8").splitlines()) == 2
 
 

@@ -112,11 +112,11 @@ def test_the_command_runs_on_the_gpu(seen, name):
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("name", PLANS | OTHERS)
-def test_a_step_waits_for_the_gpu_once(seen, name):
+def test_a_step_does_not_wait_for_the_gpu(seen, name):
     _, *later = seen[name]["waits"]  # the first step checks the network's outputs
     if name in ("frozen", "gaps", "phases"):  # features that go into the cache are fetched from the GPU
         later = [{where: count for where, count in each.items() if "features" not in where} for each in later]
-    assert [sum(each.values()) for each in later] == [1, 1], later
+    assert [sum(each.values()) for each in later] == [0, 0], later
     assert seen[name]["summed_on"] == ["cuda"]
 
 
@@ -189,4 +189,4 @@ def test_the_standin_notices_mistakes_and_counts_from_the_host_reach_the_gpu(tmp
     found, run = on_standin(tmp_path, "-c", MISTAKES % f"--model unet preset=tiny loss=dice-ce {SHORT} {ECHO}")
     assert found == ["refused", "refused", 1, 1, 1, 1, 0, 0]
     assert (run["error"], run["summed_on"]) == ("", ["cuda"])
-    assert sum(run["waits"][-1].values()) == 1
+    assert sum(run["waits"][-1].values()) == 0

@@ -185,9 +185,9 @@ def test_the_plans_hold_the_parts_that_are_meant(on_standin):
 
 @needs_standin
 @pytest.mark.parametrize("name", [name for name in RUNS if name not in ("teacher", "patches", "anomalies")])
-def test_a_planned_step_waits_for_the_device_once(on_standin, name):
+def test_a_planned_step_does_not_wait_for_the_device(on_standin, name):
     waits = on_standin[1][name]["waits"][-1]  # the first step checks the network's outputs
-    assert sum(count for where, count in waits.items() if "features" not in where) == 1, waits  # these are cached
+    assert sum(count for where, count in waits.items() if "features" not in where) == 0, waits  # these are cached
 
 
 @needs_standin

@@ -40,9 +40,7 @@ def train(tmp_path, monkeypatch):
         monkeypatch.setattr(finish, name, lambda *_: None)
     monkeypatch.setattr(loop, "validate", lambda *_: None)
     replays, real_replay = [], Graph.replay
-    monkeypatch.setattr(
-        Graph, "replay", lambda graph, *inputs: replays.append(1) or real_replay(graph, *inputs)
-    )
+    monkeypatch.setattr(Graph, "replay", lambda graph, *inputs: replays.append(1) or real_replay(graph, *inputs))
 
     def take_steps(command, name):
         replays.clear()
