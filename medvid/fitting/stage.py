@@ -1,15 +1,16 @@
 """Train the temporal stage to give back, for a disturbed clip, the masks that the network draws without disturbance.
 
 No label is a target, so the stage learns the same from one mask a video as from a mask on every frame. The result
-follows from the network's weights and the seed: a run that is stopped here resumes bit for bit.
+follows from the network's weights and the seed: a run on a CPU that is stopped here resumes bit for bit.
 """
 
 import copy
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import torch
@@ -20,6 +21,7 @@ from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, JUDGING_SHARE, LEA
 from medvid.fitting.layers.temporal_stage.stage import LEAST_OVERLAP, TemporalStage
 from medvid.fitting.muon import Muon
 from medvid.fitting.patients import choose_windows, divide_patients
+from medvid.fitting.replay import StepReplay
 from medvid.fitting.session import Session
 from medvid.fitting.stage_examples import Random, SegmentedClip, draw_example
 from medvid.fitting.stage_proof import DrawnClip, judge_stage
@@ -30,6 +32,7 @@ from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import list_labelled_frames
 from medvid_core.errors import DataError
 from medvid_core.models.build import describe
+from medvid_core.runtime.transfers import send
 
 _USUAL_STEPS, _WARM_UP_STEPS, _LEARNING_RATE = 600, 20, 6e-3
 
@@ -47,12 +50,13 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
         session.note("the temporal stage has had no steps and changes nothing: set train.temporal_steps to train it")
     if not steps or not any(weight.requires_grad for weight in stage.parameters()):
         return
-    fitted = copy.deepcopy(stage).cpu().float()  # it is too small to keep a GPU busy
+    device = session.accelerator.device
+    fitted = copy.deepcopy(stage).to(device if device.type == "cuda" else "cpu").float()  # other GPUs have no graphs
     if session.run.main:
         session.note(f"the temporal stage {_fit_and_judge(fitted, session, steps)}")
     before = nn.utils.parameters_to_vector(stage.parameters())
     with session.stop.waiting():
-        stage.load_state_dict(session.accelerator.gather_objects(fitted.state_dict())[0])
+        stage.load_state_dict(session.accelerator.gather_objects(fitted.cpu().state_dict())[0])
     if session.info.lesions and not before.equal(nn.utils.parameters_to_vector(stage.parameters())):
         session.network.medvid = replace(describe(session.network), lesions={})  # type: ignore[assignment]
         session.note(
@@ -67,10 +71,9 @@ def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
     count = min(steps, session.config.train.temporal_clips)
     learning, judging, kind = _divide_videos(session, random)
     stage.normalisation.copy_(torch.tensor([spec.mean, spec.std]).mean(1))
-    clips = [
-        SegmentedClip(stage.extract_pictures(clip.video), cues.resize(cues.add_background(clip.logits), cues.MASK_SIDE))
-        for clip in _segment_clips(session, _choose_clips(learning, count, random), "train")
-    ]
+    device = stage.strength.device
+    chosen = _choose_clips(learning, count, random)
+    clips = [_reduce_clip(stage, clip) for clip in _segment_clips(session, chosen, "train", device)]
     if not clips:
         outcome = "stays as the initial weights have it" if stage.strength else "stays off"
         return f"{outcome}: its training needs videos of at least {LEAST_FRAMES} frames"
@@ -81,10 +84,13 @@ def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
             f"{overlap:.2f}. Each frame is segmented alone"
         )
     trials = _choose_clips(judging, math.ceil(JUDGING_SHARE * count), random)
-    fit_stage(stage, clips, steps, random, session.progress)
+    model = session.composed.model
+    fit_stage(
+        stage, clips, steps, random, session.progress, getattr(model, "capturable", True) and model.change is None
+    )
     if (output := session.scorer.masks) and output.lesions and session.config.train.lesion_threshold != 0:
-        stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes])
-    is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "val"), kind)
+        stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes]).to(device)
+    is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "val", device), kind)
     nn.init.constant_(stage.strength, is_kept)
     return f"is kept: {evidence}" if is_kept else f"is dropped, so each frame is segmented alone: {evidence}"
 
@@ -121,7 +127,9 @@ def _choose_clips(videos: Sequence[Case], count: int, random: Random) -> list[tu
 
 
 @torch.no_grad()
-def _segment_clips(session: Session, clips: Sequence[tuple[Case, range]], part: str) -> Iterator[DrawnClip]:
+def _segment_clips(
+    session: Session, clips: Sequence[tuple[Case, range]], part: str, device: torch.device
+) -> Iterator[DrawnClip]:
     """Yield clips with the network's masks for each frame alone. Those of ``train`` teach, and others judge."""
     network = session.network
     windows = choose_windows(session, part)
@@ -136,7 +144,13 @@ def _segment_clips(session: Session, clips: Sequence[tuple[Case, range]], part: 
             batches = map(collate, itertools.batched(map(_hide_masks, samples), windows.batch_size, strict=False))
             outputs = (windows.run_network(network, to_device(batch, windows.device)) for batch in batches)
             logits = torch.cat([each[output.name][:, 0] for each in outputs])
-            yield DrawnClip(video.group_id, pixels, logits.float().cpu(), mask)
+            yield DrawnClip(video.group_id, send(pixels, device), logits.to(device, torch.float32), send(mask, device))
+
+
+def _reduce_clip(stage: TemporalStage, clip: DrawnClip) -> SegmentedClip:
+    """Return a clip at the small size at which the stage learns. It is on the host, where the examples are drawn."""
+    logits = cues.resize(cues.add_background(clip.logits), cues.MASK_SIDE)
+    return SegmentedClip(stage.extract_pictures(clip.video).cpu(), logits.cpu())
 
 
 def _hide_masks(sample: Sample) -> Sample:
@@ -153,24 +167,44 @@ def measure_overlap(clips: Sequence[SegmentedClip]) -> float:
 
 @torch.enable_grad()
 def fit_stage(
-    stage: TemporalStage, clips: Sequence[SegmentedClip], steps: int, random: Random, progress: Progress
+    stage: TemporalStage,
+    clips: Sequence[SegmentedClip],
+    steps: int,
+    random: Random,
+    progress: Progress,
+    is_capturable: bool = False,
 ) -> None:
-    """Train a `TemporalStage` on the CPU, with one example in each step."""
+    """Train a `TemporalStage` on its device, with one example in each step.
+
+    The host draws the next example while a GPU computes. If the stage ``is_capturable``, a GPU replays the steps.
+    """
+    device = stage.strength.device
     nn.init.zeros_(stage.strength)
-    stage.revision, stage.is_lesion = torch.ones(()), None
+    stage.revision, stage.is_lesion = torch.ones((), device=device), None
     optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)
+    take_step: Callable[..., None] = partial(_take_step, stage, optimizer)
+    if is_capturable and device.type == "cuda":
+        take_step = StepReplay(take_step, optimizer)
     for step in progress.track(range(steps), "temporal stage"):
-        optimizer.param_groups[0]["lr"] = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
+        rate = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)
         clean, disturbed = draw_example(clips, random)
-        real = torch.ones(1, len(clean.logits), dtype=torch.bool)
-        logits, doubt = stage.correct(disturbed.pictures, disturbed.logits, real)
-        loss = _compare_masks(logits, clean.logits.softmax(1))
-        is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
-        torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(doubt, is_disturbed))
-        nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
-        optimizer.step()
-        optimizer.zero_grad()
+        example = [send(tensor, device) for tensor in (*clean, *disturbed)]
+        take_step(torch.full((), rate, device=device) if device.type == "cuda" else rate, *example)
     nn.init.ones_(stage.strength)
+
+
+def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *example: Tensor) -> None:
+    """Learn from the tensors of a clean clip, followed by those of the same clip with its disturbance."""
+    clean, disturbed = SegmentedClip(*example[:2]), SegmentedClip(*example[2:])
+    real = clean.logits.new_ones(1, len(clean.logits), dtype=torch.bool)
+    logits, doubt = stage.correct(disturbed.pictures, disturbed.logits, real)
+    loss = _compare_masks(logits, clean.logits.softmax(1))
+    is_disturbed = _measure_disturbance(clean, disturbed).expand_as(doubt)
+    torch.autograd.backward(loss + F.binary_cross_entropy_with_logits(doubt, is_disturbed))
+    nn.utils.clip_grad_norm_(stage.parameters(), 1.0)
+    optimizer.param_groups[0]["lr"] = rate
+    optimizer.step()
+    optimizer.zero_grad()
 
 
 def _measure_disturbance(clean: SegmentedClip, disturbed: SegmentedClip) -> Tensor:

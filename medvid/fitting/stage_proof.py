@@ -21,7 +21,7 @@ _ALLOWED_DICE_LOSS, _ALLOWED_CHANGE_ERROR = 0.01, 0.05
 
 
 class DrawnClip(NamedTuple):
-    """Consecutive frames of a patient's video, on the CPU.
+    """Consecutive frames of a patient's video, on the stage's device.
 
     Attributes:
         patient: the id of the patient.

@@ -1,0 +1,49 @@
+"""The temporal stage learns the same on a real GPU as on the CPU, with CUDA graphs and without them."""
+
+import numpy as np
+import pytest
+import torch
+from torch.nn.utils import parameters_to_vector
+
+from medvid.fitting.stage import fit_stage
+from medvid.fitting.stage_examples import SegmentedClip
+from medvid.system.devices import choose_backends, cuda_kernels
+from medvid.system.graphs import Graph
+from medvid.system.progress import Progress
+from medvid_medivista_sam.network.attention import AttentionStage
+from medvid_vivim.config import VivimConfig
+from medvid_vivim.network.mamba import build_temporal_stage
+
+pytestmark = [pytest.mark.gpu, pytest.mark.slow]
+
+
+def draw_pulsing_disc(seed):
+    random = np.random.default_rng(seed)
+    rows, columns = np.indices((96, 96)) - random.uniform(36, 60, (2, 1, 1))
+    depth = 16 + 4 * np.sin(np.arange(16) / 3 + seed)[:, None, None, None] - np.hypot(rows, columns)
+    pictures = random.uniform(0.15, 0.25, depth.shape) + 0.4 * (depth > 0)
+    logits = depth[..., ::2, ::2].clip(-10, 10)
+    return SegmentedClip(torch.tensor(pictures).float(), torch.tensor(np.hstack([0 * logits, logits])).float())
+
+
+def learn(kind, device, is_capturable):
+    """Return by how much 24 steps change each weight."""
+    torch.manual_seed(0)
+    stage = AttentionStage() if kind == "attention" else build_temporal_stage(VivimConfig(causal=kind == "causal"))
+    before = parameters_to_vector(stage.parameters()).detach()
+    choose_backends(stage.to(device).eval(), torch.device(device))
+    clips = [draw_pulsing_disc(seed) for seed in range(4)]
+    with cuda_kernels(tf32=False, cudnn_benchmark=None):
+        fit_stage(stage, clips, 24, np.random.default_rng(0), Progress(enabled=False), is_capturable)
+    stage.strength.data.zero_()
+    return parameters_to_vector(stage.parameters()).detach().cpu() - before
+
+
+@pytest.mark.parametrize("kind", ["mamba", "causal", "attention"])
+def test_replayed_steps_teach_the_stage_what_the_cpu_teaches_it(kind, monkeypatch):
+    replays, replay = [], Graph.replay
+    monkeypatch.setattr(Graph, "replay", lambda graph, inputs: replays.append(replay(graph, inputs)))
+    expected = learn(kind, "cpu", is_capturable=False)
+    for is_capturable in (False, True):
+        assert (learn(kind, "cuda", is_capturable) - expected).norm() < 0.05 * expected.norm()
+        assert bool(replays) == is_capturable
