@@ -85,9 +85,7 @@ def _fit_and_judge(stage: TemporalStage, session: Session, steps: int) -> str:
         )
     trials = _choose_clips(judging, math.ceil(JUDGING_SHARE * count), random)
     model = session.composed.model
-    fit_stage(
-        stage, clips, steps, random, session.progress, getattr(model, "capturable", True) and model.change is None
-    )
+    fit_stage(stage, clips, steps, random, session.progress, model.capturable and model.change is None)
     if (output := session.scorer.masks) and output.lesions and session.config.train.lesion_threshold != 0:
         stage.is_lesion = torch.tensor([float(name in output.lesions) for name in output.mask_classes]).to(device)
     is_kept, evidence = judge_stage(stage, _segment_clips(session, trials, "val", device), kind)

@@ -78,6 +78,18 @@ def warm_up() -> Iterator[list[str]]:
         torch.cuda.synchronize()
 
 
+@contextmanager
+def allow_capture(groups: Sequence[dict[str, Any]]) -> Iterator[None]:
+    """Set the flag without which PyTorch refuses to capture an optimiser, and with which it warns of eager steps."""
+    for group in groups:
+        group["capturable"] = True
+    try:
+        yield
+    finally:
+        for group in groups:
+            group["capturable"] = False
+
+
 class _Inspector(TorchDispatchMode):
     """Lists the operators that a replay would skip or get wrong."""
 

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from medvid.fitting.session import Session
-from medvid.system.graphs import CaptureError, Graph, warm_up
+from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
 from medvid.training.scaling.strategies import unchanged
 from medvid_core.cases import Batch
 from medvid_core.errors import is_out_of_memory
@@ -302,20 +302,8 @@ class UpdateReplay(_Replay[Tensor]):
                 raise CaptureError(obstacles[0])
             for weight, gradient in zip(weights, gradients, strict=True):
                 weight.grad = gradient  # Muon has consumed some
-            with _allow_capture(groups):
+            with allow_capture(groups):
                 return Graph(lambda rate: eager(trainer, rate), [rate])
 
         self._capture(capture)
         return norm
-
-
-@contextmanager
-def _allow_capture(groups: Sequence[dict[str, Any]]) -> Iterator[None]:
-    """Set the flag without which PyTorch refuses to capture an optimiser, and with which it warns of eager steps."""
-    for group in groups:
-        group["capturable"] = True
-    try:
-        yield
-    finally:
-        for group in groups:
-            group["capturable"] = False
