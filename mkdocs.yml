@@ -63,6 +63,7 @@ nav:
       - Tasks: how-to/tasks.md
       - Fine-tuning and pretrained weights: how-to/pretrained.md
       - Gait classification: how-to/gait.md
+      - Use a GPU: how-to/gpu.md
       - Scale up: how-to/several-processes.md
   - Evaluation:
       - Evaluate a model: how-to/evaluate.md

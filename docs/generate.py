@@ -84,7 +84,6 @@ PLUGIN_TYPES = {
         "medvid_core.training.TrainingMethod": "",
         "medvid_core.data.ChosenClip": "",
         "medvid_core.send": "",
-        "medvid_core.send_constant": "",
         "medvid_core.on_host": "",
     },
     "measurements": {

@@ -29,7 +29,6 @@ from .models.build import save_model as save_model
 from .runs.stored import StoredRun as StoredRun
 from .runtime.transfers import on_host as on_host
 from .runtime.transfers import send as send
-from .runtime.transfers import send_constant as send_constant
 from .specs import Card as Card
 from .specs import ClipSpec as ClipSpec
 from .specs import DatasetSpec as DatasetSpec

@@ -24,7 +24,7 @@ from medvid_core.errors import ConfigError, PluginError, did_you_mean
 from medvid_core.installer import TORCH_FOR_MONAI, pip_command
 from medvid_core.io.json import restored
 
-PLUGIN_API = (2, 10)
+PLUGIN_API = (2, 11)
 """The version (major, minor) of this core's plugin API; CHANGELOG.md says what each adds."""
 
 RANDOM = "random"

@@ -4,7 +4,6 @@ The host queues kernels ahead of the GPU. A plain copy in either direction makes
 so does indexing with a mask; the GPU then idles until the queue has filled again.
 """
 
-import functools
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,22 +18,6 @@ def send(values: Tensor | float | Sequence[Any], device: torch.device, dtype: to
     if device.type != "cuda" or torch.compiler.is_compiling() or (isinstance(values, Tensor) and not values.is_cpu):
         return torch.as_tensor(values, dtype=dtype, device=device)
     return torch.as_tensor(values, dtype=dtype, device="cpu").pin_memory().to(device, non_blocking=True)
-
-
-def send_constant(values: Sequence[float], like: Tensor) -> Tensor:
-    """Return numbers that are the same in every step, on the device and in the type of a tensor, to be read only.
-
-    A CUDA GPU gets them once and keeps them, so that a step which uses them can be captured as a CUDA graph.
-    """
-    if not like.is_cuda or torch.compiler.is_compiling():
-        return send(values, like.device, like.dtype)
-    return _keep_on_device(tuple(values), like.device, like.dtype)
-
-
-@functools.cache
-def _keep_on_device(values: tuple[float, ...], device: torch.device, dtype: torch.dtype) -> Tensor:
-    with torch.inference_mode(False):  # training may use what a validation has sent
-        return send(values, device, dtype)
 
 
 def copy_tensors(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

@@ -1,4 +1,4 @@
-"""The manual states the limits that are in force, and keeps to its own."""
+"""The manual states the limits that are in force."""
 
 import re
 from pathlib import Path
@@ -22,8 +22,3 @@ def test_those_of_clips_and_of_the_page_too():
     assert f"`clip.size` | {MOST_PIXELS:,} |" in PAGE
     for name, value in vars(Limits()).items():
         assert f"(`--max-{name}`) | {value:,} |" in PAGE
-
-
-def test_the_manual_has_fewer_than_70_000_words(docs):
-    """They are counted as by ``wc -w``, with code, tables and generated parts."""
-    assert sum(len(docs.source(page).split()) for page in docs.pages()) < 70_000

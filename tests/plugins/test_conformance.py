@@ -532,7 +532,7 @@ def test_distribution_that_does_not_load(tmp_path):
     assert "medvid-standard" in loaded.split(", ")
     assert "acme-video" not in loaded
     assert second == (
-        "Plugin acme-video failed at stage 'api': PluginError: it needs plugin API (3, 0), this core speaks (2, 10). "
+        "Plugin acme-video failed at stage 'api': PluginError: it needs plugin API (3, 0), this core speaks (2, 11). "
         "Upgrade medvid-core."
     )
 

@@ -26,28 +26,28 @@ FAULTS = {
     "newer-minor": (
         "MEDVID_PLUGIN_API = (2, 99)",
         "api",
-        "PluginError: it needs plugin API (2, 99), this core speaks (2, 10). Upgrade medvid-core.",
+        "PluginError: it needs plugin API (2, 99), this core speaks (2, 11). Upgrade medvid-core.",
     ),
     "newer-major": (
         "MEDVID_PLUGIN_API = (3, 0)",
         "api",
-        "PluginError: it needs plugin API (3, 0), this core speaks (2, 10). Upgrade medvid-core.",
+        "PluginError: it needs plugin API (3, 0), this core speaks (2, 11). Upgrade medvid-core.",
     ),
     "older-major": (
         "MEDVID_PLUGIN_API = (0, 9)",
         "api",
-        "PluginError: it was written for plugin API (0, 9), this core speaks (2, 10). Upgrade the plugin; its "
+        "PluginError: it was written for plugin API (0, 9), this core speaks (2, 11). Upgrade the plugin; its "
         "author finds what changed in medvid's changelog.",
     ),
     "without-api": (
         "x = 1",
         "api",
-        "PluginError: MEDVID_PLUGIN_API is None; it must be a pair of integers such as (2, 10).",
+        "PluginError: MEDVID_PLUGIN_API is None; it must be a pair of integers such as (2, 11).",
     ),
     "text-api": (
         "MEDVID_PLUGIN_API = '1.0'",
         "api",
-        "PluginError: MEDVID_PLUGIN_API is '1.0'; it must be a pair of integers such as (2, 10).",
+        "PluginError: MEDVID_PLUGIN_API is '1.0'; it must be a pair of integers such as (2, 11).",
     ),
     "misspelt-hook": (
         "{head}@hookimpl\ndef medvid_modells():\n    return [model('a')]",

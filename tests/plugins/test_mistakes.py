@@ -134,7 +134,7 @@ AS_IT_LOADS = {
         "MEDVID_PLUGIN_API = (2, 0)",
         "MEDVID_PLUGIN_API = (1, 0)",
         "Plugin acme-video failed at stage 'api': PluginError: it was written for plugin API (1, 0), this core speaks "
-        "(2, 10). Upgrade the plugin; its author finds what changed in medvid's changelog.",
+        "(2, 11). Upgrade the plugin; its author finds what changed in medvid's changelog.",
     ),
 }
 

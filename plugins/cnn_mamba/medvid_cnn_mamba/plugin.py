@@ -6,7 +6,7 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
 from medvid_standard.pretrained import TIMM
 
-MEDVID_PLUGIN_API = (2, 9)
+MEDVID_PLUGIN_API = (2, 11)
 
 _CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")
 _TASKS = (*_CLIP_TASKS, "frame_classification", "instants", "anomaly")

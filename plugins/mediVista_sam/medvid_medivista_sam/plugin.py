@@ -5,7 +5,7 @@ from dataclasses import replace
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
 
-MEDVID_PLUGIN_API = (2, 9)
+MEDVID_PLUGIN_API = (2, 11)
 
 _SAM = "Kirillov et al., Segment Anything, ICCV 2023"
 

@@ -17,7 +17,7 @@ from medvid_standard.catalogue.losses import medvid_losses as medvid_losses
 from medvid_standard.catalogue.metrics import medvid_metrics as medvid_metrics
 from medvid_standard.catalogue.models import medvid_models as medvid_models
 
-MEDVID_PLUGIN_API = (2, 10)
+MEDVID_PLUGIN_API = (2, 11)
 MEDVID_FORMERLY = ("medvid-core",)
 
 

@@ -7,9 +7,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import send_constant
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers import send_constant
 from medvid_two_stream.config import TwoStreamLossConfig
 from medvid_two_stream.network.inputs import real_steps
 

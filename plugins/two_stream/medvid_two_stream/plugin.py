@@ -6,7 +6,7 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
 from medvid_standard.pretrained import RESNET18, RESNET50
 
-MEDVID_PLUGIN_API = (2, 9)
+MEDVID_PLUGIN_API = (2, 11)
 
 _PAPER = "Chen et al., Two-stream 3D CNN with optical flow for adult spinal deformity, from videos of gait, 2023"
 _UPSTREAM = "https://github.com/ChenKaiXuSan/Two_Stream_PyTorch"

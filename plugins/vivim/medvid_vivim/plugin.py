@@ -3,7 +3,7 @@
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec
 
-MEDVID_PLUGIN_API = (2, 9)
+MEDVID_PLUGIN_API = (2, 11)
 
 _PAPER = "Yang et al., Vivim: a Video Vision Mamba for Medical Video Segmentation, IEEE TCSVT 2025"
 

@@ -7,13 +7,13 @@ import torch
 from timm.layers import Format, LayerNorm2d, PatchEmbed
 from torch import Tensor, nn
 
-from medvid_core import send_constant
 from medvid_medivista_sam.config import PATCH, MediViSTAConfig, Variant
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
 from medvid_medivista_sam.network.fusion import Factors, FusionBlock, WaveletBranch
 from medvid_medivista_sam.network.layers import conv_relu, resized_positions, run, sinusoidal
 from medvid_medivista_sam.network.stem import Skips, Stem
+from medvid_standard.layers import send_constant
 
 EMBEDDING = 256
 """Channels of SAM's image embedding."""

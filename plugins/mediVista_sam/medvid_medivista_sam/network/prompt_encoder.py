@@ -7,8 +7,8 @@ import torch
 from timm.layers import LayerNorm2d
 from torch import Tensor, nn
 
-from medvid_core import send_constant
 from medvid_medivista_sam.network.layers import full_precision
+from medvid_standard.layers import send_constant
 
 MASK_CHANNELS = 16
 

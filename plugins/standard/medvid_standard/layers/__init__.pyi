@@ -3,6 +3,7 @@
 from .blocks import AliasedModule as AliasedModule
 from .blocks import Video as Video
 from .blocks import as_batch as as_batch
+from .constants import send_constant as send_constant
 from .dinov2 import dinov2_for_timm as dinov2_for_timm
 from .fitted import Decoders as Decoders
 from .fitted import LinearProbe as LinearProbe

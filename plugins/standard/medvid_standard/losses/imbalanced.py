@@ -11,11 +11,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import send_constant
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import segmentation_output
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers.constants import send_constant
 from medvid_standard.losses.config import BoundaryCEConfig, FocalConfig, FocalTverskyConfig, RecallConfig, TverskyConfig
 from medvid_standard.losses.frames import FrameSelection, select_frames
 from medvid_standard.losses.segmentation import Weighted, at_least_float32, build_for_masks

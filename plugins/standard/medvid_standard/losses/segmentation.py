@@ -7,11 +7,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import send_constant
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError
 from medvid_core.losses import Loss, segmentation_output
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers.constants import send_constant
 from medvid_standard.losses.config import CrossEntropyConfig, DiceCEConfig, DiceConfig
 
 

@@ -11,11 +11,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid.prediction.abilities import find_abilities
-from medvid_core import send_constant
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.losses import Loss
 from medvid_core.specs import OutputSpec
+from medvid_standard.layers.constants import send_constant
 from medvid_standard.losses.config import ByTaskConfig, DiceCEConfig
 from medvid_standard.losses.segmentation import at_least_float32, build_dice_ce
 from medvid_standard.tasks.maps import map_errors

@@ -4,8 +4,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid_core import send_constant
 from medvid_core.data.cases import UNLABELLED
+from medvid_standard.layers import send_constant
 
 RADIUS = 2
 """Largest distance, in pixels, of an edge pixel from the other side of the edge."""
