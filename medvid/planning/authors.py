@@ -33,6 +33,7 @@ class SpecialCandidate(Candidate):
             It is fetched before the plan is made. With a parameter ``lacking``, that function gets the errors of
             failed downloads, by name.
         lr_minutes: its ``optimizer.lr`` suits so many minutes of one core, or more. Less time gets a higher rate.
+        needs_gpu: whether it is in question only on a GPU, or to go on training a model that was made there.
     """
 
     select: str = ""
@@ -40,6 +41,7 @@ class SpecialCandidate(Candidate):
     schedule: str = ""
     downloads: str = ""
     lr_minutes: float = 0.0
+    needs_gpu: bool = False
 
     @property
     def is_specialised(self) -> bool:

@@ -11,16 +11,23 @@ from medvid.fitting.layers.temporal_stage import CLIP_FRAMES, JUDGING_SHARE
 from medvid.planning.machine import SCALING
 from medvid.planning.rules import is_for_detail
 from medvid.planning.survey import Survey
-from medvid.planning.workload import FRAME_S, FURTHER_METRICS_S, Workload
+from medvid.planning.workload import FRAME_S, Workload
 from medvid.prediction.adapting.matching import TURNS
 from medvid_core.specs import Candidate, Settings
 
 START_S = 8.0
 """Seconds of one core for the imports and the report."""
 
+_GPU_START_S = 6.0
+"""Further seconds of one core to start a GPU and its workers, and to prepare the replay of a step."""
+
 MOST_VALIDATIONS = 5
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
 """Training ends after so many passes over all labels, whatever time is left."""
+
+_LONG_RUN_FACTOR, _LONG_RUN_EPOCHS = 25, 5000
+"""Fresh augmentation keeps masks and points improving for much longer, which only a GPU has the time for. There,
+training may go on for this many times the candidate's ``least_steps``, but for no more epochs than these."""
 
 _MOST_READING = 0.5
 """Preparing, encoding and scoring may take this share of the budget, or whatever training has no use for."""
@@ -132,7 +139,7 @@ class Schedule(Workload):
 
     def _estimate_scoring_s(self, part: str) -> float:
         share = self.read_shares[part]
-        further_s = self._estimate_metrics_s(share, FURTHER_METRICS_S) if part == "test" else 0.0
+        further_s = self._estimate_further_metrics_s(share) if part == "test" else 0.0
         return self._scoring_s(self.scorings[part] * share, part) + further_s
 
     def estimate_reading_s(self, part: str) -> float:
@@ -250,7 +257,7 @@ class Schedule(Workload):
         """Seconds of all but the training steps."""
         machine = self.machine
         alone = min(self.cases_alone, self.test_videos) * self._alone_s
-        start = machine.planning_s + START_S * machine.slowness
+        start = machine.planning_s + (START_S + _GPU_START_S * (machine.device != "cpu")) * machine.slowness
         robustness = self.variants * self._variant_s + self._fitting_s + self.changed_cases * self._changed_s
         afterwards = alone + robustness + self.stage.seconds + self.decoder.seconds
         return start + self._decoding_s + self.reading_s + afterwards
@@ -283,9 +290,16 @@ class Schedule(Workload):
         return min(self.other_s + steps_s, 3 * steps_s) / 60
 
     @property
+    def suits_long_runs(self) -> bool:
+        """Whether a GPU learns masks or points from clips that are augmented anew in each epoch."""
+        return self.machine.device != "cpu" and self.data.level == "pixel" and not self.frozen
+
+    @property
     def useful_steps(self) -> int:
         """The steps after which training ends, whatever time is left."""
         least = self.candidate.least_steps * (_TAUGHT if self.has_teacher else 1)
+        if self.suits_long_runs:
+            least = max(least, min(_LONG_RUN_FACTOR * self.candidate.least_steps, _LONG_RUN_EPOCHS * self.epoch_steps))
         return max(least, MOST_EPOCHS[self.data.level] * self.epoch_steps)
 
     @property

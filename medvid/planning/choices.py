@@ -10,6 +10,7 @@ from medvid.planning import rules
 from medvid.planning.authors import HANDFUL, SpecialCandidate
 from medvid.planning.budget import Schedule
 from medvid.planning.layout import ALL_WINDOWS
+from medvid.planning.machine import Machine
 from medvid.planning.options import LENGTHS, Option, choose_from_videos, omit_fixed, stops_early
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import find_foreign_settings, find_given_backbone
@@ -53,6 +54,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _describe_augmentation(chosen, request.given),
         None if is_solved else _balance_classes(request, schedule),
         _describe_steps(schedule, patient=stops_early(request, schedule.fixed)),
+        _describe_batch(schedule),
         _describe_stage(schedule) if schedule.has_temporal_stage else None,
         _describe_decoder(schedule) if schedule.has_decoder else None,
         _describe_shrinking(schedule) if rules.has_numbers(data) else None,
@@ -60,6 +62,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
         _describe_precision(schedule),
+        *(_describe_gpu(schedule.machine) if schedule.steps else ()),
     ]
     made = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     if method:
@@ -253,18 +256,44 @@ def _describe_memory(schedule: Schedule) -> Choice | None:
     return Choice("memory", reason, {"train.accumulate": schedule.accumulate})
 
 
+def _describe_batch(schedule: Schedule) -> Choice | None:
+    """Say why the timings of a GPU have led to another batch than the usual one."""
+    usual = replace(schedule, batch_factor=1.0)
+    if usual.batch_size == schedule.batch_size:
+        return None
+    gain = "leaves time for more steps" if schedule.batch_size < usual.batch_size else "costs this GPU little more"
+    reason = (
+        f"{counted(schedule.batch_size, 'clip')} instead of {usual.batch_size}, which {gain}: a step takes "
+        f"{1000 * schedule.step_s:.0f} ms instead of {1000 * usual.step_s:.0f}"
+    )
+    return Choice("batch", reason)
+
+
 def _describe_precision(schedule: Schedule) -> Choice | None:
-    """Take bfloat16 on a GPU that has it, and on a CPU for the work that it has made faster."""
-    if schedule.machine.device != "cpu":
-        choice = Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
-        return choice if schedule.machine.bf16 and schedule.steps else None
+    """Take bfloat16 on a CPU for the work that it has made faster."""
     gains = {}
     if schedule.training_gain > 1 and schedule.steps:
         gains["train.precision"] = f"training steps {schedule.training_gain:.1f} times as fast"
     if schedule.encoding_gain > 1:
         gains["train.feature_precision"] = f"the features of training videos {schedule.encoding_gain:.1f} times as fast"
     reason = f"bf16 makes {' and '.join(gains.values())} here; scores are computed in float32"
-    return Choice("precision", reason, dict.fromkeys(gains, "bf16")) if gains else None
+    topic = "precision" if schedule.machine.device == "cpu" else "features"
+    return Choice(topic, reason, dict.fromkeys(gains, "bf16")) if gains else None
+
+
+def _describe_gpu(machine: Machine) -> Iterator[Choice]:
+    """Choose the precision and the kernels of a GPU's training steps."""
+    if machine.precision == "bf16":
+        yield Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
+    elif machine.precision == "fp16":
+        yield Choice("precision", "fp16 in training steps: this GPU lacks bf16", {"train.precision": "fp16"})
+    elif machine.half_problem:
+        yield Choice("precision", f"float32, since a trial has failed in half precision: {machine.half_problem}")
+    elif machine.fp16:
+        yield Choice("precision", "float32: this GPU lacks bf16, and was slower in fp16")
+    if machine.tunes_cudnn:
+        reason = "cuDNN times its kernels first: the run is long enough to repay that"
+        yield Choice("kernels", reason, {"train.cudnn_benchmark": True})
 
 
 def _describe_checks(schedule: Schedule) -> Iterator[Choice]:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import torch
 from accelerate import Accelerator
@@ -11,7 +12,7 @@ from medvid.system.bfloat16 import has_bfloat16
 from medvid.system.workers import Share
 
 _LEAST_GAIN = 1.2
-"""A smaller gain from bfloat16 may be the noise of a short timing."""
+"""A smaller gain from another precision may be the noise of a short timing."""
 
 GPU_CORES = {"cuda": 100.0, "mps": 12.0}
 """The CPU cores that a GPU is taken to be worth until it has been measured."""
@@ -25,6 +26,12 @@ MINUTES = {"cpu": 15.0, "mps": 30.0, "cuda": 120.0}
 SHARED_GB = 8.0
 """The most memory that a plan counts on for each process, unless a GPU has its own: other programs need the rest."""
 
+_FP16_CAPABILITY = 7
+"""From this compute capability on, a CUDA GPU has instructions for fp16."""
+
+_TUNING_MINUTES = 20.0
+"""With so large a budget, cuDNN's tuner repays its search, which each new shape of the rehearsals needs too."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Timing:
@@ -35,21 +42,40 @@ class Timing:
         batch: the size of the micro-batch, in words.
         declared: the first guesses.
         measured: what a rehearsal has found, rounded.
+        clips: in the micro-batch.
+        precision: the `Machine.precision` that was rehearsed.
     """
 
     network: str
     batch: str
     declared: Mapping[str, float]
     measured: Mapping[str, float]
+    clips: int = 1
+    precision: str = "no"
+
+
+def find_nearest(timings: Sequence[Timing], network: str, name: str, declared: float) -> Timing | None:
+    """Return the most similar measurement of a cost: of the same network if possible, and of a similar first guess."""
+    known = [timing for timing in reversed(timings) if name in timing.measured and timing.declared[name]]
+    if not known or not declared:
+        return None
+    return min(known, key=lambda timing: (timing.network != network, abs(math.log(timing.declared[name] / declared))))
 
 
 def correct_cost(timings: Sequence[Timing], network: str, name: str, declared: float) -> float:
-    """Scale a first guess by the most similar measurement: of the same network if possible, and of a similar cost."""
-    known = [each for each in reversed(timings) if name in each.measured and each.declared[name]]
-    if not known or not declared:
-        return declared
-    nearest = min(known, key=lambda each: (each.network != network, abs(math.log(each.declared[name] / declared))))
-    return declared * nearest.measured[name] / nearest.declared[name]
+    """Scale a first guess by the most similar measurement."""
+    nearest = find_nearest(timings, network, name, declared)
+    return declared * nearest.measured[name] / nearest.declared[name] if nearest else declared
+
+
+def _is_fp16_slower(timings: Sequence[Timing]) -> bool:
+    """Whether the same step was clearly faster in float32. At a similar speed, fp16 is better: it saves memory."""
+    seconds = {(one.network, one.batch, one.precision): one.measured.get("training_s", math.inf) for one in timings}
+    return any(
+        _LEAST_GAIN * seconds.get((network, batch, "no"), math.inf) < half_s
+        for (network, batch, precision), half_s in seconds.items()
+        if precision == "fp16"
+    )
 
 
 def find_bf16_gain(timings: Sequence[Timing], network: str, work: str, declared: float) -> float:
@@ -77,12 +103,15 @@ class Machine:
         cores: CPU threads of all processes together.
         minutes: the time budget.
         bf16: whether the devices of all processes compute in bfloat16 without emulating it.
+        fp16: likewise for the float16 of a CUDA GPU.
+        tunes_cudnn: whether the budget repays the search of cuDNN's tuner.
         memory_gb: the memory of one process's device; the smallest, if they differ.
         share: the least that any process may use of its host; None if only ``cores`` is known.
         slowness: how many times as long a core takes as the one for which costs are declared.
         timings: what rehearsals have measured; empty if the plan rests on declared costs alone.
         planning_s: the seconds that surveying and measuring have taken.
         problem: why a rehearsal has failed; empty if none has.
+        half_problem: why one has failed on a GPU in half precision, but not in float32.
     """
 
     device: str
@@ -90,12 +119,34 @@ class Machine:
     cores: int
     minutes: float
     bf16: bool = False
+    fp16: bool = False
+    tunes_cudnn: bool = False
     memory_gb: float = math.inf
     share: Share | None = None
     slowness: float = 1.0
     timings: tuple[Timing, ...] = ()
     planning_s: float = 0.0
     problem: str = ""
+    half_problem: str = ""
+
+    @cached_property
+    def precision(self) -> str:
+        """The precision of a GPU's steps. It is ``no`` for a CPU, on which each network has its own."""
+        if self.device == "cpu" or self.half_problem:
+            return "no"
+        if self.bf16:
+            return "bf16"
+        return "fp16" if self.fp16 and not _is_fp16_slower(self.timings) else "no"
+
+    @cached_property
+    def valid_timings(self) -> tuple[Timing, ...]:
+        """The timings in that precision."""
+        return tuple(timing for timing in self.timings if timing.precision == self.precision)
+
+    @property
+    def kind(self) -> str:
+        """``cpu``, or ``gpu`` for any other device."""
+        return "cpu" if self.device == "cpu" else "gpu"
 
     @property
     def speed(self) -> float:
@@ -119,17 +170,22 @@ class Machine:
         host_memory = share.memory + share.used_memory
         bf16 = has_bfloat16(accelerator.device)
         memory_gb = min(SHARED_GB, host_memory / 1e9)
+        fp16 = False
         if accelerator.device.type == "cuda":
-            memory_gb = torch.cuda.get_device_properties(accelerator.device).total_memory / 1e9
-        own = (torch.get_num_threads(), bf16, memory_gb, share.cores, host_memory, share.shared_memory)
+            card = torch.cuda.get_device_properties(accelerator.device)
+            memory_gb, fp16 = card.total_memory / 1e9, card.major >= _FP16_CAPABILITY
+        own = (torch.get_num_threads(), bf16, fp16, memory_gb, share.cores, host_memory, share.shared_memory)
         everyone = [own] if accelerator.num_processes == 1 else accelerator.gather_objects(own)
-        threads, bf16, memory_gb, *of_host = (min(values) for values in zip(*everyone, strict=True))
+        threads, bf16, fp16, memory_gb, *of_host = (min(values) for values in zip(*everyone, strict=True))
+        minutes = minutes or MINUTES[device]
         return Machine(
             device=device,
             processes=accelerator.num_processes,
             cores=threads * accelerator.num_processes,
-            minutes=minutes or MINUTES[device],
+            minutes=minutes,
             bf16=bf16,
+            fp16=fp16,
+            tunes_cudnn=accelerator.device.type == "cuda" and minutes >= _TUNING_MINUTES,
             memory_gb=memory_gb,
             share=Share(*of_host),
         )

@@ -5,7 +5,7 @@ import math
 import platform
 import time
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -31,11 +31,20 @@ from medvid_core.specs import ModelSpec
 _SHARE, _LEAST_S = 1 / 20, 20.0
 """Measuring may take this share of the budget, or so many seconds if that is more."""
 
-_STEPS_SHARE = 1 / 40
+_STEPS_SHARE = {"cpu": 1 / 40, "gpu": 1 / 200}
 """The steps of one rehearsal take no more of the budget: a short run loses more by waiting than by a rough timing."""
 
-_MOST_STEPS_S = {"cpu": 3.0, "gpu": 8.0}
-"""Nor do they take more seconds than these. A GPU's pace shows only once its loading workers have started."""
+_MOST_STEPS_S = 3.0
+"""Nor do they take more seconds than these."""
+
+_FIRST_CORE_MINUTES = {"cpu": 3.0, "gpu": 500.0}
+"""The first rehearsal is of the plan for so many minutes of one core. Smaller steps say little about a GPU."""
+
+_FIRST_STEPS_SHARE = {"cpu": 0.0, "gpu": 0.2}
+"""The share of the budget that pays for slow first steps. A GPU loads and chooses its kernels anew in each run."""
+
+_PROBE_S = {"cpu": 0.5, "gpu": 0.15}
+"""The seconds of each probe. Beside a GPU, the host's speed decides less."""
 
 _USUAL_PROBE_S = 0.0038
 """What `probe_load` finds for the host on the core for which costs are declared."""
@@ -49,7 +58,9 @@ Timer = Callable[[Plan, Sequence[Case], float], Mapping[str, float]]
 It returns the costs of one process: ``training_s``, ``loading_s`` and ``clip_gb`` for a clip (infinite if the memory
 runs out), ``reading_s`` and ``forward_s`` for a window, ``encoding_s`` and ``preparing_s`` for a frame, ``weights_gb``,
 and ``compiling_s`` for what only the first steps have taken. On a CPU with bfloat16, ``training_bf16_s`` and
-``encoding_bf16_s`` repeat two of them in that precision.
+``encoding_bf16_s`` repeat two of them in that precision; a GPU has the latter alone. It adds ``overhead_s``, which a
+micro-batch takes however few its clips are, and which is part of ``training_s``. For masks, it adds ``scoring_s`` and
+``testing_s``: all that a frame takes in a validation, and in the test.
 """
 
 Choose = Callable[[Machine], tuple[Schedule, Plan]]
@@ -70,8 +81,10 @@ def measure_machine(
     with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):  # such a file only saves time
         stored = read_json(_find_file(request, machine, accelerator.device))
         if all(math.isclose(stored["load"][name], load[name], rel_tol=_SAME_LOAD) for name in load):
-            known = stored["load"], float(stored["planning_s"]), tuple(map(_read_timing, stored["timings"]))
-    load, planning_s, timings = accelerator.gather_objects(known or (load, machine.planning_s, ()))[0]
+            is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
+            planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
+            known = stored["load"], planning_s, tuple(map(_read_timing, stored["timings"]))
+    load, planning_s, timings = accelerator.gather_objects(known or (load, machine.planning_s, machine.timings))[0]
     slowness = round_coarsely(load["host_s"] / _USUAL_PROBE_S)
     recalled = replace(machine, slowness=slowness, planning_s=planning_s, timings=timings)
     measured = climb(time_step, recalled, choose, lambda: time.monotonic() - began, agree)
@@ -80,7 +93,8 @@ def measure_machine(
         with suppress(MedvidError, OSError):
             path = _find_file(request, machine, accelerator.device)
             path.parent.mkdir(parents=True, exist_ok=True)
-            write_json(path, {"load": load, "planning_s": measured.planning_s, "timings": asdict(measured)["timings"]})
+            kept = {name: asdict(measured)[name] for name in ("minutes", "planning_s", "timings")}
+            write_json(path, {"load": load, **kept})
     return measured
 
 
@@ -108,9 +122,11 @@ def climb(
         read_clock: returns the seconds that measuring has taken so far.
         agree: combines the costs that the processes have measured.
     """
-    allowed_s, before_s = max(_LEAST_S, _SHARE * 60 * machine.minutes), 0.0 if machine.timings else machine.planning_s
-    most_s = min(_MOST_STEPS_S["cpu" if machine.device == "cpu" else "gpu"], _STEPS_SHARE * 60 * machine.minutes)
-    compiling_s = 0.0  # only the first run on a machine compiles, so no plan pays for that
+    budget_s = 60 * machine.minutes
+    allowed_s = max(_LEAST_S, _SHARE * budget_s)
+    before_s = 0.0 if machine.timings and machine.device == "cpu" else machine.planning_s
+    most_s = min(_MOST_STEPS_S, _STEPS_SHARE[machine.kind] * budget_s)
+    compiling_s = 0.0  # only the first run on a machine compiles, so a plan pays for little of that
     while True:
         rung = _find_next_rung(machine, choose)
         # All processes stop together, even if their hosts or their data lead them to different plans.
@@ -127,34 +143,63 @@ def climb(
         except Exception as error:  # the run will meet it too, and can explain it better
             costs, problem = {"failed": 1.0}, str(error).partition("\n")[0].rstrip(".") or type(error).__name__
         if "failed" in (costs := dict(agree(costs))):
-            return replace(machine, problem=problem)
+            if schedule.machine.precision == "no" or "train.precision" in schedule.fixed:
+                is_cured = machine.half_problem and machine.valid_timings
+                return replace(machine, problem=problem, half_problem=machine.half_problem if is_cured else "")
+            machine = replace(machine, half_problem=problem)
+            continue
         compiling_s += costs.pop("compiling_s", 0.0)
         if math.isinf(costs["clip_gb"]):
             costs["clip_gb"] = machine.memory_gb / schedule.clips_at_once
         network, batch = _identify(schedule)
         measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
-        timing = Timing(network=network, batch=batch, declared=schedule.declared_costs, measured=measured)
+        timing = Timing(
+            network=network,
+            batch=batch,
+            declared=schedule.declared_costs,
+            measured=measured,
+            clips=schedule.clips_at_once,
+            precision=schedule.machine.precision,
+        )
         spent_s = min(allowed_s, agree({"spent_s": read_clock()})["spent_s"] - compiling_s)
-        planning_s = round_coarsely(before_s + spent_s)
+        planning_s = round_coarsely(before_s + spent_s + min(compiling_s, _FIRST_STEPS_SHARE[machine.kind] * budget_s))
         machine = replace(machine, timings=(*machine.timings, timing), planning_s=planning_s)
 
 
 def _find_next_rung(machine: Machine, choose: Choose) -> tuple[Schedule, Plan] | None:
-    """Return the next plan to rehearse. The first is the one for a single core and a few minutes.
-
-    Small steps leave much of a device idle, above all of a GPU, and so make larger ones look too slow. The plan for a
-    longer time is therefore tried too. It also finds the networks that only bfloat16 makes affordable.
-    """
-    if not machine.timings:
-        budgets = [min(machine.minutes, 3 / machine.speed)]
-    else:
-        ahead = 4 if machine.device != "cpu" else 2 if machine.bf16 else 1.5
-        budgets = [machine.minutes, ahead * machine.minutes]
+    """Return the next plan to rehearse; None if all that could change the choice has been timed."""
     # Other declared costs show that the videos or the user's network have changed since a timing was stored.
-    timed = [(each.network, each.batch, each.declared) for each in machine.timings]
-    rungs = (choose(replace(machine, minutes=minutes)) for minutes in budgets)
-    new = (rung for rung in rungs if (*_identify(rung[0]), rung[0].declared_costs) not in timed)
-    return next((rung for rung in new if rung[0].fits_memory), None)
+    timed = [(timing.network, timing.batch, timing.declared, timing.precision) for timing in machine.timings]
+    for schedule, plan in _list_rungs(machine, choose):
+        is_new = (*_identify(schedule), schedule.declared_costs, schedule.machine.precision) not in timed
+        if is_new and schedule.fits_memory:
+            return schedule, plan
+    return None
+
+
+def _list_rungs(machine: Machine, choose: Choose) -> Iterator[tuple[Schedule, Plan]]:
+    """Yield the plans that need a timing. The first is a modest one, in case the machine is slow.
+
+    Small steps leave much of a device idle, and so make larger ones look too slow. Unless that overhead is known, the
+    plan for a longer time is tried too. On a CPU, it also finds the networks that only bfloat16 makes affordable.
+    """
+    ahead = 4 if machine.device != "cpu" else 2 if machine.bf16 else 1.5
+    if not machine.valid_timings:
+        most_minutes = machine.minutes * (1 if machine.device == "cpu" else ahead)
+        yield choose(replace(machine, minutes=min(most_minutes, _FIRST_CORE_MINUTES[machine.kind] / machine.speed)))
+        return
+    schedule, plan = choose(machine)
+    yield schedule, plan
+    if not schedule.overhead_s:
+        yield choose(replace(machine, minutes=ahead * machine.minutes))
+    is_compared = any(timing.precision == "no" for timing in machine.timings)
+    if machine.precision == "fp16" and not is_compared and "train.precision" not in schedule.fixed:
+        choices = tuple(choice for choice in plan.choices if choice.topic != "precision")
+        in_float32 = tuple(replace(timing, precision="no") for timing in machine.timings)  # the best guess so far
+        yield (
+            replace(schedule, machine=replace(machine, fp16=False, timings=in_float32)),
+            replace(plan, choices=choices),
+        )
 
 
 def _identify(schedule: Schedule) -> tuple[str, str]:
@@ -173,7 +218,9 @@ def probe_load(device: torch.device) -> dict[str, float]:
     for name, work in probes.items():
         work()
         began, repeats = time.perf_counter(), 0
-        while (spent := time.perf_counter() - began) < 0.5 or not repeats:
+        while (spent := time.perf_counter() - began) < _PROBE_S[
+            "cpu" if device.type == "cpu" else "gpu"
+        ] or not repeats:
             work()
             repeats += 1
         load[name] = spent / repeats

@@ -43,12 +43,28 @@ def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate],
     data = survey(request.draft, request.tested, request.folds)
     machine = Machine.of(accelerator, train.minutes)
     surveying_s = request.indexing_s + time.monotonic() - began
-    candidates = list_suitable(request, data)  # this may call the network, and no plan pays for compiling
+    candidates = list_suitable(
+        request, data, machine.device
+    )  # this may call the network, and no plan pays for compiling
     require_method_files(request, candidates)
     if not _explain_estimates(request, machine):
         Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")
         choose = partial(plan_rehearsal, request, candidates, data)
         machine = measure_machine(request, replace(machine, planning_s=surveying_s), choose, time_step, accelerator)
+    return candidates, data, machine
+
+
+def reassess(
+    request: PlanRequest, time_step: Timer, candidates: Sequence[Candidate], data: Survey, machine: Machine
+) -> tuple[Sequence[Candidate], Survey, Machine]:
+    """Time the network that takes the place of one whose weights are lacking. All processes call this together.
+
+    On a CPU, the timings of one network tell enough about another.
+    """
+    if machine.device != "cpu" and machine.timings:
+        choose = partial(plan_rehearsal, request, candidates, data)
+        accelerator = create_accelerator(request.draft.config.train.precision)
+        machine = measure_machine(request, machine, choose, time_step, accelerator)
     return candidates, data, machine
 
 
@@ -79,15 +95,17 @@ def make_plan(request: PlanRequest, candidates: Sequence[Candidate], data: Surve
 def plan_rehearsal(
     request: PlanRequest, candidates: Sequence[Candidate], data: Survey, machine: Machine
 ) -> tuple[Schedule, Plan]:
-    """Return the best schedule and its settings for a rehearsal: quickly, and as if no weights were lacking."""
+    """Return the best schedule and its settings for a rehearsal, quickly."""
     given = {key: value for key, value in request.given.items() if (key, value) != ("train.batch_size", "auto")}
     request = replace(request, given=given)
     options, coarse = _fit_all(request, candidates, replace(data, training=data.typical[:1]), machine)
-    chosen = rank_options(options)[0]
+    chosen = _find_available(request, rank_options(options))[0]
+    if chosen.schedule.batch_factor < 1:  # a rehearsal of the usual batch times the smaller ones too
+        chosen = replace(chosen, schedule=replace(chosen.schedule, batch_factor=1.0))
     plan = write_down(request, chosen, coarse, "")
-    if machine.device == "cpu":  # a rehearsal in float32 times both precisions
-        plan = replace(plan, choices=tuple(choice for choice in plan.choices if choice.topic != "precision"))
-    return chosen.schedule, plan
+    timed_both_ways = "precision" if machine.device == "cpu" else "features"  # by a rehearsal in float32
+    choices = tuple(choice for choice in plan.choices if choice.topic != timed_both_ways)
+    return chosen.schedule, replace(plan, choices=choices)
 
 
 def _fit_all(

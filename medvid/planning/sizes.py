@@ -1,4 +1,4 @@
-"""Choose the frame size, the patches and the windows that the budget pays for."""
+"""Choose the frame size, the patches, the batch and the windows that the budget pays for."""
 
 import math
 from dataclasses import replace
@@ -35,6 +35,12 @@ LEAST_POINT_GAP = 2
 MOST_CLIP_PIXELS = 2**21
 """The pixels of the whole frames of a clip. Scoring holds several such clips, and with more it takes over 4 GB."""
 
+_BATCH_CHANGES = 2
+"""A GPU's usual batch is halved or doubled up to so many times."""
+
+_LEAST_STEP_GAIN, _MOST_STEP_LOSS = 1.4, 1.25
+"""Half the batch must bring so many times the steps. Twice the batch may make a step take so many times as long."""
+
 
 def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     """Return the schedule at the best frame size, and the reason for that size.
@@ -50,7 +56,8 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
         return _fit_patches(draft, multiple)
     sides = [side for side in candidate.sides if side**2 <= 1.1 * math.prod(data.size)] or candidate.sides[:1]
     sizes = [draft.size] if "clip.size" in draft.fixed else [frame_shape(data, candidate, s, multiple) for s in sides]
-    options = [_fewer_windows(_focus_on_structures(replace(draft, size=size), multiple)) for size in sizes]
+    options = [_focus_on_structures(replace(draft, size=size), multiple) for size in sizes]
+    options = [_fewer_windows(_fit_batch(option)) for option in options]
     if len(candidate.sides) == 1:
         return options[0], f"the recipe is made for this size; {source}"
     # where decoding takes most of the time, small frames buy hardly any steps
@@ -74,6 +81,34 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     if best is not options[-1]:
         return best, f"{source}, but a larger size would leave too few steps in the time budget"
     return best, source + ("" if len(sides) < len(candidate.sides) else ", and this network is not made for more")
+
+
+def _fit_batch(schedule: Schedule) -> Schedule:
+    """Choose a GPU's batch from its timings: a smaller one if that buys needed steps, a larger one if it is idle."""
+    if not schedule.overhead_s or schedule.fixed.keys() & {"train.batch_size", "train.epochs", "train.max_steps"}:
+        return schedule
+    for factor, is_better in ((0.5, _buys_steps), (2.0, _fills_device)):
+        best = schedule
+        for _ in range(_BATCH_CHANGES):
+            changed = replace(best, batch_factor=factor * best.batch_factor)
+            if changed.batch_size == best.batch_size or not is_better(changed, best):
+                break
+            best = changed
+        if best is not schedule:
+            return best
+    return schedule
+
+
+def _buys_steps(smaller: Schedule, usual: Schedule) -> bool:
+    lacks_steps = usual.affordable_steps < min(AMPLE * usual.candidate.least_steps, usual.useful_steps)
+    return lacks_steps and usual.step_s >= _LEAST_STEP_GAIN * smaller.step_s
+
+
+def _fills_device(larger: Schedule, usual: Schedule) -> bool:
+    """Whether a larger batch costs little. Where the epochs are limited, it would cost half of the steps."""
+    has_ample_steps = larger.affordable_steps >= AMPLE * larger.candidate.least_steps
+    is_cheap = larger.step_s <= _MOST_STEP_LOSS * usual.step_s and larger.accumulate == usual.accumulate
+    return usual.suits_long_runs and larger.epoch_steps > 1 and has_ample_steps and is_cheap
 
 
 def _focus_on_structures(draft: Schedule, multiple: int) -> Schedule:
@@ -118,7 +153,7 @@ def _fit_patches(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
     best = next((each for each in large_enough if each.ceiling >= AMPLE_CEILING), framed[-1])
     if candidate.patches and "clip.patch" not in draft.fixed:
         patches = [(min(side, best.size[0]), min(side, best.size[1])) for side in candidate.patches]
-        options = [replace(best, patch=patch) for patch in patches]
+        options = [_fit_batch(replace(best, patch=patch)) for patch in patches]
         options = [each for each in options if each.has_context] or options[-1:]
         ample = [each for each in options if each.affordable_steps >= AMPLE * candidate.least_steps]
         best = ample[-1] if ample else options[0]

@@ -20,7 +20,7 @@ _RECIPE = Candidate(summary="the model's own recipe", refine="medvid.own.cost:de
 """The only candidate of a model that lists none."""
 
 
-def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
+def list_suitable(request: PlanRequest, data: Survey, device: str = "cpu") -> Sequence[Candidate]:
     """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen."""
     model, theirs, given = request.draft.model, request.draft.weights, request.given
     if request.draft.method:
@@ -31,6 +31,8 @@ def list_suitable(request: PlanRequest, data: Survey) -> Sequence[Candidate]:
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
     able = [resolve(each.refine)(each, request.draft, data.outputs) if each.refine else each for each in able]
     trained = _get_trained_settings(request)
+    if device == "cpu" and not trained:
+        able = [each for each in able if not (isinstance(each, SpecialCandidate) and each.needs_gpu)] or able
     demand = Demand(
         data=data,
         segments=classify_segments(data, given),

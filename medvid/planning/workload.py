@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from medvid.planning.layout import Layout
-from medvid.planning.machine import correct_cost, find_bf16_gain
+from medvid.planning.machine import Timing, correct_cost, find_bf16_gain, find_nearest
 from medvid.planning.survey import MOST_PREPARED
 
 FORWARD = 0.33
@@ -41,6 +41,9 @@ _BOOKKEEPING_S = 0.002
 _RUN_SLOWDOWN = 1.05
 """A step of a run takes about this many times as long as one of a rehearsal, which neither logs nor loads."""
 
+_OVERHEAD_S, _MOST_OVERHEAD = 0.005, 0.9
+"""A GPU's usual overhead in a micro-batch, and the largest share of a timed one that counts as overhead."""
+
 FRAMES_PER_BATCH = 512
 """A batch of whole videos has about this many frames."""
 
@@ -65,7 +68,13 @@ REPEATS = 4
 
 @dataclass(frozen=True, kw_only=True)
 class Workload(Layout):
-    """The work that a layout of clips means for a machine."""
+    """The work that a layout of clips means for a machine.
+
+    Attributes:
+        batch_factor: a GPU's batch has this many times its usual clips.
+    """
+
+    batch_factor: float = 1.0
 
     @cached_property
     def declared_costs(self) -> dict[str, float]:
@@ -75,7 +84,7 @@ class Workload(Layout):
         frame_megapixels = math.prod(self.size) / 1e6
         training_megapixels = self.training_pixels / 1e6
         teaching = FORWARD / 2 if self.has_teacher else 0.0  # the teacher sees half of the clips
-        return {
+        costs = {
             "training_s": device_slowness * candidate.cost * (1 + teaching) * training_megapixels,
             "forward_s": device_slowness * candidate.cost * FORWARD * self.scoring_megapixels,
             "encoding_s": device_slowness * candidate.encoder_cost * frame_megapixels,
@@ -85,6 +94,13 @@ class Workload(Layout):
             "clip_gb": candidate.memory * training_megapixels if self._needs_pixels else 0.0,
             "weights_gb": FIXED_GB - _LIBRARIES_GB,
         }
+        if machine.device == "cpu":
+            return costs
+        frame_s = (costs["forward_s"] + costs["reading_s"]) / self.frames
+        labelled_megapixels = math.prod(self.data.size) / 1e6 * self.data.labelled / self.data.mean_length
+        scoring_s = frame_s + machine.slowness * SCORE_S * labelled_megapixels
+        testing_s = scoring_s + machine.slowness * FURTHER_METRICS_S * labelled_megapixels
+        return costs | {"overhead_s": _OVERHEAD_S, "scoring_s": scoring_s, "testing_s": testing_s}
 
     @property
     def _declared_loading_s(self) -> float:
@@ -105,8 +121,27 @@ class Workload(Layout):
 
     @cached_property
     def _costs(self) -> dict[str, float]:
-        timings, network = self.machine.timings, self.candidate.summary
+        timings, network = self.machine.valid_timings, self.candidate.summary
         return {name: correct_cost(timings, network, name, cost) for name, cost in self.declared_costs.items()}
+
+    def _find_timing(self, name: str) -> Timing | None:
+        """Return the timing that corrects a cost; None if that has not been measured."""
+        return find_nearest(self.machine.valid_timings, self.candidate.summary, name, self.declared_costs.get(name, 0))
+
+    @cached_property
+    def _overhead(self) -> tuple[float, float]:
+        """The seconds of a micro-batch that do not grow with its pixels, and their share of the timed one."""
+        timing = self._find_timing("training_s")
+        if timing is None:
+            return 0.0, 0.0
+        timed_s = timing.clips * timing.measured["training_s"]
+        share = min(_MOST_OVERHEAD, timing.measured.get("overhead_s", 0.0) / timed_s)
+        return share * timed_s, share
+
+    @property
+    def overhead_s(self) -> float:
+        """The seconds that a GPU takes for a micro-batch however few its clips are; 0 if that was not measured."""
+        return self._overhead[0]
 
     @cached_property
     def training_gain(self) -> float:
@@ -122,7 +157,7 @@ class Workload(Layout):
         return self._find_gain("encoding") if self.candidate.encoder_cost else 1.0
 
     def _find_gain(self, work: str) -> float:
-        timings = self.machine.timings if self.machine.bf16 else ()
+        timings = self.machine.valid_timings if self.machine.bf16 else ()
         return find_bf16_gain(timings, self.candidate.summary, work, self.declared_costs[f"{work}_s"])
 
     @property
@@ -143,16 +178,16 @@ class Workload(Layout):
     def batch_size(self) -> int:
         """The number of clips in a step. It can be divided evenly among the processes and their micro-batches."""
         micro_batches = self.machine.processes * self._given("train.accumulate", 1)
-        clips = max(self._fewest_clips, math.ceil(self._choose_usual_batch() / micro_batches))
+        wanted = max(self._choose_usual_batch("cpu"), self.batch_factor * self._choose_usual_batch(self.machine.kind))
+        clips = max(self._fewest_clips, math.ceil(wanted / micro_batches))
         if not self._can_hold(clips):
             clips += clips % self._fewest_clips  # so that it can be divided into pairs
         return self._given("train.batch_size", micro_batches * clips)
 
-    def _choose_usual_batch(self) -> int:
+    def _choose_usual_batch(self, device: str) -> int:
         """Return the clips of a step, whatever the memory. A CPU gains more from many steps than from large ones."""
         if isinstance(own := self.candidate.settings.get("train.batch_size"), int):
             return own
-        device = "cpu" if self.machine.device == "cpu" else "gpu"
         if self.reads_whole_videos:
             return min(16, max(4, FRAMES_PER_BATCH // self.frames))
         if self.data.level == "clip" or (self.data.level == "frame" and not self.frozen):
@@ -267,9 +302,15 @@ class Workload(Layout):
         machine = self.machine
         computing_s = self._costs["training_s"] / self.training_gain / machine.processes
         loading_s = self._clip_loading_s / self._loaders
-        clip_s = computing_s + loading_s if machine.device == "cpu" or self.frozen else max(computing_s, loading_s)
         slowdown = _RUN_SLOWDOWN if machine.timings else 1
-        return self.batch_size * clip_s * slowdown + _BOOKKEEPING_S * machine.slowness
+        logging_s = _BOOKKEEPING_S * machine.slowness
+        if machine.device == "cpu":
+            return self.batch_size * (computing_s + loading_s) * slowdown + logging_s
+        overhead_s, overhead_share = self._overhead
+        device_s = self.batch_size * computing_s * (1 - overhead_share) + self.accumulate * overhead_s
+        if self.frozen:
+            return (device_s + self.batch_size * loading_s) * slowdown + logging_s
+        return max(device_s, self.batch_size * loading_s, logging_s) * slowdown
 
     @property
     def rehearsal_s(self) -> float:
@@ -282,9 +323,21 @@ class Workload(Layout):
 
     def _scoring_s(self, share: float, part: str = "test") -> float:
         """Return the seconds to score a share of all videos once, as those of a part are scored."""
+        if self._find_timing("scoring_s"):
+            return self._count_frames(share) * self._costs["scoring_s"]
         window_s = self._costs["forward_s"] + self._costs["reading_s" if self._needs_pixels else "loading_s"]
         windows_s = share * self.data.videos * self._mean_windows[part] * window_s / self.machine.processes
         return windows_s + self._estimate_metrics_s(share, SCORE_S)
+
+    def _estimate_further_metrics_s(self, share: float) -> float:
+        """Return the seconds for the slow metrics, which only the test gets, of a share of all videos."""
+        if self._find_timing("testing_s"):
+            return self._count_frames(share) * max(0.0, self._costs["testing_s"] - self._costs["scoring_s"])
+        return self._estimate_metrics_s(share, FURTHER_METRICS_S)
+
+    def _count_frames(self, share: float) -> float:
+        """Return the frames that one process gets of a share of all videos."""
+        return share * self.data.videos * self.data.mean_length / self.machine.processes
 
     def _estimate_metrics_s(self, share: float, megapixel_s: float) -> float:
         """Return the seconds for the metrics of a share of all videos. Only those of masks take any time."""

@@ -132,18 +132,21 @@ class Planner:
 
     def _make_plan(self, request: PlanRequest) -> Plan:
         """Plan until the chosen weights can be had. All processes get the plan of the first."""
-        from medvid.planning.planner import assess, make_plan
+        from medvid.planning.planner import assess, make_plan, reassess
         from medvid.system.devices import create_accelerator
 
         lacking = {} if request.is_preview else self._fetch_before_timing(request)
         situation = assess(replace(request, lacking=lacking), self._time_step)
         while True:
             plan = make_plan(replace(request, lacking=lacking), *situation)
-            failed = self._try_fetching(plan.weights)
-            if not failed:
-                first: Plan = create_accelerator(request.draft.config.train.precision).gather_objects(plan)[0]
+            accelerator = create_accelerator(request.draft.config.train.precision)
+            failures = accelerator.gather_objects(self._try_fetching(plan.weights))
+            if not any(failures):
+                first: Plan = accelerator.gather_objects(plan)[0]
                 return first
-            lacking |= failed
+            for failed in failures:
+                lacking |= failed
+            situation = reassess(replace(request, lacking=lacking), self._time_step, *situation)
 
     def _fetch_before_timing(self, request: PlanRequest) -> dict[str, CheckpointError]:
         """Download what any plan would need, and return the errors by name."""

@@ -20,6 +20,7 @@ from torch import Tensor
 from medvid.cohort.index import index_data
 from medvid.cohort.parts import Data
 from medvid.cohort.preparation import Preparation
+from medvid.evaluation.scorer import without_further_metrics
 from medvid.fitting.session import Session
 from medvid.own.functions import FunctionLoss
 from medvid.own.probing import copy_for_trial, leave_no_trace
@@ -38,12 +39,13 @@ from medvid.training.inputs import model_info, plan_reading
 from medvid.training.scaling.strategies import enable_checkpointing
 from medvid.training.setup import assemble_session, build_learner
 from medvid.training.start import Start
-from medvid.training.trainer import build_lone_trainer, choose_method, count_workers, keep_frames
+from medvid.training.trainer import build_lone_trainer, choose_method, keep_frames
 from medvid_core.cases import Batch, Case
-from medvid_core.data.batches import collate, expand_batch, to_device
+from medvid_core.data.batches import collate, expand_batch, select_clips, to_device
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.training_clips import TrainingClips, build_loader, start_loader
 from medvid_core.errors import DataError, is_out_of_memory
+from medvid_core.evaluation.scoring import score_cases
 from medvid_core.optional_methods import find_methods
 from medvid_core.runs.record import Run
 from medvid_core.runtime.processes import Accelerator
@@ -63,10 +65,13 @@ _COPIES = {"sgd": 1, "madgrad": 3}
 _TIMED_PIXELS = {"cpu": 100_000, "gpu": 1_000_000}
 """A frozen encoder and the forward pass are timed on about so many pixels at once. Fewer take longer each."""
 
-_SECONDS_FOR_WORKERS = 5.0
-"""A shorter rehearsal loads its clips itself, because starting workers would take longer than all the rest."""
+_SCORED_FRAMES, _MOST_SCORED_CASES = 64, 16
+"""A GPU's scoring is timed on about so many frames, of no more cases than these."""
 
-_BFLOAT16 = partial(torch.autocast, "cpu", torch.bfloat16)
+_SMALLER = 4
+"""A GPU's step is timed again with this many times fewer clips, which shows its overhead."""
+
+_BFLOAT16 = partial(torch.autocast, dtype=torch.bfloat16)
 
 _UNLABELLED_ID = "unlabelled/rehearsal"
 """With ``train.unlabelled``, every other clip of a rehearsal gets this case id, and so passes for unlabelled."""
@@ -137,7 +142,7 @@ class TrialStep:
 
     def take_in_bfloat16(self, batch: Batch) -> None:
         """Take a step as ``train.precision=bf16`` does on a CPU."""
-        self.trainer.accelerator.autocast = _BFLOAT16  # Accelerate has only one precision for the whole process
+        self.trainer.accelerator.autocast = partial(_BFLOAT16, "cpu")  # Accelerate has one precision for the process
         try:
             self.take(batch)
         finally:
@@ -271,6 +276,31 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
 
     yield from _time_steps(step, load, seconds, lockstep)
     yield "forward_s", _time_forward(session, for_scoring, seconds / 10)
+    if device.type != "cpu" and session.scorer.masks is not None:
+        yield from _time_scoring(session, for_scoring)
+
+
+def _time_scoring(session: Session, clips: ClipPlan) -> Iterator[tuple[str, float]]:
+    """Yield the seconds for a frame in a validation and in the test, unless the first frames have no masks."""
+    beginnings = [_cut_short(case) for case in session.training_cases]
+    if not (beginnings := [case for case in beginnings if case.annotated != ()]):
+        return
+    count = min(_MOST_SCORED_CASES, math.ceil(_SCORED_FRAMES / beginnings[0].frames))
+    repeated = itertools.islice(itertools.cycle(beginnings), count)
+    cases = [replace(case, case_id=f"{case.case_id}/{number}") for number, case in enumerate(repeated)]
+    testing = replace(session.scorer, clips=clips)
+    validating = without_further_metrics(testing, session.config.metrics)
+    with suppress(DataError):  # the run names the damaged ones
+        score_cases(session.network, cases, testing)  # loads the kernels and the libraries of the metrics
+        for name, scorer in (("scoring_s", validating), ("testing_s", testing)):
+            scoring_s = _time(partial(score_cases, session.network, cases, scorer), 0.0, session.accelerator.device)
+            yield name, scoring_s / sum(case.frames for case in cases)
+
+
+def _cut_short(case: Case) -> Case:
+    frames = min(case.frames, _SCORED_FRAMES)
+    labelled = case.labelled and tuple(frame for frame in case.labelled if frame < frames)
+    return replace(case, frames=frames, labelled=labelled, times_s=case.times_s[:frames])
 
 
 @torch.no_grad()
@@ -310,6 +340,12 @@ def _time_steps(
     times = _time_in_turns(works, seconds, device, lockstep.meet)
     for name, step_s in times.items():
         yield name, step_s / (clips * session.config.train.accumulate)
+    if device.type != "cpu" and (fewer := max(2, clips // _SMALLER)) < clips:
+        smaller = select_clips(load(), slice(fewer))
+        step.take(smaller)
+        smaller_s = _time_in_turns({"step": lambda: step.take(smaller)}, seconds / 3, device, lockstep.meet)["step"]
+        clip_s = max(0.0, times["training_s"] - smaller_s) / (clips - fewer)
+        yield "overhead_s", max(0.0, times["training_s"] - clips * clip_s) / session.config.train.accumulate
     yield "compiling_s", max(0.0, first_steps_s - 2 * times["training_s"])
 
 
@@ -336,7 +372,7 @@ def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> I
         if plan.features is not None:
             vars(plan.features)["encode"] = repeat_answer
     works = {"encoding_s": lambda: encode(video)}
-    if video.is_cpu and has_bfloat16(video.device) and _succeeds(in_bfloat16 := _BFLOAT16()(works["encoding_s"])):
+    if has_bfloat16(video.device) and _succeeds(in_bfloat16 := _BFLOAT16(video.device.type)(works["encoding_s"])):
         works["encoding_bf16_s"] = in_bfloat16
     for name, clip_s in _time_in_turns(works, seconds, video.device).items():
         yield name, clip_s / video.shape[1]
@@ -345,12 +381,9 @@ def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> I
 def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> tuple[Batch, float]:
     """Return a micro-batch, and the seconds that one loader takes for a clip whose frames are in the cache."""
     batches = session.batches
-    workers = 0 if seconds < _SECONDS_FOR_WORKERS else count_workers(session, dataset.clips)
-    loaded = start_loader(build_loader(dataset, batches, workers, pin=session.accelerator.device.type == "cuda"))
-    for _ in range(1 + 4 * workers):  # until all workers have started, and what they made ahead is used up
-        batch = next(loaded)
-    seconds /= 4 if workers else 10  # workers deliver in bursts
-    return batch, _time(lambda: list(itertools.islice(loaded, max(1, workers))), seconds) / batches.clips_at_once
+    loaded = start_loader(build_loader(dataset, batches, 0, pin=session.accelerator.device.type == "cuda"))
+    batch = next(loaded)
+    return batch, _time(lambda: next(loaded), seconds / 10) / batches.clips_at_once
 
 
 def _time(work: Callable[[], object], seconds: float, device: torch.device | None = None) -> float:
@@ -367,21 +400,24 @@ def _time_in_turns(
     """Repeat some works for about so many seconds, and return their mean durations without the filling of caches.
 
     They take turns, so that a changing load slows all. ``agree`` gets whether this process has had enough, and returns
-    whether to end.
+    whether to end. A single work is not waited for between its repeats, since a run does not wait for a GPU either.
     """
 
-    def read_clock() -> float:
-        if device is not None and device.type != "cpu":
+    def read_clock(waits: bool) -> float:
+        if waits and device is not None and device.type != "cpu":
             torch.get_device_module(device).synchronize()
         return read_steady_clock()
 
     spent = dict.fromkeys(works, 0.0)
+    read_clock(waits=True)
     clock = Clock()
     repeats = 0
     while not repeats or not agree(clock.seconds() * (1 + 0.5 / repeats) >= seconds):
         for name, work in works.items():
-            began = read_clock()
+            began = read_clock(waits=False)
             work()
-            spent[name] += read_clock() - began
+            spent[name] += read_clock(waits=len(works) > 1) - began
         repeats += 1
-    return {name: total / repeats for name, total in spent.items()}
+    began = read_clock(waits=False)
+    pending_s = read_clock(waits=True) - began
+    return {name: (total + pending_s) / repeats for name, total in spent.items()}

@@ -20,7 +20,8 @@ def test_the_weakest_card_and_the_weakest_host_decide(monkeypatch):
 
     def describe(memory, bf16, cores):
         monkeypatch.setattr(Share, "here", lambda: Share(cores, 64e9))
-        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=memory))
+        card = SimpleNamespace(total_memory=memory, major=8 if bf16 else 7)
+        monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: card)
         monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: bf16)
         accelerator = SimpleNamespace(
             device=torch.device("cuda"), num_processes=2, gather_objects=lambda own: told.append(own) or told
@@ -29,7 +30,7 @@ def test_the_weakest_card_and_the_weakest_host_decide(monkeypatch):
 
     describe(8e9, False, 6)
     machine = describe(24e9, True, 32)
-    assert (machine.memory_gb, machine.bf16, machine.count_loaders()) == (8, False, 10)
+    assert (machine.memory_gb, machine.precision, machine.count_loaders()) == (8, "fp16", 10)
 
 
 @pytest.mark.parametrize(

@@ -193,7 +193,6 @@ def rehearse_tiny(model, *words):
     ],
 )
 def test_a_rehearsal_measures_each_cost_and_leaves_no_trace(tmp_path, monkeypatch, words, more):
-    monkeypatch.setattr(rehearsal, "_SECONDS_FOR_WORKERS", 0)
     rehearse = rehearse_tiny(*words, f"cache={tmp_path}")
 
     def read_generators():
@@ -292,16 +291,19 @@ def test_a_network_that_fails_in_bfloat16_is_timed_in_float32(monkeypatch):
     assert {name for name in rehearse_tiny("unet", "dataset.cases=6")() if "training" in name} == {"training_s"}
 
 
-def test_no_plan_pays_for_compiling():
-    quick, compiling = Card(50, 8), Card(50, 8)
+@pytest.mark.parametrize(("device", "first_steps_s", "paid_s"), [("cpu", 900, 0), ("cuda", 90, 90), ("cuda", 900, 180)])
+def test_only_a_gpu_pays_for_slow_first_steps_and_not_for_long_compiling(device, first_steps_s, paid_s):
+    request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given={})
+    choose = partial(plan_rehearsal, request, list_suitable(request, HEARTS), HEARTS)
+    spent = []
 
-    def rehearse(*arguments):
-        seconds = 0 if compiling.tried else 900
-        compiling.spent += seconds
-        return Card.rehearse(compiling, *arguments) | {"compiling_s": seconds}
+    def rehearse(plan, cases, seconds):
+        spent.append(0 if spent else first_steps_s)
+        return {"training_s": 0.1, "clip_gb": 0.01, "compiling_s": spent[-1]}
 
-    compiling.rehearse = rehearse
-    assert compiling.plan() == quick.plan()
+    machine = Machine(device=device, processes=1, cores=1, minutes=15)
+    timed = measuring.climb(rehearse, machine, choose, lambda: sum(spent))
+    assert timed.planning_s == pytest.approx(paid_s, rel=0.05, abs=1e-6)
 
 
 def test_a_long_first_step_is_announced(monkeypatch):
