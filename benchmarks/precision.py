@@ -46,7 +46,9 @@ def time_networks(seconds: float) -> Iterator[list[str]]:
     """Yield the milliseconds of a clip in training and of a frame's features, as a plan measures them."""
     for model, words, sizes in NETWORKS:
         spec = registry().get(ModelSpec, model)
-        candidate = next(each for each in spec.candidates if words in each.summary)
+        candidate = next(
+            each for each in spec.candidates if words in each.summary and not getattr(each, "needs_gpu", False)
+        )
         weights = next((each for each in spec.card.weights if each.name == candidate.weights), None)
         settings = [*itertools.starmap(as_word, candidate.settings.items()), *sizes.split()]
         composed = compose(registry(), model, None, settings, None, weights, Plan())

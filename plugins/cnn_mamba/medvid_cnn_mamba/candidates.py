@@ -99,7 +99,12 @@ def on_encoder(small: Settings, has_decoder: bool = False) -> tuple[CnnCandidate
         least_patients=FEW_PATIENTS,
         memory=0.65,
     )
-    one_path = (tuned, *_list_frozen(small), from_scratch({"model.encoder": "test_resnet", **small}, 0.75))
+    one_path = (
+        _enlarge(tuned),
+        tuned,
+        *_list_frozen(small),
+        from_scratch({"model.encoder": "test_resnet", **small}, 0.75),
+    )
     for_phases = _list_for_phases(small)
     if not small["model.motion"]:  # the baseline without time
         return (*for_phases, *one_path, _for_visits(tuned), _for_visits(one_path[-1]))
@@ -127,7 +132,22 @@ def on_encoder(small: Settings, has_decoder: bool = False) -> tuple[CnnCandidate
         for_phases = [*decoded, *for_instants, *(replace(each, is_fallback=True) for each in for_phases)]
         for_phases += _list_memories()
     for_clips = (tuned, *_pair_with_encoders(alone), _for_whole_videos(alone), alone, _for_frames(alone))
-    return (*for_phases, *for_clips, *fallbacks, _for_visits(tuned), _for_visits(alone))
+    return (*for_phases, _enlarge(tuned), *for_clips, *fallbacks, _for_visits(tuned), _for_visits(alone))
+
+
+def _enlarge(tuned: CnnCandidate) -> CnnCandidate:
+    """Return the same network on ResNet-50, for a GPU and many patients."""
+    return replace(
+        tuned,
+        summary=tuned.summary.replace("ResNet-18", "ResNet-50"),
+        weights=RESNET50.name,
+        sides=(160, 224),
+        cost=11.0,
+        memory=1.9,
+        least_steps=2 * tuned.least_steps,
+        least_patients=4 * FEW_PATIENTS,
+        needs_gpu=True,
+    )
 
 
 def _list_for_phases(small: Settings) -> list[CnnCandidate]:
@@ -173,6 +193,7 @@ def _list_single_frames(frozen: Sequence[CnnCandidate]) -> Iterator[CnnCandidate
 
 def _list_for_actions(tuned: CnnCandidate, motion: CnnCandidate) -> Iterator[CnnCandidate]:
     """Yield the networks that read the looks and the motion of short clips."""
+    yield replace(_enlarge(tuned), segments="short")
     yield replace(tuned, segments="short")
     motion = replace(_for_frames(motion), segments="short")
     own = {key: value for key, value in motion.settings.items() if key != "model.encoder"}

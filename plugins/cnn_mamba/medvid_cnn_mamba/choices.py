@@ -20,6 +20,8 @@ def select_candidates(candidates: list[Candidate], demand: Demand) -> list[Candi
     if demand.is_trained:
         return candidates if demand.data.segments_s else _keep_segments(candidates, "", "normal")
     able = candidates
+    if not demand.chooses_weights or "model.encoder" in given:  # the usual ones take any encoder, and may freeze it
+        able = [each for each in able if not (isinstance(each, CnnCandidate) and each.needs_gpu)]
     if given.get("model.anomaly") == "memory":
         able = _keep_segments(able, "normal")
     elif "model.anomaly" in given:

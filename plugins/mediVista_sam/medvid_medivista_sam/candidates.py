@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from medvid.planning.authors import FEW_PATIENTS
+from medvid.planning.authors import FEW_PATIENTS, HANDFUL, SpecialCandidate
 from medvid_core.specs import Candidate, Settings
 
 _INTACT: Settings = {
@@ -43,24 +43,51 @@ _FINE = Candidate(
     if_still={"model.pixel_attention": True},
 )
 
+_ADAPTERS: Settings = {
+    **_INTACT,
+    "train.trainable": "adapters",
+    "optimizer.lr": 1e-3,
+    "optimizer.lr_scale": {**_GENTLY, "image_encoder": 0.15},
+}
+
+_ADAPTED = SpecialCandidate(
+    summary="SAM ViT-B with adapters in its encoder",
+    weights="sam-vit-base",
+    settings={**_ADAPTERS, "model.checkpointing": True},
+    sides=(224, 448),  # whole windows of 14 patches
+    frames=4,
+    cost=57.0,
+    least_steps=1000,
+    output_stride=4,
+    least_patients=FEW_PATIENTS,
+)
+
+_ADAPTED_ON_GPU = replace(
+    _ADAPTED,
+    summary="SAM ViT-B with adapters in its encoder, without gradient checkpointing",
+    settings=_ADAPTERS,
+    cost=43.0,
+    memory=8.0,
+    least_patients=HANDFUL,
+    needs_gpu=True,
+)
+
+_FINE_ADAPTED = replace(
+    _ADAPTED,
+    summary="SAM ViT-B with adapters in its encoder, and a path at full resolution",
+    settings={**_ADAPTED.settings, "model.full_resolution": True, "model.cross_branch": False},
+    sides=(),
+    frames=_FINE.frames,
+    cost=65.0,
+    output_stride=1,
+    least_patients=HANDFUL,
+    if_still=_FINE.if_still,
+    needs_gpu=True,
+)
+
 _NETWORKS = (
-    Candidate(
-        summary="SAM ViT-B with adapters in its encoder",
-        weights="sam-vit-base",
-        settings={
-            **_INTACT,
-            "model.checkpointing": True,
-            "train.trainable": "adapters",
-            "optimizer.lr": 1e-3,
-            "optimizer.lr_scale": {**_GENTLY, "image_encoder": 0.15},
-        },
-        sides=(224, 448),  # whole windows of 14 patches
-        frames=4,
-        cost=57.0,
-        least_steps=1000,
-        output_stride=4,
-        least_patients=FEW_PATIENTS,
-    ),
+    _ADAPTED_ON_GPU,
+    _ADAPTED,
     Candidate(
         summary="SAM ViT-B, its encoder frozen, with a convolutional branch",
         weights="sam-vit-base",
@@ -91,6 +118,7 @@ _NETWORKS = (
         cost=1.4,
         output_stride=4,
     ),
+    _FINE_ADAPTED,
     _FINE,
     replace(
         _FINE,

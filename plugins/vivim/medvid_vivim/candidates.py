@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from medvid.planning.authors import SpecialCandidate
+from medvid.planning.authors import HANDFUL, SpecialCandidate
 from medvid_core.specs import Candidate, Settings, Weights
 from medvid_standard.unet import CANDIDATES as UNET_CANDIDATES
 from medvid_standard.unet import WEIGHTS as TIMM_WEIGHTS
@@ -114,6 +114,19 @@ _FOR_LESIONS = LesionCandidate(
     output_stride=4,
 )
 
+_CPU_SAVINGS = ("model.coarsest", "train.trainable")
+_WHOLE_FOR_LESIONS = replace(
+    _FOR_LESIONS,
+    summary="ConvNeXt-T pretrained on ImageNet, all of it trained",
+    settings={key: value for key, value in _FOR_LESIONS.settings.items() if key not in _CPU_SAVINGS},
+    sides=(224, 256, 320, 384, 448),
+    cost=15.0,
+    memory=1.8,
+    least_steps=2000,
+    least_patients=HANDFUL,
+    needs_gpu=True,
+)
+
 _ON_SEGFORMER = replace(
     PublishedCandidate(**vars(NETWORK)),
     settings={
@@ -128,7 +141,11 @@ _ON_SEGFORMER = replace(
 )
 """The published network with a recipe of ours, for those who name its weights."""
 
-CANDIDATES = (_extend_unet(_FOR_LESIONS), _ON_SEGFORMER, *map(_extend_unet, UNET_CANDIDATES))
+CANDIDATES = (
+    *map(_extend_unet, (_WHOLE_FOR_LESIONS, _FOR_LESIONS)),
+    _ON_SEGFORMER,
+    *map(_extend_unet, UNET_CANDIDATES),
+)
 
 _PUBLISHED_SIZES = {
     **dict(zip(("depths", "widths", "decoder_width"), VARIANTS[VivimConfig.variant], strict=True)),

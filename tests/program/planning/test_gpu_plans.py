@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from medvid.planning import measuring
+from medvid.planning.detail import SCALES, Detail
 from medvid.planning.machine import Machine
 from medvid.planning.planner import make_plan, plan_rehearsal
 from medvid.planning.request import PlanRequest
@@ -179,3 +180,28 @@ def test_only_a_long_run_pays_for_the_tuner(monkeypatch, minutes, tunes):
     request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given={})
     plan = make_plan(request, list_suitable(request, HEARTS), HEARTS, machine)
     assert read_settings(plan).get("train.cudnn_benchmark", False) == tunes
+
+
+THIN = Detail(ceilings={scale: 0.3 + 0.7 * scale for scale in SCALES}, thickness=0.02)
+VESSELS = replace(HEARTS, videos=40, patients=40, length=6, mean_length=6, labelled=6, size=(512, 512), detail=THIN)
+
+
+@pytest.mark.parametrize(
+    ("model", "data", "expected"),
+    [
+        ("unet", VESSELS, "ResNet-18 without its last stage, pretrained on ImageNet, and a level at full resolution"),
+        ("vivim", VESSELS, "ResNet-18 without its last stage, pretrained on ImageNet, and a level at full resolution"),
+        ("vivim", replace(HEARTS, has_lesions=True), "ConvNeXt-T pretrained on ImageNet, all of it trained"),
+        ("medivista-sam", replace(HEARTS, videos=20, patients=20), "adapters in its encoder, without gradient"),
+        ("medivista-sam", VESSELS, "adapters in its encoder, and a path at full resolution"),
+        ("cnn-mamba", LABELS, "ResNet-50, fine-tuned"),
+    ],
+)
+def test_a_gpu_trains_what_a_cpu_freezes_or_shortens(model, data, expected):
+    dataset = "echo-phantom" if data.level == "pixel" else "motion-phantom"
+    request = PlanRequest(draft=compose(plugins.registry(), model, dataset, plan=Plan()), given={})
+    plan = Card().plan(120, model=model, data=data)
+    assert expected in plan.choices[0].reason
+    weights = next(weights for weights in request.draft.model.card.weights if weights.name == plan.weights)
+    assert compose(plugins.registry(), model, dataset, (), None, weights, plan).config.train.epochs
+    assert not any(expected in candidate.summary for candidate in list_suitable(request, data, "cpu"))

@@ -87,6 +87,19 @@ FINE = Candidate(
 FINE_RANDOM = replace(
     FINE, summary="the first stages of ResNet-18, with random weights, and a level at full resolution", weights=""
 )
-ON_PATCHES = (FINE, FINE_RANDOM)
+FINE_DEEP = SpecialCandidate(
+    summary="ResNet-18 without its last stage, pretrained on ImageNet, and a level at full resolution",
+    weights="resnet18",
+    settings={**FINE.settings, "model.coarsest": 16},
+    tasks=FINE.tasks,
+    patches=(96, 128, 192),
+    inspect=_INSPECT,
+    frames=1,
+    cost=7.0,
+    memory=1.2,
+    least_steps=2000,
+    needs_gpu=True,
+)
+ON_PATCHES = (FINE_DEEP, FINE, FINE_RANDOM)
 
 CANDIDATES = (LARGE, USUAL, SMALL, RANDOM, *ON_PATCHES)
