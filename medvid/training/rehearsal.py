@@ -9,7 +9,7 @@ import inspect
 import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -36,6 +36,7 @@ from medvid.system.progress import Progress, announce_compiling
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
 from medvid.training.inputs import model_info, plan_reading
+from medvid.training.replay import STEPS_UNTIL_REPLAY, replay_steps
 from medvid.training.scaling.strategies import enable_checkpointing
 from medvid.training.setup import assemble_session, build_learner
 from medvid.training.start import Start
@@ -54,6 +55,7 @@ from medvid_core.tasks import drop_unneeded_masks
 from medvid_core.training.method import TrainingMethod
 from medvid_core.training.step import compute_gradients, train_step
 from medvid_core.training.trainer import State
+from medvid_core.training.values import StepValues
 
 ENDLESS = 10**6
 """Stands in for a run's number of steps, which is not yet known. A plugin may allocate an array of this length."""
@@ -70,6 +72,9 @@ _SCORED_FRAMES, _MOST_SCORED_CASES = 64, 16
 
 _SMALLER = 4
 """A GPU's step is timed again with this many times fewer clips, which shows its overhead."""
+
+_LONG_STEP_S = 0.3
+"""A micro-batch that takes longer keeps a GPU busy, so that it is not worth timing as a CUDA graph."""
 
 _BFLOAT16 = partial(torch.autocast, dtype=torch.bfloat16)
 
@@ -101,6 +106,7 @@ class TrialStep:
         )
         self.alone.accelerator.scaler = None  # the optimiser is not prepared for scaled gradients
         self.trainer = build_lone_trainer(self.alone, choose_method(self.alone) if with_method else TrainingMethod())
+        self._unread: StepValues | None = None
 
     @property
     def held_bytes(self) -> float:
@@ -137,8 +143,29 @@ class TrialStep:
         self.trainer.run_passes(partial(compute_gradients, self.trainer), [batch])
 
     def take(self, batch: Batch) -> None:
-        """Take a whole step, with the same clips in each of its micro-batches."""
-        train_step(self.trainer, [batch] * self.session.config.train.accumulate, lr=0.0, stop=False)
+        """Take a whole step, with the same clips in each of its micro-batches. A GPU's loss is read a step late.
+
+        Raises:
+            MedvidError: the loss is not finite.
+        """
+        values, _ = train_step(self.trainer, [batch] * self.session.config.train.accumulate, lr=0.0, stop=False)
+        due: StepValues | None = values
+        if self.session.accelerator.device.type != "cpu":
+            due, self._unread = self._unread, values
+        if due is not None:
+            due.read()
+
+    @contextmanager
+    def replaying(self, load: Callable[[], Batch]) -> Iterator[None]:
+        """Replay the block's steps as CUDA graphs, if the run will. The steps before the capture are taken first."""
+        eager = self.trainer
+        with replay_steps(self.session, eager) as self.trainer:
+            try:
+                for _ in range(0 if self.trainer is eager else STEPS_UNTIL_REPLAY):
+                    self.take(load())
+                yield
+            finally:
+                self.trainer = eager
 
     def take_in_bfloat16(self, batch: Batch) -> None:
         """Take a step as ``train.precision=bf16`` does on a CPU."""
@@ -232,7 +259,7 @@ def rehearse(composed: ResolvedConfig, cases: Sequence[Case], seconds: float) ->
     lockstep, costs = _Lockstep(accelerator), dict[str, float]()
     try:
         with leave_no_trace(), open_private_folder(composed.config.cache) as folder, suppress(InterruptedError):
-            train = replace(composed.config.train, save="all", compile=False)
+            train = replace(composed.config.train, save="all")
             composed = replace(composed, config=replace(composed.config, cache=str(folder), train=train))
             costs.update(_measure(build_trial_session(composed, cases), seconds, lockstep))
     except RuntimeError as error:
@@ -332,21 +359,51 @@ def _time_steps(
         step.take(load())  # the optimiser makes its state, and cuDNN chooses its kernels
         lockstep.meet()
     first_steps_s = clock.seconds()
-    device = session.accelerator.device
+    if session.accelerator.device.type == "cpu":
+        times = _time_cpu_steps(step, load, seconds, lockstep)
+    else:
+        times = _time_gpu_steps(step, load, seconds, lockstep)
+    for name, step_s in times.items():
+        yield name, step_s / (session.config.train.accumulate * (1 if name == "overhead_s" else clips))
+    yield "compiling_s", max(0.0, first_steps_s - 2 * times["training_s"])
+
+
+def _time_cpu_steps(
+    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+) -> dict[str, float]:
+    """Return the seconds of a step, and of one in bfloat16 if that may be faster."""
+    device = step.session.accelerator.device
     works = {"training_s": lambda: step.take(load())}
-    may_gain = device.type == "cpu" and session.config.train.precision == "no" and has_bfloat16(device)
+    may_gain = step.session.config.train.precision == "no" and has_bfloat16(device)
     if lockstep.agree(may_gain) and lockstep.agree(_succeeds(lambda: step.take_in_bfloat16(load()))):
         works["training_bf16_s"] = lambda: step.take_in_bfloat16(load())
-    times = _time_in_turns(works, seconds, device, lockstep.meet)
-    for name, step_s in times.items():
-        yield name, step_s / (clips * session.config.train.accumulate)
-    if device.type != "cpu" and (fewer := max(2, clips // _SMALLER)) < clips:
-        smaller = select_clips(load(), slice(fewer))
-        step.take(smaller)
-        smaller_s = _time_in_turns({"step": lambda: step.take(smaller)}, seconds / 3, device, lockstep.meet)["step"]
-        clip_s = max(0.0, times["training_s"] - smaller_s) / (clips - fewer)
-        yield "overhead_s", max(0.0, times["training_s"] - clips * clip_s) / session.config.train.accumulate
-    yield "compiling_s", max(0.0, first_steps_s - 2 * times["training_s"])
+    return _time_in_turns(works, seconds, device, lockstep.meet)
+
+
+def _time_gpu_steps(
+    step: TrialStep, load: Callable[[], Batch], seconds: float, lockstep: _Lockstep
+) -> dict[str, float]:
+    """Return the seconds of a step and, from one with fewer clips, those that it would take without any."""
+    device, train = step.session.accelerator.device, step.session.config.train
+
+    def time_step(load: Callable[[], Batch], seconds: float) -> float:
+        return _time_in_turns({"step": lambda: step.take(load())}, seconds, device, lockstep.meet)["step"]
+
+    may_replay = not train.compile and time_step(load, 0.0) < _LONG_STEP_S * train.accumulate
+
+    def time_as_in_run(load: Callable[[], Batch], seconds: float) -> float:
+        with step.replaying(load) if may_replay else nullcontext():
+            return time_step(load, seconds)
+
+    step_s = time_as_in_run(load, seconds)
+    clips = len(load()["case_id"])
+    fewer = max(2, clips // _SMALLER)
+    if not lockstep.agree(fewer < clips):
+        return {"training_s": step_s}
+    smaller = select_clips(load(), slice(fewer))
+    step.take(smaller)
+    clip_s = max(0.0, step_s - time_as_in_run(lambda: smaller, seconds / 3)) / (clips - fewer)
+    return {"training_s": step_s, "overhead_s": max(0.0, step_s - clips * clip_s)}
 
 
 def _succeeds(work: Callable[[], object]) -> bool:
