@@ -25,6 +25,7 @@ from measuring import measured, table
 from medvid.planning.budget import Schedule
 from medvid.planning.machine import GPU_CORES, Machine
 from medvid.planning.measuring import climb
+from medvid.planning.options import list_options, rank_options
 from medvid.planning.planner import plan_rehearsal
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import list_suitable
@@ -86,18 +87,18 @@ def run_together(patients: Path, out: Path) -> None:
 
 def simulate_gpu(request: PlanRequest, data: Survey, card: Machine, speed: float) -> tuple[Schedule, float, float]:
     """Plan for a GPU that is ``speed`` times as fast as a core; return the schedule, and its true minutes and GB."""
-    candidates, drafts, spent = list_suitable(request, data), [], []
+    candidates, drafts, spent = list_suitable(request, data, card.device), [], []
 
     def choose(machine: Machine) -> tuple[Schedule, Plan]:
         drafts.append(plan_rehearsal(request, candidates, data, machine))
         return drafts[-1]
 
     def find_true_costs(schedule: Schedule) -> dict[str, float]:
-        costs = dict(schedule.declared_costs)
+        costs = {name: cost for name, cost in schedule.declared_costs.items() if name not in ("scoring_s", "testing_s")}
         for name in ("training_s", "forward_s", "encoding_s"):
             costs[name] *= GPU_CORES["cuda"] / speed
         costs["training_s"] += LAUNCH_S / schedule.clips_at_once
-        return costs | {"clip_gb": MEMORY_FACTOR * costs["clip_gb"]}
+        return costs | {"overhead_s": LAUNCH_S, "clip_gb": MEMORY_FACTOR * costs["clip_gb"]}
 
     def count_gb(schedule: Schedule) -> float:
         return FIXED_GB + schedule.clips_at_once * find_true_costs(schedule)["clip_gb"]
@@ -108,8 +109,9 @@ def simulate_gpu(request: PlanRequest, data: Survey, card: Machine, speed: float
         return find_true_costs(schedule) if count_gb(schedule) < card.memory_gb else {"clip_gb": math.inf}
 
     timed = climb(rehearse, card, choose, lambda: sum(spent))
-    chosen = choose(timed)[0]
-    truth = replace(timed.timings[-1], declared=chosen.declared_costs, measured=find_true_costs(chosen))
+    chosen = rank_options(list_options(request, candidates, data, timed)[0])[0].schedule
+    truth = replace(timed.timings[-1], network=chosen.candidate.summary, clips=chosen.clips_at_once)
+    truth = replace(truth, declared=chosen.declared_costs, measured=find_true_costs(chosen))
     really = replace(chosen, machine=replace(timed, timings=(truth,)))
     return chosen, (really.other_s + chosen.steps * really.step_s) / 60, count_gb(chosen)
 

@@ -85,7 +85,8 @@ def fitted(draft: Schedule, multiple: int) -> tuple[Schedule, str]:
 
 def _fit_batch(schedule: Schedule) -> Schedule:
     """Choose a GPU's batch from its timings: a smaller one if that buys needed steps, a larger one if it is idle."""
-    if not schedule.overhead_s or schedule.fixed.keys() & {"train.batch_size", "train.epochs", "train.max_steps"}:
+    given = {*schedule.fixed, *schedule.candidate.settings}
+    if not schedule.overhead_s or given & {"train.batch_size", "train.epochs", "train.max_steps"}:
         return schedule
     for factor, is_better in ((0.5, _buys_steps), (2.0, _fills_device)):
         best = schedule
