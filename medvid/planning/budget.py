@@ -50,6 +50,9 @@ _SCORINGS = 11
 _STAGE_STEP_S = 0.05
 """The seconds in which a core trains the temporal stage for one step. More cores hardly help."""
 
+_CUDA_STAGE_STEP_S = _STAGE_STEP_S / 8
+"""The same beside a CUDA GPU, for which the core only draws the examples."""
+
 _DECODER_FRAME_S = 4e-5
 """The seconds in which a core trains a decoder's Mamba on one frame, or runs its Markov chain there."""
 
@@ -233,7 +236,7 @@ class Schedule(Workload):
         encoding_s = self._encoder_s / self.encoding_gain * max(0.0, 1 - cached_frames / self.data.mean_length)
         frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
         clip_s = (1 + JUDGING_SHARE) * CLIP_FRAMES * frame_s
-        step_s = _STAGE_STEP_S * self.machine.slowness
+        step_s = (_CUDA_STAGE_STEP_S if self.machine.device == "cuda" else _STAGE_STEP_S) * self.machine.slowness
         steps, clips = self._allow("train.temporal_steps", step_s), self._allow("train.temporal_clips", clip_s)
         if isinstance(most := self.fixed.get("train.max_steps"), int) and "train.temporal_steps" not in self.fixed:
             steps = min(steps, most)

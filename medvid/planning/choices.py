@@ -10,7 +10,7 @@ from medvid.planning import rules
 from medvid.planning.authors import HANDFUL, SpecialCandidate
 from medvid.planning.budget import Schedule
 from medvid.planning.layout import ALL_WINDOWS
-from medvid.planning.machine import Machine
+from medvid.planning.machine import TUNING_MINUTES
 from medvid.planning.options import LENGTHS, Option, choose_from_videos, omit_fixed, stops_early
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import find_foreign_settings, find_given_backbone
@@ -62,7 +62,7 @@ def write_down(request: PlanRequest, chosen: Option, coarse: Schedule, outlook: 
         _describe_memory(schedule),
         *(_describe_checks(schedule) if data.test else ()),
         _describe_precision(schedule),
-        *(_describe_gpu(schedule.machine) if schedule.steps else ()),
+        *(_describe_gpu(schedule) if schedule.steps else ()),
     ]
     made = [omit_fixed(choice, schedule.fixed, request.given) for choice in choices if choice is not None]
     if method:
@@ -281,8 +281,9 @@ def _describe_precision(schedule: Schedule) -> Choice | None:
     return Choice(topic, reason, dict.fromkeys(gains, "bf16")) if gains else None
 
 
-def _describe_gpu(machine: Machine) -> Iterator[Choice]:
+def _describe_gpu(schedule: Schedule) -> Iterator[Choice]:
     """Choose the precision and the kernels of a GPU's training steps."""
+    machine = schedule.machine
     if machine.precision == "bf16":
         yield Choice("precision", "bf16 in training steps: this GPU has it", {"train.precision": "bf16"})
     elif machine.precision == "fp16":
@@ -291,7 +292,8 @@ def _describe_gpu(machine: Machine) -> Iterator[Choice]:
         yield Choice("precision", f"float32, since a trial has failed in half precision: {machine.half_problem}")
     elif machine.fp16:
         yield Choice("precision", "float32: this GPU lacks bf16, and was slower in fp16")
-    if machine.tunes_cudnn:
+    is_set_short = schedule.fixed.keys() & LENGTHS and schedule.minutes < TUNING_MINUTES
+    if machine.tunes_cudnn and not is_set_short:
         reason = "cuDNN times its kernels first: the run is long enough to repay that"
         yield Choice("kernels", reason, {"train.cudnn_benchmark": True})
 

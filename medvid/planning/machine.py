@@ -29,7 +29,7 @@ SHARED_GB = 8.0
 _FP16_CAPABILITY = 7
 """From this compute capability on, a CUDA GPU has instructions for fp16."""
 
-_TUNING_MINUTES = 20.0
+TUNING_MINUTES = 20.0
 """With so large a budget, cuDNN's tuner repays its search, which each new shape of the rehearsals needs too."""
 
 
@@ -185,7 +185,7 @@ class Machine:
             minutes=minutes,
             bf16=bf16,
             fp16=fp16,
-            tunes_cudnn=accelerator.device.type == "cuda" and minutes >= _TUNING_MINUTES,
+            tunes_cudnn=accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
             memory_gb=memory_gb,
             share=Share(*of_host),
         )

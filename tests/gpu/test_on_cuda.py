@@ -144,7 +144,7 @@ from medvid_core import plugins
 from medvid.planning.survey import survey
 
 with standin.cuda():
-    composed = compose(plugins.registry(), "cnn-mamba", None, sys.argv[1:])
+    composed = compose(plugins.registry(), sys.argv[1], None, sys.argv[2:])
     print(json.dumps([rehearse(composed, survey(composed).typical, 0.01), [*standin.PRODUCTS], [*standin.WAITS]]))
 """
 
@@ -152,10 +152,18 @@ with standin.cuda():
 @pytest.mark.exhaustive
 def test_a_rehearsal_takes_the_kernels_of_the_run_and_waits_for_the_gpu(tmp_path):
     settings = f"preset=tiny {SHORT} {MOTION} model.frozen=true train.precision=bf16 train.cudnn_benchmark=true"
-    costs, products, waits = on_standin(tmp_path, "-c", REHEARSAL, *settings.split())
+    costs, products, waits = on_standin(tmp_path, "-c", REHEARSAL, "cnn-mamba", *settings.split())
     assert min(costs[name] for name in ("training_s", "forward_s", "encoding_s", "clip_gb")) > 0
     assert ["torch.bfloat16", False, True] in products
     assert any(each.endswith("synchronize") for each in waits)
+
+
+def test_a_rehearsal_of_masks_times_a_smaller_batch_and_the_scoring(tmp_path):
+    settings = f"preset=tiny {ECHO} clip.size=[32,32] train.batch_size=8 train.precision=fp16"
+    costs, products, _ = on_standin(tmp_path, "-c", REHEARSAL, "unet", *settings.split())
+    assert min(costs["scoring_s"], costs["testing_s"]) > 0
+    assert 0 <= costs["overhead_s"] <= 8.001 * costs["training_s"]
+    assert {dtype for dtype, *_ in products} == {"torch.float16", "torch.float32"}
 
 
 MISTAKES = """

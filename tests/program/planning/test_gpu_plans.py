@@ -171,13 +171,15 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
     assert plan.notes[0].startswith("could not get the weights resnet50")
 
 
-@pytest.mark.parametrize(("minutes", "tunes"), [(2, False), (None, True)])
-def test_only_a_long_run_pays_for_the_tuner(monkeypatch, minutes, tunes):
+@pytest.mark.parametrize(
+    ("minutes", "given", "tunes"), [(2, {}, False), (None, {}, True), (None, {"train.max_steps": 9}, False)]
+)
+def test_only_a_long_run_pays_for_the_tuner(monkeypatch, minutes, given, tunes):
     properties = type("Properties", (), {"total_memory": 8e9, "major": 8})
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
     machine = Machine.of(type("Accelerator", (), {"device": torch.device("cuda"), "num_processes": 1}), minutes)
-    request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given={})
+    request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given=given)
     plan = make_plan(request, list_suitable(request, HEARTS), HEARTS, machine)
     assert read_settings(plan).get("train.cudnn_benchmark", False) == tunes
 
