@@ -37,7 +37,7 @@ _STEPS_SHARE = {"cpu": 1 / 40, "gpu": 1 / 200}
 _MOST_STEPS_S = 3.0
 """Nor do they take more seconds than these."""
 
-_FIRST_CORE_MINUTES = {"cpu": 3.0, "gpu": 500.0}
+_FIRST_CORE_MINUTES = {"cpu": 3.0, "gpu": 1000.0}
 """The first rehearsal is of the plan for so many minutes of one core. Smaller steps say little about a GPU."""
 
 _FIRST_STEPS_SHARE = {"cpu": 0.0, "gpu": 0.2}
@@ -101,7 +101,7 @@ def measure_machine(
 def _read_timing(stored: Mapping[str, Any]) -> Timing:
     timing = Timing(**stored)
     declared = (timing.declared[name.replace("_bf16", "")] for name in timing.measured)
-    if min(declared) < 0 or not all(0 < cost < math.inf for cost in timing.measured.values()):
+    if min(declared) < 0 or timing.clips < 1 or not all(0 < cost < math.inf for cost in timing.measured.values()):
         raise ValueError("a cost is out of range")
     return timing
 
@@ -183,14 +183,14 @@ def _list_rungs(machine: Machine, choose: Choose) -> Iterator[tuple[Schedule, Pl
     Small steps leave much of a device idle, and so make larger ones look too slow. Unless that overhead is known, the
     plan for a longer time is tried too. On a CPU, it also finds the networks that only bfloat16 makes affordable.
     """
-    ahead = 4 if machine.device != "cpu" else 2 if machine.bf16 else 1.5
     if not machine.valid_timings:
-        most_minutes = machine.minutes * (1 if machine.device == "cpu" else ahead)
-        yield choose(replace(machine, minutes=min(most_minutes, _FIRST_CORE_MINUTES[machine.kind] / machine.speed)))
+        minutes = _FIRST_CORE_MINUTES[machine.kind] / machine.speed
+        yield choose(replace(machine, minutes=min(minutes, machine.minutes) if machine.device == "cpu" else minutes))
         return
     schedule, plan = choose(machine)
     yield schedule, plan
     if not schedule.overhead_s:
+        ahead = 4 if machine.device != "cpu" else 2 if machine.bf16 else 1.5
         yield choose(replace(machine, minutes=ahead * machine.minutes))
     is_compared = any(timing.precision == "no" for timing in machine.timings)
     if machine.precision == "fp16" and not is_compared and "train.precision" not in schedule.fixed:

@@ -164,7 +164,7 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
     monkeypatch.setattr(measuring, "probe_load", lambda device: {"host_s": 0.004, "device_s": 1.0})
     monkeypatch.setattr(rehearsal, "rehearse", rehearse)
     monkeypatch.setattr(Planner, "_fetch_by_name", fetch)
-    monkeypatch.setitem(measuring._FIRST_CORE_MINUTES, "gpu", math.inf)  # so that no earlier trial is of ResNet-18
+    monkeypatch.setitem(measuring._FIRST_CORE_MINUTES, "gpu", 1e5)  # so that no earlier trial is of ResNet-18
     plan = Planner(TrainingRequest(model="unet", data=str(vtus()), settings=[f"cache={tmp_path}"])).settle().plan
     assert (rehearsed[0], rehearsed[-1], plan.weights) == ("resnet50", "resnet18", "resnet18")
     assert plan.timings["expected"]["step_s"] == pytest.approx(1.05 * 32e-4, rel=0.1)
