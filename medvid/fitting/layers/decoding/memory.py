@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 
 from medvid.fitting.layers.decoding.chain import list_segments
+from medvid_core.runtime.transfers import send
 
 State = tuple[Any, ...]
 
@@ -51,7 +52,11 @@ class Memory(nn.Module):
         with torch.random.fork_rng(devices=[]):  # weights from an earlier run may know the patients who judge them
             torch.default_generator.manual_seed(seed)
             self.load_state_dict(Memory(self.leave.out_features, self.build_stack).state_dict())
-        sequences = _splice_recordings(evidence, labels, np.random.default_rng(seed))
+        device = self.leave.weight.device
+        # Splicing takes many tiny copies, for each of which the host would wait for a GPU.
+        sequences = _splice_recordings(
+            [values.cpu() for values in evidence], [own.cpu() for own in labels], np.random.default_rng(seed)
+        )
         optimizer = torch.optim.AdamW(self.requires_grad_().parameters(), _LEARNING_RATE)
         schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)
         known = torch.cat([own[own >= 0] for own in labels])
@@ -63,8 +68,8 @@ class Memory(nn.Module):
             inputs = pad_sequence([values for values, _ in batch], batch_first=True)
             targets = pad_sequence([classes for _, classes in batch], batch_first=True, padding_value=-1)
             with torch.enable_grad():
-                logits = self(inputs)[0]
-                loss = F.cross_entropy(logits.flatten(0, 1), targets.flatten(), weights, ignore_index=-1)
+                logits = self(send(inputs, device))[0]
+                loss = F.cross_entropy(logits.flatten(0, 1), send(targets.flatten(), device), weights, ignore_index=-1)
                 torch.autograd.backward(loss)
             optimizer.step()
             optimizer.zero_grad()
