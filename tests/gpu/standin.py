@@ -2,7 +2,8 @@
 
 PyTorch's own autocast for CUDA, its gradient scaler, autograd and Accelerate's branches for CUDA all run. The stand-in
 refuses what CUDA refuses (mixed devices, ``.numpy()``, generators of the CPU), and counts waits for the GPU, copied
-bytes and launches: see `counting`. It has streams and events, but computes all work at once, and cannot capture graphs.
+bytes and launches: see `counting`. It has streams and events, and cannot capture graphs. It computes all work at once,
+but a copy that does not block is only finished when the host waits: see `_Copies`.
 It says nothing about speed, races between streams, or the kernels of cuDNN, cuBLAS, NCCL and Triton.
 
 It needs Linux and a CUDA build of PyTorch, and it changes the process for good: see ``on_cuda.py``.
@@ -13,6 +14,7 @@ import contextlib
 import ctypes
 import dataclasses
 import importlib
+import math
 import sys
 import threading
 import time
@@ -25,7 +27,7 @@ import torch._dynamo
 import torch._inductor.config  # these ask the driver when they are imported
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes, return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from torch.utils.data import dataloader
 
@@ -81,6 +83,38 @@ def counting():
     finally:
         for difference, counter, earlier in zip(added, counters, before, strict=True):
             difference.update(counter - earlier)
+
+
+class _Copies:
+    """The copies between pinned memory and the GPU that the host has not waited for.
+
+    Until it has, the target of a copy to the host holds nonsense, and the source of a copy to the GPU must not change.
+    """
+
+    NONSENSE = 123
+
+    def __init__(self):
+        self.started, self._unfinished, self._lock = 0, collections.deque(), threading.RLock()
+
+    def start(self, pinned, to_gpu):
+        with self._lock, _disable_current_modes(), torch.inference_mode():
+            self._unfinished.append((self.started, pinned, pinned.clone(), to_gpu, _caller()))
+            self.started += 1
+            if not to_gpu:
+                pinned.data.fill_(self.NONSENSE)
+
+    def finish(self, count=math.inf):
+        """Finish the first ``count`` of all copies ever started."""
+        with self._lock, _disable_current_modes(), torch.inference_mode():
+            while self._unfinished and self._unfinished[0][0] < count:
+                _, pinned, values, to_gpu, caller = self._unfinished.popleft()
+                if not to_gpu:
+                    pinned.data.copy_(values)
+                elif not torch.allclose(pinned, values, rtol=0, atol=0, equal_nan=True):
+                    raise AssertionError(f"{caller}: pinned memory was changed before its copy to the GPU had finished")
+
+
+_COPIES = _Copies()
 
 
 class OnCuda(Tensor):
@@ -139,8 +173,8 @@ def _run(operation, args, kwargs):
             return operation.decompose(*args, **kwargs)
     _refuse_mixed(operation, name, args, leaves, from_gpu, to_gpu)
     _refuse_without_kernel(operation, name, args)
-    if _waits(name, args, kwargs, from_gpu, to_gpu):
-        WAITS[f"{_caller()} {name}"] += 1
+    if waits := _waits(name, args, kwargs, from_gpu, to_gpu):
+        _wait(name)
     if name in _PRODUCTS:
         PRODUCTS.add((str(args[0].dtype), torch.backends.cuda.matmul.allow_tf32, torch.backends.cudnn.benchmark))
     with torch._C._DisableAutocast():
@@ -150,10 +184,12 @@ def _run(operation, args, kwargs):
             *tree_map(_held, (args, kwargs | {"pin_memory": False} if kwargs.get("pin_memory") else kwargs)),
         )
     _count_work(operation, name, args, found, from_gpu, to_gpu)
+    if name == "_to_copy" and from_gpu != to_gpu and not waits:
+        _COPIES.start(args[0] if to_gpu else _pin(found), to_gpu)
     if name == "copy_":
+        if not waits and any(map(_on_host, args[:2])):
+            _COPIES.start(args[0] if _on_host(args[0]) else args[1], to_gpu=_on_host(args[1]))
         return args[0]
-    if name == "_to_copy" and not to_gpu and kwargs.get("non_blocking"):
-        return _pin(found)
     if not to_gpu:
         return found
     if operation._schema.is_mutable and not operation._schema.returns:
@@ -205,6 +241,11 @@ def _waits(name, args, kwargs, from_gpu, to_gpu):
     if name == "repeat_interleave":
         return kwargs.get("output_size") is None
     return name in _READING or name in _SIZED_BY_VALUES
+
+
+def _wait(reason):
+    WAITS[f"{_caller()} {reason}"] += 1
+    _COPIES.finish()
 
 
 def _count_work(operation, name, args, result, from_gpu, to_gpu):
@@ -384,7 +425,7 @@ def _pretend_card():
     }
     for name, answer in answers.items():
         setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)
-    torch.cuda.synchronize = lambda *_: WAITS.update([f"{_caller()} synchronize"])
+    torch.cuda.synchronize = lambda *_: _wait("synchronize")
     torch.backends.cudnn.enabled = False
     importlib.import_module("medvid_scan.probe_triton").failure = lambda: None
 
@@ -394,17 +435,21 @@ class _Event:
 
     def __init__(self, enable_timing=False, blocking=False, interprocess=False, external=False):
         self._launches = self._time = None
+        self._copies = 0
 
     def record(self, stream=None):
         self._launches, self._time = LAUNCHES.total(), time.perf_counter()
+        self._copies = _COPIES.started
 
     def wait(self, stream=None):
         pass
 
     def query(self):
+        _COPIES.finish(self._copies)
         return True
 
     def synchronize(self):
+        _COPIES.finish(self._copies)
         if self._launches is not None:
             (WAITS if self._launches == LAUNCHES.total() else LATE_WAITS)[f"{_caller()} event"] += 1
 
@@ -432,13 +477,14 @@ class _Stream(contextlib.nullcontext):
         return event
 
     def query(self):
+        _COPIES.finish()
         return True
 
     def is_capturing(self):
         return False
 
     def synchronize(self):
-        WAITS[f"{_caller()} synchronize"] += 1
+        _wait("synchronize")
 
 
 def _refuse_graph(*_, **__):

@@ -25,20 +25,34 @@ with standin.cuda(), standin.counting() as counts:
     doubled = (frames.float() * 2).view(2, 5).to("cpu", non_blocking=True)
     copied.record()
     total = frames.sum()
+    early = doubled[0, 0].item()
     copied.synchronize()
+    late = doubled[0, 0].item()
     torch.cuda.current_stream().record_event().synchronize()
     total.item()
     try:
         torch.cuda.CUDAGraph()
     except RuntimeError as error:
         refusal = str(error)
-print(json.dumps([{name: counter.total() for name, counter in vars(counts).items()}, refusal]))
+totals = {name: counter.total() for name, counter in vars(counts).items()}
+
+with standin._in_this_thread():
+    staging = torch.ones(3).pin_memory()
+    staging.to("cuda", non_blocking=True)
+    staging.numpy()[0] = 5
+    try:
+        torch.cuda.synchronize()
+    except AssertionError as error:
+        race = str(error)
+print(json.dumps([totals, refusal, early, late, race]))
 """
 
 
-def test_the_standin_counts_bytes_launches_and_waits_and_refuses_graphs():
+def test_the_standin_counts_work_refuses_graphs_and_shows_unfinished_copies():
     done = subprocess.run([sys.executable, "-c", SCRIPT], cwd=Path(__file__).parent, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    counts, refusal = json.loads(done.stdout)
+    counts, refusal, early, late, race = json.loads(done.stdout)
     assert counts == {"sent": 10, "returned": 40 + 8, "launches": 3, "waits": 2, "late_waits": 1}
     assert "cannot capture" in refusal
+    assert (early, late) == (123, 2)
+    assert "changed before its copy" in race
