@@ -8,6 +8,14 @@ import shlex
 
 import pytest
 
+from medvid.training.replay import STEPS_UNTIL_REPLAY
+
+
+@pytest.fixture(scope="session")
+def enough_steps():
+    """The setting with which a run also replays its step as a CUDA graph, if it can."""
+    return f"train.max_steps={STEPS_UNTIL_REPLAY + 3}"
+
 
 @pytest.fixture(scope="session")
 def on_card(medvid):

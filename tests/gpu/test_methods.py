@@ -146,10 +146,11 @@ def untrained_parts(monkeypatch):
 @pytest.mark.gpu
 @pytest.mark.usefixtures("untrained_parts")
 @pytest.mark.parametrize("name", RUNS)
-def test_a_method_trains_validates_and_predicts_on_a_real_gpu(on_card, tmp_path, name):
+def test_a_method_trains_validates_and_predicts_on_a_real_gpu(on_card, tmp_path, enough_steps, name):
     write_inputs(tmp_path)
-    for command in list_commands(name).values():
-        on_card(tmp_path, command)
+    training, prediction = list_commands(name).values()
+    on_card(tmp_path, f"{training} {enough_steps}")
+    on_card(tmp_path, prediction)
     run = StoredRun(tmp_path / name)
     assert (run.status, run.record["hardware"]["device_type"]) == ("done", "cuda")
     assert np.isfinite([line["loss"] for line in run.log if line["kind"] == "train"]).all()

@@ -91,8 +91,8 @@ def seen(folder):
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", PLANS | OTHERS)
-def test_a_system_trains_and_is_used_on_a_real_gpu(on_card, card_folder, name):
-    on_card(card_folder, f"{COMMANDS[name]} --out {name}")
+def test_a_system_trains_and_is_used_on_a_real_gpu(on_card, card_folder, enough_steps, name):
+    on_card(card_folder, f"{COMMANDS[name]} {enough_steps} --out {name}")
     run = StoredRun(card_folder / name)
     assert (run.status, run.record["hardware"]["device_type"]) == ("done", "cuda")
     assert np.isfinite([line["loss"] for line in run.log if line["kind"] == "train"]).all()

@@ -153,9 +153,9 @@ def test_a_planned_run_trains_and_predicts_on_the_standin(on_standin, name):
 
 @pytest.mark.gpu
 @pytest.mark.parametrize("name", RUNS)
-def test_a_planned_run_trains_and_predicts_on_a_real_gpu(on_card, tmp_path, name):
+def test_a_planned_run_trains_and_predicts_on_a_real_gpu(on_card, tmp_path, enough_steps, name):
     commands = write_inputs(tmp_path)
-    on_card(tmp_path, commands[name])
+    on_card(tmp_path, f"{commands[name]} {enough_steps}")
     on_card(tmp_path, commands[f"predict-{name}"])
     require_run_and_prediction(tmp_path, name)
 
