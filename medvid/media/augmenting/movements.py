@@ -1,4 +1,7 @@
-"""Mirror, cut and warp a clip in place. Its mask, its other streams and its points follow the video."""
+"""Mirror, cut and warp a clip. Its mask, its other streams and its points follow the video.
+
+A change that is a movement has two methods: ``move`` for a clip on the CPU, and ``apply`` for clips on a device.
+"""
 
 from collections.abc import Callable, Collection
 from typing import NamedTuple
@@ -8,6 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from medvid.media.augmenting import on_device
+from medvid.media.augmenting.changes import Operations, Pixels, Values
 from medvid_core.arrays import Floats
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
@@ -22,6 +27,66 @@ class Movement(NamedTuple):
 
     matrix: Floats
     shift: Floats
+
+
+class Mirroring(NamedTuple):
+    """Whether to swap left and right, and top and bottom."""
+
+    horizontal: Values
+    vertical: Values
+
+    def move(self, clip: Clip) -> None:
+        """Change a clip in place."""
+        if self.horizontal:
+            mirror(clip, axis=-1)
+        if self.vertical:
+            mirror(clip, axis=-2)
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the changed clips."""
+
+        def flip(images: Tensor) -> Tensor:
+            images = torch.where(self.horizontal > 0, images.flip(-1), images)
+            return torch.where(self.vertical > 0, images.flip(-2), images)
+
+        return pixels._replace(frames=flip(pixels.frames), masks=flip(pixels.masks), region=flip(pixels.region))
+
+
+class Enlargement(NamedTuple):
+    """The `Movement` that lets a rectangle inside the frames fill them."""
+
+    matrix: Values
+    shift: Values
+
+    @staticmethod
+    def of_box(box: Box, size: tuple[int, int]) -> Enlargement:
+        """Return the change for a rectangle in frames of a height and width."""
+        zoom = np.diag([size[1] / box.width, size[0] / box.height])
+        return Enlargement(zoom, -zoom @ _find_middle(box, size))
+
+    def move(self, clip: Clip) -> None:
+        """Change a clip in place."""
+        warp(clip, Movement(self.matrix, self.shift), repeated=("image", "mask", "vector"))
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the changed clips."""
+        return on_device.warp(pixels, self.matrix, self.shift, torch.ones_like(self.shift[..., :1]))
+
+
+class Warp(NamedTuple):
+    """Any `Movement`. What comes into the frames from outside repeats their border, or is black."""
+
+    matrix: Values
+    shift: Values
+    repeats_border: Values
+
+    def move(self, clip: Clip) -> None:
+        """Change a clip in place."""
+        warp(clip, Movement(self.matrix, self.shift), repeated=("image",) if self.repeats_border else ())
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the changed clips."""
+        return on_device.warp(pixels, self.matrix, self.shift, self.repeats_border)
 
 
 def mirror(clip: Clip, axis: int) -> None:
@@ -42,13 +107,6 @@ def cut(clip: Clip, box: Box) -> None:
         return part
 
     _apply(clip, Movement(np.eye(2), -_find_middle(box, clip.size)), resample)
-
-
-def enlarge(clip: Clip, box: Box) -> None:
-    """Let a rectangle inside the frames fill them."""
-    height, width = clip.size
-    zoom = np.diag([width / box.width, height / box.height])
-    warp(clip, Movement(zoom, -zoom @ _find_middle(box, clip.size)), repeated=("image", "mask", "vector"))
 
 
 def warp(clip: Clip, movement: Movement, repeated: Collection[str] = ()) -> None:

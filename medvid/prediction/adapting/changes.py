@@ -7,8 +7,10 @@ from dataclasses import dataclass, replace
 import cv2
 import numpy as np
 
+from medvid.media.augmenting.changes import Pixels
+from medvid.media.augmenting.on_host import apply_change
+from medvid.media.augmenting.scanners import Clutter
 from medvid.media.fan import fan_box
-from medvid.media.scanner_effects import add_clutter
 from medvid.prediction.adapting.warp import Warp, to_rows
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Source
@@ -52,7 +54,9 @@ def _smooth(frame: Array, seed: int) -> Array:
 
 
 def _clutter(frame: Array, seed: int) -> Array:
-    return np.asarray(add_clutter(frame.transpose(2, 0, 1)[None], np.random.default_rng(seed))[0].transpose(1, 2, 0))
+    video = frame.transpose(2, 0, 1)[None]
+    cluttered = apply_change(Clutter.draw(video.shape, np.random.default_rng(seed)), Pixels(video[None]))
+    return np.asarray(cluttered.frames[0, 0].transpose(1, 2, 0))
 
 
 def _tint(frame: Array, seed: int) -> Array:

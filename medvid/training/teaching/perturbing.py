@@ -11,8 +11,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from medvid.media.augmenting.settings import AugmentConfig
-from medvid.media.scanner_effects import WIDE
+from medvid.media.augmenting.settings import WIDE, AugmentConfig
 from medvid_core import send
 from medvid_core.data.cases import UNLABELLED
 

@@ -1,0 +1,212 @@
+"""Changes that imitate other operators and diseases."""
+
+from typing import NamedTuple
+
+import cv2
+import numpy as np
+
+from medvid.media.augmenting import on_host
+from medvid.media.augmenting.changes import CLIP_AXES, Operations, Pixels, Random, Values, draw_grid
+from medvid_core.arrays import Array
+from medvid_core.data.cases import UNLABELLED
+
+_NO_LABEL = -1
+"""The label of a deformation whose masks show no structure. It only bends the picture."""
+
+
+class Deformation(NamedTuple):
+    """Shrinks or enlarges one structure of the masks among its surroundings, and bends the whole picture a little.
+
+    A cavity that shrinks gets a thicker wall, as in hypertrophy, and one that grows gets a thinner wall.
+
+    Attributes:
+        grids: the bend of rows and of columns, [2,4,4].
+        label: the class of the structure.
+        strengths: how much it shrinks in height and in width, [2,1,1].
+    """
+
+    grids: Values
+    label: Values
+    strengths: Values
+
+    @staticmethod
+    def draw(masks: Array, random: Random) -> Deformation:
+        """Draw the change for masks [T,H,W]."""
+        grids, label = draw_grid(4, random, 2), _draw_label(masks, random)
+        if label == _NO_LABEL:
+            return Deformation(grids, label, np.zeros((2, 1, 1)))
+        return Deformation(grids, label, random.uniform(-0.3, 0.9) * random.uniform(0.5, 1.2, (2, 1, 1)))
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the changed clips."""
+        rows, columns = _locate_structure(pixels, self.label, ops)
+        row_nearness, column_nearness = (
+            ops.xp.exp(-0.5 * (axis.offsets / (1 + 1.6 * axis.deviation)) ** 2) for axis in (rows, columns)
+        )
+        return _bend(pixels, self.grids, (rows, columns), self.strengths * (row_nearness * column_nearness), ops)
+
+
+class Contraction(NamedTuple):
+    """A `Deformation` that imitates a heartbeat: the structure keeps the fraction ``width`` of its width."""
+
+    grids: Values
+    label: Values
+    width: Values
+    strengths: Values
+
+    @staticmethod
+    def draw(masks: Array, largest_loss: float, random: Random) -> Contraction:
+        """Draw the change for masks [T,H,W]."""
+        grids, label = draw_grid(4, random, 2), _draw_label(masks, random)
+        if label == _NO_LABEL:
+            return Contraction(grids, label, 1.0, np.zeros((2, 1, 1)))
+        return Contraction(grids, label, random.uniform(1 - largest_loss, 1.2), random.uniform(0.7, 1.0, (2, 1, 1)))
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the changed clips. The tissue next to the cavity keeps its area, as muscle does."""
+        rows, columns = _locate_structure(pixels, self.label, ops)
+        row_radii, column_radii = (axis.offsets / (0.5 + 2 * axis.deviation) for axis in (rows, columns))
+        radii = ops.xp.maximum(ops.xp.sqrt(row_radii**2 + column_radii**2), self.width)
+        lost_area = (1 - self.width**2) * ops.xp.exp(-0.5 * (radii - self.width) ** 2)  # further out, it fades
+        stretch = ops.xp.sqrt(1 + lost_area / radii**2)
+        return _bend(pixels, self.grids, (rows, columns), self.strengths * (stretch - 1), ops)
+
+
+class _Axis(NamedTuple):
+    """The rows or the columns: their indices, their offsets from a structure's centre, and its standard deviation."""
+
+    indices: Values
+    offsets: Values
+    deviation: Values
+    is_present: Values
+
+
+def _draw_label(masks: Array, random: Random) -> int:
+    counts = cv2.calcHist([masks.reshape(-1, masks.shape[-1])], [0], None, [256], [0, 256]).ravel()
+    labels = 1 + np.flatnonzero(counts[1:UNLABELLED])
+    return int(labels[random.integers(len(labels))]) if len(labels) else _NO_LABEL
+
+
+def _locate_structure(pixels: Pixels, label: Values, ops: Operations) -> tuple[_Axis, _Axis]:
+    """Return where a class lies in any frame of each clip."""
+    is_inside = ops.to_float((pixels.masks == label).any(axis=1, keepdims=True))
+    height, width = pixels.size
+
+    def describe(indices: Values, counts: Values) -> _Axis:
+        area = counts.sum(axis=CLIP_AXES, keepdims=True)
+        weights = counts / area.clip(1)
+        offsets = indices - (weights * indices).sum(axis=CLIP_AXES, keepdims=True)
+        variance = (weights * offsets**2).sum(axis=CLIP_AXES, keepdims=True)
+        return _Axis(indices, offsets, ops.xp.sqrt(variance), area > 0)
+
+    rows = describe(ops.count_to(height, label)[:, None], is_inside.sum(axis=4, keepdims=True))
+    columns = describe(ops.count_to(width, label), is_inside.sum(axis=3, keepdims=True))
+    return rows, columns
+
+
+def _bend(pixels: Pixels, grids: Values, axes: tuple[_Axis, _Axis], pulls: Values, ops: Operations) -> Pixels:
+    """Fetch each pixel from further away from the structure, by the fraction ``pulls`` [N,1,2,H,W] of its offset."""
+    fields = ops.enlarge(grids, pixels.size)
+    sources = []
+    for number, (axis, side) in enumerate(zip(axes, pixels.size, strict=True)):
+        channel = slice(number, number + 1)
+        shifts = 0.02 * side * fields[:, :, channel] + axis.offsets * axis.is_present * pulls[:, :, channel]
+        room = 0.7 * (ops.xp.minimum(axis.indices, side - 1 - axis.indices) + 0.1)  # fetch nothing from outside
+        sources.append(axis.indices + room * ops.xp.tanh(shifts / room))
+    return ops.remap(pixels, *sources)
+
+
+class MarkRegion(NamedTuple):
+    """Tells a device which part of the frames is the largest, which it could find only in many passes.
+
+    The region moves with the frames, and `Operations.find_lit_pixels` looks only inside it.
+    """
+
+    region: Values
+
+    @staticmethod
+    def find(frames: Array) -> MarkRegion:
+        """Return the region of frames [T,C,H,W], with a margin for what interpolation adds."""
+        is_lit = on_host.find_lit_pixels(Pixels(frames[None]))[0, 0, 0]
+        return MarkRegion(cv2.dilate(is_lit.view(np.uint8), np.ones((3, 3), np.uint8)))
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the clips with the region."""
+        return pixels._replace(region=self.region)
+
+
+class FindSector(NamedTuple):
+    """Notes the ultrasound sector before a movement, made narrower or wider by the factor ``width``."""
+
+    width: Values
+
+    @staticmethod
+    def draw(random: Random) -> FindSector:
+        """Draw the change."""
+        return FindSector(random.uniform(0.75, 1.15))
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the clips with their sector."""
+        is_lit = ops.find_lit_pixels(pixels).view(ops.xp.uint8)
+        return pixels._replace(sector=ops.squeeze_columns(is_lit, self.width))
+
+
+class RefillSector(NamedTuple):
+    """Shows frames that were moved through the sector that `FindSector` has noted.
+
+    This is what another depth or another tilt of the probe does: the anatomy moves, and the sector stays. Where the
+    moved frames show nothing, the sector is filled with speckle, which is background.
+    """
+
+    coarse_grid: Values
+    fine_grid: Values
+
+    @staticmethod
+    def draw(size: tuple[int, int], random: Random) -> RefillSector:
+        """Draw the speckle."""
+        return RefillSector(draw_grid(9, random), draw_grid(max(size) // 2, random))
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the changed clips."""
+        xp, frames, masks = ops.xp, pixels.frames, pixels.masks
+        is_shown = ops.erode(ops.find_lit_pixels(pixels))
+        weights = ops.to_float(is_shown)
+        sigma = 0.04 * max(pixels.size)
+        kernel = ops.make_gaussian(sigma, round(8 * sigma + 1) // 2, frames)
+        mean = ops.to_float(frames).mean(axis=CLIP_AXES, keepdims=True)
+        nearby = (ops.blur(frames[:, :1, :1] * weights, kernel) + 0.01 * mean) / (ops.blur(weights, kernel) + 0.01)
+        texture = ops.enlarge(0.35 * self.coarse_grid, pixels.size) + ops.enlarge(0.15 * self.fine_grid, pixels.size)
+        filled = xp.where(is_shown, frames, ops.to_bytes(nearby * xp.exp(texture))) * pixels.sector
+
+        is_unlabelled = masks == UNLABELLED
+        has_labels = ~is_unlabelled.all(axis=(3, 4), keepdims=True)
+        masks = xp.where(has_labels & is_unlabelled & ~is_shown, 0, masks)
+        is_hidden = (pixels.sector == 0) & (masks > 0)  # some data sets outline what the sector hides
+        return pixels._replace(frames=filled, masks=xp.where(is_hidden, UNLABELLED, masks))
+
+
+class Effusion(NamedTuple):
+    """Darkens parts of a band around the structures of the masks, as fluid does in ultrasound."""
+
+    gap: Values
+    width_grid: Values
+    darkness: Values
+
+    @staticmethod
+    def draw(masks: Array, random: Random) -> Effusion | None:
+        """Draw the change; None if the masks show no structure."""
+        if _is_background(masks).all():
+            return None
+        return Effusion(random.uniform(0, 0.03), draw_grid(3, random), random.uniform(0.5, 0.9))
+
+    def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
+        """Return the changed clips."""
+        is_outside = _is_background(pixels.masks).all(axis=1, keepdims=True)
+        distance = ops.measure_distance(is_outside) / max(pixels.size) - self.gap
+        width = 0.06 * (1 + ops.enlarge(self.width_grid, pixels.size))
+        band = (60 * ops.xp.minimum(distance, width - distance)).clip(0, 1)
+        return pixels._replace(frames=ops.to_bytes(pixels.frames * (1 - self.darkness * band)))
+
+
+def _is_background(masks: Values) -> Values:
+    return (masks == 0) | (masks == UNLABELLED)

@@ -1,0 +1,190 @@
+"""The image operations of ``on_host.py`` for many clips at once, in PyTorch.
+
+None waits for the GPU or copies anything from the host, so they can be replayed as a CUDA graph.
+"""
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from medvid.media.augmenting.changes import BLACK, Pixels
+from medvid_core.data.cases import UNLABELLED
+
+xp = torch
+
+_STRAIGHT, _DIAGONAL = 0.955, 1.3693
+"""The lengths of a step in OpenCV's chamfer distance (Borgefors, 1986)."""
+
+_FAR = 1e5
+"""More pixels than any distance within a frame."""
+
+
+def to_float(values: Tensor) -> Tensor:
+    """Return the values as float32."""
+    return values.float()
+
+
+def to_bytes(values: Tensor) -> Tensor:
+    """Round the values, and clip them to uint8."""
+    return (values + 0.5).clamp_(0, 255).byte()
+
+
+def count_to(end: int, like: Tensor) -> Tensor:
+    """Return 0 to ``end - 1`` as float32, on the device of another tensor."""
+    return torch.arange(end, dtype=torch.float32, device=like.device)
+
+
+def enlarge(grids: Tensor, size: tuple[int, int]) -> Tensor:
+    """Resize float planes bicubically."""
+    enlarged: Tensor = F.interpolate(grids.flatten(1, 2), size, mode="bicubic")
+    return enlarged.view(*grids.shape[:3], *size)
+
+
+def look_up(frames: Tensor, tables: Tensor) -> Tensor:
+    """Replace each level by its entry in the table of its clip or frame."""
+    return tables.expand(*frames.shape[:-1], -1).gather(-1, frames.long())
+
+
+def mix_channels(frames: Tensor, matrices: Tensor) -> Tensor:
+    """Multiply the colour of each pixel by the matrix of its clip or frame."""
+    weights = matrices[:, :, 0, :, :, None, None]
+    mixed = frames[:, :, :1] * weights[:, :, :, 0]
+    for channel in (1, 2):
+        mixed += frames[:, :, channel : channel + 1] * weights[:, :, :, channel]
+    return to_bytes(mixed)
+
+
+def convolve(frames: Tensor, kernels: Tensor) -> Tensor:
+    """Filter frames with the kernel of their clip or their own."""
+    return to_bytes(_filter_planes(frames.float(), kernels))
+
+
+def blur(planes: Tensor, kernels: Tensor) -> Tensor:
+    """Filter rows and columns with the kernel of their clip."""
+    blurred = _filter_planes(_filter_planes(planes.float(), kernels), kernels.mT)
+    return blurred if planes.is_floating_point() else to_bytes(blurred)
+
+
+def make_gaussian(sigma: float, radius: int, like: Tensor) -> Tensor:
+    """Return a kernel for `blur` that all clips share."""
+    offsets = count_to(2 * radius + 1, like) - radius
+    return (-0.5 / sigma**2 * offsets.square()).softmax(0).view(1, 1, 1, 1, -1)
+
+
+def erode(planes: Tensor) -> Tensor:
+    """Return where a pixel and its eight neighbours are all true."""
+    return (F.max_pool2d((~planes).flatten(1, 2).float(), 3, 1, 1) == 0).view(planes.shape)
+
+
+def measure_distance(is_outside: Tensor) -> Tensor:
+    """Return the chamfer distance to the nearest false pixel.
+
+    A shortest path has one straight and one diagonal leg, so one pass along each of the four lines finds it.
+    """
+    distance = _spread_down_columns(_FAR * is_outside, _STRAIGHT)
+    distance = _spread_down_columns(distance.mT, _STRAIGHT).mT
+    height, width = distance.shape[-2:]
+    for _ in range(2):
+        # Read with rows that are one shorter, each row begins one pixel later: diagonals become columns.
+        padded = F.pad(distance.flip(-1), (0, height), value=_FAR).flatten(-2)
+        sheared = padded[..., :-height].unflatten(-1, (height, -1))
+        spread = _spread_down_columns(sheared, _DIAGONAL).flatten(-2)
+        distance = F.pad(spread, (0, height)).unflatten(-1, (height, -1))[..., :width]
+    return distance
+
+
+def find_lit_pixels(pixels: Pixels) -> Tensor:
+    """Return the convex hull of what is not black within ``pixels.region``, which stands for the largest part."""
+    is_lit = (pixels.frames.amax((1, 2), keepdim=True) > BLACK) & (pixels.region > 0)
+    columns = count_to(is_lit.shape[-1], is_lit)
+    # The right edge of the hull is the left one of the negated columns.
+    signed_columns = torch.stack([columns, -columns]).view(2, 1, -1)
+    first_lit = torch.where(is_lit, signed_columns, _FAR).amin(-1)
+    edges = _find_convex_envelope(first_lit)
+    return (signed_columns >= edges[..., None] - 0.5).all(2, keepdim=True)
+
+
+def squeeze_columns(planes: Tensor, factors: Tensor) -> Tensor:
+    """Scale the width of uint8 planes about their middle, by the factor of their clip."""
+    width = planes.shape[-1]
+    columns = ((count_to(width, planes) - width / 2) / factors + width / 2).round()
+    inside = columns.clamp(0, width - 1)
+    return planes.gather(-1, inside.long().expand(planes.shape)) * (inside == columns)
+
+
+def remap(pixels: Pixels, rows: Tensor, columns: Tensor) -> Pixels:
+    """Fetch each pixel of frames and masks from a position inside them."""
+    height, width = pixels.size
+    grid = torch.stack([(2 * columns + 1) / width - 1, (2 * rows + 1) / height - 1], -1)[:, 0, 0]
+    return _sample(pixels, grid, grid)
+
+
+def warp(pixels: Pixels, matrices: Tensor, shifts: Tensor, repeats_border: Tensor) -> Pixels:
+    """Apply the `movements.Movement` of each clip, given as matrices [N,1,1,2,2] and shifts [N,1,1,1,2].
+
+    From outside the frames, masks get `UNLABELLED`. Frames get 0, or their border where ``repeats_border`` is 1.
+    """
+    height, width = pixels.size
+    half_sides = (width + (height - width) * count_to(2, shifts)) / 2
+    a, b, c, d = matrices.flatten(-2).unbind(-1)
+    scale = half_sides * (a * d - b * c)[..., None]  # inverts the matrix, and maps the frame to -1 … 1
+    columns = count_to(width, shifts)[:, None] - (width - 1) / 2 - shifts[..., 0]
+    rows = count_to(height, shifts)[:, None, None] - (height - 1) / 2 - shifts[..., 1]
+    grid = torch.stack([d, -c], -1) / scale * columns + torch.stack([-b, a], -1) / scale * rows
+    limit = torch.where(repeats_border[..., 0] > 0, 1 - 0.5 / half_sides, _FAR)
+    return _sample(pixels, grid.clamp(-limit, limit), grid)
+
+
+def _sample(pixels: Pixels, frame_grid: Tensor, mask_grid: Tensor) -> Pixels:
+    """Sample the frames bilinearly, and the masks and the region at the nearest pixel. Grids are [N,H,W,2]."""
+    frames = F.grid_sample(pixels.frames.flatten(1, 2).float(), frame_grid, align_corners=False)
+    planes = torch.cat([UNLABELLED - pixels.masks, pixels.region], 1).flatten(1, 2).float()
+    planes = F.grid_sample(planes, mask_grid, "nearest", align_corners=False).byte()[:, :, None]
+    return pixels._replace(
+        frames=to_bytes(frames).view(pixels.frames.shape), masks=UNLABELLED - planes[:, :-1], region=planes[:, -1:]
+    )
+
+
+def _filter_planes(planes: Tensor, kernels: Tensor) -> Tensor:
+    """Correlate float planes with kernels that broadcast to [N,T,C,h,w]. The border is mirrored."""
+    padded = planes.flatten(0, 2)[None]
+    for axis in (-2, -1):
+        padded = _pad_by_mirroring(padded, axis, kernels.shape[axis] // 2)
+    weights = kernels.expand(*planes.shape[:3], -1, -1).flatten(0, 2)[:, None]
+    return F.conv2d(padded.contiguous(), weights.contiguous(), groups=len(weights)).view(planes.shape)
+
+
+def _pad_by_mirroring(images: Tensor, axis: int, radius: int) -> Tensor:
+    """Pad both ends of the last or the last but one axis, even by more than its length."""
+    while radius:
+        step = min(radius, max(1, images.shape[axis] - 1))
+        padding = (step, step, 0, 0) if axis == -1 else (0, 0, step, step)
+        images = F.pad(images, padding, "reflect" if images.shape[axis] > 1 else "replicate")
+        radius -= step
+    return images
+
+
+def _spread_down_columns(distance: Tensor, step: float) -> Tensor:
+    """Lower each distance to that of any pixel in its column, plus the way there."""
+    ramp = step * count_to(distance.shape[-2], distance)[:, None]
+    both_ways = torch.stack([distance, distance.flip(-2)])
+    down, up = (both_ways - ramp).cummin(-2).values + ramp
+    return torch.minimum(down, up.flip(-2))
+
+
+def _find_convex_envelope(values: Tensor) -> Tensor:
+    """Return the largest convex function below values [...,H], of which `_FAR` are unknown; `_FAR` beyond the ends.
+
+    Each edge of it is the line of least slope from its first point to any later one.
+    """
+    rows = count_to(values.shape[-1], values)
+    gaps = rows - rows[:, None]
+    is_known = values < _FAR
+    is_pair = (gaps > 0) & is_known[..., None, :] & is_known[..., None]
+    slopes = torch.where(is_pair, (values[..., None, :] - values[..., None]) / gaps, _FAR).amin(-1, keepdim=True)
+    slopes = torch.where(slopes < _FAR, slopes, 0)
+    rises = slopes * gaps
+    intercepts = torch.where(is_known[..., None, :], values[..., None, :] - rises, _FAR).amin(-1, keepdim=True)
+    envelope = (intercepts + rises).amax(-2)
+    first, negated_last = (torch.where(is_known, sign * rows, _FAR).amin(-1, keepdim=True) for sign in (1, -1))
+    return torch.where((rows >= first) & (rows <= -negated_last), envelope, _FAR)

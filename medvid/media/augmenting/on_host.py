@@ -1,0 +1,123 @@
+"""The image operations for one clip on the CPU. OpenCV computes them plane by plane, so that it starts no threads."""
+
+import sys
+from collections.abc import Callable
+from typing import cast
+
+import cv2
+import numpy as np
+
+from medvid.media.augmenting.changes import BLACK, Change, Operations, Pixels, choose_dtype, pad_shape
+from medvid_core.arrays import Array, Bools
+
+xp = np
+
+
+def apply_change(change: Change, pixels: Pixels) -> Pixels:
+    """Apply a change to the pixels of one clip."""
+    stacked = [np.asarray(value, choose_dtype(value)).reshape(1, *pad_shape(value)) for value in change]
+    return type(change)(*stacked).apply(pixels, cast(Operations, sys.modules[__name__]))
+
+
+def to_float(values: Array) -> Array:
+    """Return the values as float32."""
+    return values.astype(np.float32)
+
+
+def to_bytes(values: Array) -> Array:
+    """Round the values, and clip them to uint8."""
+    return np.asarray(np.clip(values + 0.5, 0, 255), np.uint8)
+
+
+def count_to(end: int, like: Array) -> Array:
+    """Return 0 to ``end - 1`` as float32, on the device of another array."""
+    return np.arange(end, dtype=np.float32)
+
+
+def enlarge(grids: Array, size: tuple[int, int]) -> Array:
+    """Resize float planes bicubically."""
+    return map_planes(lambda grid: cv2.resize(grid, size[::-1], interpolation=cv2.INTER_CUBIC), grids)
+
+
+def look_up(frames: Array, tables: Array) -> Array:
+    """Replace each level by its entry in the table of its clip or frame, [N,1 or T,1,1,256]."""
+    changed = np.empty(frames.shape, tables.dtype)
+    width = frames.shape[-1]
+    for frame, table, result in zip(frames[0], _repeat_for_frames(tables, frames), changed[0], strict=True):
+        cv2.LUT(frame.reshape(-1, width), table, result.reshape(-1, width))
+    return changed
+
+
+def mix_channels(frames: Array, matrices: Array) -> Array:
+    """Multiply the colour of each pixel by the matrix of its clip or frame, [N,1 or T,1,3,3]."""
+    changed = np.empty(frames.shape, frames.dtype)
+    for frame, matrix, result in zip(frames[0], _repeat_for_frames(matrices, frames), changed[0], strict=True):
+        cv2.split(cv2.transform(cv2.merge(list(frame)), matrix), list(result))
+    return changed
+
+
+def convolve(frames: Array, kernels: Array) -> Array:
+    """Filter frames with the kernel of their clip or their own, [N,1 or T,1,3,3]. The border is mirrored."""
+    changed = np.empty(frames.shape, frames.dtype)
+    for frame, kernel, results in zip(frames[0], _repeat_for_frames(kernels, frames), changed[0], strict=True):
+        for plane, result in zip(frame, results, strict=True):
+            cv2.filter2D(plane, -1, kernel, result)
+    return changed
+
+
+def blur(planes: Array, kernels: Array) -> Array:
+    """Filter rows and columns with the kernel of their clip, [N or 1,1,1,1,K]. The border is mirrored."""
+    kernel = kernels[kernels > 0]
+    return map_planes(lambda plane: cv2.sepFilter2D(plane, -1, kernel, kernel), planes)
+
+
+def make_gaussian(sigma: float, radius: int, like: Array) -> Array:
+    """Return a kernel for `blur` that all clips share, on the device of another array."""
+    return cv2.getGaussianKernel(2 * radius + 1, sigma, cv2.CV_32F).reshape(1, 1, 1, 1, -1)
+
+
+def erode(planes: Bools) -> Bools:
+    """Return where a pixel and its eight neighbours are all true."""
+    return map_planes(lambda plane: cv2.erode(plane, np.ones((3, 3), np.uint8)), planes.view(np.uint8)).view(bool)
+
+
+def measure_distance(is_outside: Bools) -> Array:
+    """Return the chamfer distance to the nearest false pixel, in pixels."""
+    return map_planes(lambda plane: cv2.distanceTransform(plane, cv2.DIST_L2, 3), is_outside.view(np.uint8))
+
+
+def find_lit_pixels(pixels: Pixels) -> Bools:
+    """Return where the screen shows a picture, [N,1,1,H,W]: the convex hull of the largest part that is not black."""
+    lit: Array = (pixels.frames.max((0, 1, 2)) > BLACK).view(np.uint8)
+    if parts := cv2.findContours(lit, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)[0]:
+        lit = cv2.fillConvexPoly(np.zeros_like(lit), cv2.convexHull(max(parts, key=cv2.contourArea)), (1,))
+    return lit.view(bool)[None, None, None]
+
+
+def squeeze_columns(planes: Array, factors: Array) -> Array:
+    """Scale the width of uint8 planes about their middle, by the factor of their clip. What comes in is 0."""
+    (height, width), factor = planes.shape[-2:], factors.item()
+    affine = np.array([[factor, 0, (1 - factor) * width / 2], [0, 1, 0]])
+    return map_planes(lambda plane: cv2.warpAffine(plane, affine, (width, height), flags=cv2.INTER_NEAREST), planes)
+
+
+def remap(pixels: Pixels, rows: Array, columns: Array) -> Pixels:
+    """Fetch each pixel of frames and masks from a position inside them, given as two planes [N,1,1,H,W]."""
+
+    def fetch(planes: Array, interpolation: int) -> Array:
+        maps = columns[0, 0, 0], rows[0, 0, 0]
+        return map_planes(lambda plane: cv2.remap(plane, *maps, interpolation, None, cv2.BORDER_REPLICATE), planes)
+
+    return pixels._replace(frames=fetch(pixels.frames, cv2.INTER_LINEAR), masks=fetch(pixels.masks, cv2.INTER_NEAREST))
+
+
+def map_planes(function: Callable[[Array], Array], images: Array) -> Array:
+    """Apply a function to each plane [H,W] of an array [...,H,W]."""
+    results = [function(plane) for plane in images.reshape(-1, *images.shape[-2:])]
+    stacked = results[0] if len(results) == 1 else np.stack(results)
+    return stacked.reshape(*images.shape[:-2], *results[0].shape)
+
+
+def _repeat_for_frames(parameters: Array, frames: Array) -> list[Array]:
+    """Return the parameter of each frame, from those of a clip [1,1 or T,1,…]."""
+    return list(parameters[0, :, 0]) * (frames.shape[1] // parameters.shape[1])
