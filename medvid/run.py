@@ -48,6 +48,7 @@ def train_settled(
     from medvid.training.checkpoint import shrink_checkpoints_when_done
     from medvid.training.cohort import load_cohort, prepare_cohort
     from medvid.training.criterion import rescore_earlier_best
+    from medvid.training.feeding.cuda import build_feeder
     from medvid.training.feeding.folder import open_output_cache
     from medvid.training.finish import evaluate, fit_after_training, keep_last_validation, write_report
     from medvid.training.first_record import begin_run
@@ -88,7 +89,7 @@ def train_settled(
             with save_if_interrupted(start, trainer), keep_frames(session, trainer) as caching_trainer:
                 rescore_earlier_best(trainer)  # only for a run that an earlier release has begun
                 with replay_steps(session, caching_trainer) as replaying_trainer:
-                    train_loop(keep_last_validation(replaying_trainer, cache))
+                    train_loop(keep_last_validation(replaying_trainer, cache), build_feeder)
             with end_if_interrupted(start, trainer):
                 fitted = fit_after_training(session, strategy, cache)
                 results = evaluate(fitted, trainer.observers)

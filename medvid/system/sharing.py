@@ -113,12 +113,26 @@ def _shared(blocks: Iterable[bytes]) -> heap.Arena:
         memory = heap.Arena(sum(map(len, blocks := list(blocks))))
         for block in blocks:
             memory.buffer.write(block)
-    else:
-        with _nameless_file() as file:
-            file.writelines(blocks)
-            file.flush()
-            memory = heap.Arena(file.tell(), os.dup(file.fileno()))
-        weakref.finalize(memory, os.close, memory.fd)
+        return memory
+    with _nameless_file() as file:
+        file.writelines(blocks)
+        file.flush()
+        return _map_file(file, file.tell())
+
+
+def allocate_shared(size: int) -> heap.Arena:
+    """Return this many zero bytes in memory like that of `_shared`. A page takes room only once it is written."""
+    if sys.platform == "win32":
+        return heap.Arena(size)
+    with _nameless_file() as file:
+        file.truncate(size)
+        return _map_file(file, size)
+
+
+def _map_file(file: IO[bytes], size: int) -> heap.Arena:
+    descriptor = os.dup(file.fileno())
+    memory = heap.Arena(size, descriptor)
+    weakref.finalize(memory, os.close, descriptor)
     return memory
 
 

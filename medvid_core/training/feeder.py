@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
-import torch
 from torch.utils.data import DataLoader
 
 from medvid_core.cases import Batch, Sample
@@ -24,7 +23,7 @@ class BatchFeeder:
 
     def start(self) -> None:
         """Start the loader at the trainer's current step."""
-        loader = self._build_loader(self.trainer.workers, pin=self.device.type == "cuda")
+        loader = self.build_loader(self.trainer.workers, pin=self.device.type == "cuda")
         with self.trainer.stop.waiting():
             self.micro_batches = start_loader(loader)
 
@@ -33,38 +32,43 @@ class BatchFeeder:
         cache = self.clip_plan.frame_cache
         if cache and self.trainer.run.main and (remark := cache.remark()):
             self.trainer.progress.note(str(remark))
-        micro_batches = self._wait_for_micro_batches()
+        micro_batches = [self.send(batch) for batch in self._wait_for_micro_batches()]
         if not self.dataset.compact:
             return micro_batches
         return [expand_batch(batch, self.clip_plan.spec, self.clip_plan.config.padding) for batch in micro_batches]
+
+    def send(self, batch: Batch) -> Batch:
+        """Return a micro-batch of the loader on the device."""
+        return to_device(batch, self.device)
 
     def _wait_for_micro_batches(self) -> list[Batch]:
         stop = self.trainer.stop
         count = self.trainer.train.accumulate
         with stop.waiting():
             try:
-                return _take(self.micro_batches, count, self.device)
+                return _take(self.micro_batches, count)
             except RuntimeError:
                 if stop.alone or not stop.asked:
                     raise
                 # The signal has killed the workers too. Load this step anew without them: other processes wait for it.
-                return _take(iter(self._build_loader(workers=0, pin=False)), count, self.device)
+                return _take(iter(self.build_loader(workers=0, pin=False)), count)
 
-    def _build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
+    def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
+        """Return the loader of the remaining steps."""
         trainer = self.trainer
         remaining = replace(trainer.batches, first_step=trainer.state.step, choose_clips=trainer.method.choose_clips)
         return build_loader(self.dataset, remaining, workers, pin=pin)
 
 
-def _take(micro_batches: Iterator[Batch], count: int, device: torch.device) -> list[Batch]:
-    """Take the next ``count`` micro-batches from the loader, and move them to the device.
+def _take(micro_batches: Iterator[Batch], count: int) -> list[Batch]:
+    """Take the next ``count`` micro-batches from the loader.
 
     Raises:
         MedvidError: no clip can be read any more, or loading failed for a reason other than the data.
         RuntimeError: a loader worker was killed.
     """
     try:
-        return [to_device(next(micro_batches), device) for _ in range(count)]
+        return [next(micro_batches) for _ in range(count)]
     except MedvidError as error:  # PyTorch puts a worker's traceback into the message; keep the message alone
         message = str(error).rpartition(f"{type(error).__module__}.{type(error).__name__}: ")[2]
         raise type(error)(message.strip()) from None

@@ -19,6 +19,7 @@ never depends on the number of loader workers.
 
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple, NoReturn
 
 from medvid_core.data.sampling import steps_per_epoch
@@ -32,7 +33,7 @@ _STEPS_AHEAD = 2
 """The number of steps that the host may have queued on a GPU without having read their loss."""
 
 
-def train_loop(trainer: Trainer) -> None:
+def train_loop(trainer: Trainer, build_feeder: Callable[[Trainer], BatchFeeder] = BatchFeeder) -> None:
     """Train until the last step, an early stop, or a request to stop.
 
     Raises:
@@ -43,7 +44,7 @@ def train_loop(trainer: Trainer) -> None:
         return
     state = trainer.state
     last_step = trainer.batches.last_step
-    feeder = BatchFeeder(trainer)
+    feeder = build_feeder(trainer)
     if state.validation_due:  # the run was stopped before it finished a validation
         validate(trainer)
         trainer.save()

@@ -100,8 +100,7 @@ def find_lit_pixels(pixels: Pixels) -> Tensor:
     # The right edge of the hull is the left one of the negated columns.
     signed_columns = torch.stack([columns, -columns]).view(2, 1, -1)
     first_lit = torch.where(is_lit, signed_columns, _FAR).amin(-1)
-    edges = _find_convex_envelope(first_lit)
-    return (signed_columns >= edges[..., None] - 0.5).all(2, keepdim=True)
+    return (signed_columns >= _find_left_edge(first_lit)[..., None]).all(2, keepdim=True)
 
 
 def squeeze_columns(planes: Tensor, factors: Tensor) -> Tensor:
@@ -116,7 +115,7 @@ def remap(pixels: Pixels, rows: Tensor, columns: Tensor) -> Pixels:
     """Fetch each pixel of frames and masks from a position inside them."""
     height, width = pixels.size
     grid = torch.stack([(2 * columns + 1) / width - 1, (2 * rows + 1) / height - 1], -1)[:, 0, 0]
-    return _sample(pixels, grid, grid)
+    return _sample(pixels, grid, grid, padding="border")
 
 
 def warp(pixels: Pixels, matrices: Tensor, shifts: Tensor, repeats_border: Tensor) -> Pixels:
@@ -135,9 +134,9 @@ def warp(pixels: Pixels, matrices: Tensor, shifts: Tensor, repeats_border: Tenso
     return _sample(pixels, grid.clamp(-limit, limit), grid)
 
 
-def _sample(pixels: Pixels, frame_grid: Tensor, mask_grid: Tensor) -> Pixels:
+def _sample(pixels: Pixels, frame_grid: Tensor, mask_grid: Tensor, padding: str = "zeros") -> Pixels:
     """Sample the frames bilinearly, and the masks and the region at the nearest pixel. Grids are [N,H,W,2]."""
-    frames = F.grid_sample(pixels.frames.flatten(1, 2).float(), frame_grid, align_corners=False)
+    frames = F.grid_sample(pixels.frames.flatten(1, 2).float(), frame_grid, "bilinear", padding, align_corners=False)
     planes = torch.cat([UNLABELLED - pixels.masks, pixels.region], 1).flatten(1, 2).float()
     planes = F.grid_sample(planes, mask_grid, "nearest", align_corners=False).byte()[:, :, None]
     return pixels._replace(
@@ -172,19 +171,20 @@ def _spread_down_columns(distance: Tensor, step: float) -> Tensor:
     return torch.minimum(down, up.flip(-2))
 
 
-def _find_convex_envelope(values: Tensor) -> Tensor:
-    """Return the largest convex function below values [...,H], of which `_FAR` are unknown; `_FAR` beyond the ends.
+def _find_left_edge(first_lit: Tensor) -> Tensor:
+    """Return where the convex hull begins in each row, from where the lit pixels do, [...,H]. `_FAR` is nowhere.
 
-    Each edge of it is the line of least slope from its first point to any later one.
+    Each side of the hull is the line of least slope from its first point to any later one. As in OpenCV, the hull
+    includes the pixels through which that line is drawn.
     """
-    rows = count_to(values.shape[-1], values)
+    rows = count_to(first_lit.shape[-1], first_lit)
     gaps = rows - rows[:, None]
-    is_known = values < _FAR
-    is_pair = (gaps > 0) & is_known[..., None, :] & is_known[..., None]
-    slopes = torch.where(is_pair, (values[..., None, :] - values[..., None]) / gaps, _FAR).amin(-1, keepdim=True)
-    slopes = torch.where(slopes < _FAR, slopes, 0)
+    has_pixels = first_lit < _FAR
+    others, is_other_lit = first_lit[..., None, :], has_pixels[..., None, :]
+    slopes = torch.where((gaps > 0) & is_other_lit, (others - first_lit[..., None]) / gaps, _FAR).amin(-1, True)
+    slopes = torch.where((slopes < _FAR) & has_pixels[..., None], slopes, 0)
     rises = slopes * gaps
-    intercepts = torch.where(is_known[..., None, :], values[..., None, :] - rises, _FAR).amin(-1, keepdim=True)
-    envelope = (intercepts + rises).amax(-2)
-    first, negated_last = (torch.where(is_known, sign * rows, _FAR).amin(-1, keepdim=True) for sign in (1, -1))
-    return torch.where((rows >= first) & (rows <= -negated_last), envelope, _FAR)
+    intercepts = torch.where(is_other_lit, others - rises, _FAR).amin(-1, True) - 0.5 * slopes.abs().clamp(min=1)
+    edge = torch.maximum((intercepts + rises).amax(-2), first_lit.amin(-1, True))
+    top, negated_bottom = (torch.where(has_pixels, signed, _FAR).amin(-1, True) for signed in (rows, -rows))
+    return torch.where((rows >= top) & (-rows >= negated_bottom), edge, _FAR)

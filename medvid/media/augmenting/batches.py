@@ -1,0 +1,247 @@
+"""Apply the random changes to whole batches on their device, from the parameters that the CPU would use.
+
+1. `DeferredChanges` draws the changes of each clip where it is loaded, and leaves its pixels as they are.
+2. `pack_clips` writes the pixels and the parameters of a batch into one buffer. The clips that get the same kind of
+   change form a `Group`.
+3. `BatchAugmenter` copies the buffer to the device, and applies one group after the other. On CUDA, each is replayed as
+   a graph, because launching its small kernels would take longer than running them.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from medvid.media.augmenting import anatomy, drawing, on_device
+from medvid.media.augmenting.changes import Change, Pixels, choose_dtype, pad_shape
+from medvid.media.augmenting.settings import AugmentConfig
+from medvid.system.sharing import collector_paused
+from medvid_core.arrays import Array
+from medvid_core.data.loader import Clip
+
+CHANGES = "drawn_changes"
+"""The entry of a sample that holds its changes."""
+
+GROUP_PIXELS = 2**21
+"""A group has at most this many pixels, or a single clip. That limits the memory of its intermediate results."""
+
+_GROUP_SIZES = 8
+"""Groups are filled up to one of about this many sizes, so that few graphs serve all batches."""
+
+_ALIGNMENT = 64
+
+
+@dataclass(frozen=True)
+class DeferredChanges:
+    """An `medvid_core.data.loader.Augmentation` that adds the drawn changes to the sample, under `CHANGES`."""
+
+    config: AugmentConfig
+
+    @property
+    def pad(self) -> int:
+        """0, since no clip is shifted."""
+        return 0
+
+    def change(self, clip: Clip, seed: int) -> None:
+        """Draw the changes of a clip. A grey video keeps a single channel."""
+        clip.video = drawing.drop_equal_channels(clip.video)
+        changes = list(drawing.draw_changes(clip, self.config, drawing.make_generator(seed)))
+        if any(isinstance(change, anatomy.FindSector) for change in changes):
+            changes.insert(0, anatomy.MarkRegion.find(clip.video.numpy()))
+        clip.entries[CHANGES] = changes
+
+    def shift(self, clip: Clip, seed: int) -> None:
+        """Do nothing."""
+
+    def keep_only_patch(self) -> None:
+        """Return None, since no patch is cut out."""
+
+
+class Field(NamedTuple):
+    """An array in a buffer: the offset of its first byte, its shape, and the name of its type."""
+
+    offset: int
+    shape: tuple[int, ...]
+    dtype: str
+
+    @property
+    def end(self) -> int:
+        """The offset behind its last byte."""
+        return self.offset + math.prod(self.shape) * np.dtype(self.dtype).itemsize
+
+    def view_array(self, buffer: Array) -> Array:
+        """Return the array in a buffer of bytes."""
+        return np.ndarray(self.shape, self.dtype, buffer, self.offset)
+
+    def view_tensor(self, buffer: Tensor) -> Tensor:
+        """Return the tensor in a buffer of bytes."""
+        return buffer[self.offset : self.end].view(getattr(torch, self.dtype)).view(self.shape)
+
+
+class Group(NamedTuple):
+    """Clips that get the same kind of change.
+
+    Attributes:
+        kind: the class of the change.
+        fields: the indices of the clips, then each parameter. Their offsets count from ``start``.
+        start: where they begin in the buffer.
+    """
+
+    kind: type[Change]
+    fields: tuple[Field, ...]
+    start: int
+
+
+class Layout(NamedTuple):
+    """What a buffer holds: frames [N,T,C,H,W], masks [N,T,1,H,W], and the groups in their order."""
+
+    frames: Field
+    masks: Field
+    groups: tuple[Group, ...]
+    size: int
+
+
+def pack_clips(
+    videos: Sequence[Tensor],
+    masks: Sequence[Tensor],
+    changes: Sequence[Sequence[Change]],
+    allocate: Callable[[int], Array],
+) -> Layout:
+    """Write clips and their changes into one buffer, and return its layout.
+
+    Args:
+        videos: uint8 [T,1 or 3,H,W] for each clip. The batch has a single channel if all of them have.
+        masks: uint8 [T,H,W] for each clip.
+        changes: those of each clip.
+        allocate: returns the buffer for a number of bytes.
+    """
+    count, (length, height, width) = len(videos), masks[0].shape
+    channels = max(video.shape[1] for video in videos)
+    shapes = [(count, length, planes, height, width) for planes in (channels, 1)]
+    frame_field, mask_field = _arrange_fields([(shape, "uint8") for shape in shapes])
+    groups, members, end = [], [], mask_field.end
+    for rows in _divide_into_groups(changes, length * height * width):
+        _, first_change = rows[0]
+        parameters = [((len(rows), *pad_shape(value)), choose_dtype(value).__name__) for value in first_change]
+        group = Group(type(first_change), _arrange_fields([((len(rows),), "int64"), *parameters]), _align(end))
+        groups.append(group)
+        members.append(rows)
+        end = group.start + group.fields[-1].end
+
+    buffer = allocate(end)
+    np.stack([mask.numpy()[:, None] for mask in masks], out=mask_field.view_array(buffer))
+    for packed_video, video in zip(frame_field.view_array(buffer), videos, strict=True):
+        packed_video[:] = video.numpy()
+    for group, rows in zip(groups, members, strict=True):
+        columns = zip(*((index, *change) for index, change in rows), strict=True)
+        for field, values in zip(group.fields, columns, strict=True):
+            packed_values = field.view_array(buffer[group.start :])
+            for row, value in enumerate(values):
+                packed_values[row] = value
+    return Layout(frame_field, mask_field, tuple(groups), end)
+
+
+def _divide_into_groups(changes: Sequence[Sequence[Change]], clip_pixels: int) -> Iterator[list[tuple[int, Change]]]:
+    """Yield the clip indices and changes of each group. It is filled up with its last clip, which does no harm."""
+    by_kind: dict[type[Change], list[tuple[int, Change]]] = {kind: [] for kind in drawing.ORDER}
+    for index, clip_changes in enumerate(changes):
+        for change in clip_changes:
+            by_kind[type(change)].append((index, change))
+    largest = min(len(changes), max(1, GROUP_PIXELS // clip_pixels))
+    step = math.ceil(largest / _GROUP_SIZES)
+    for all_rows in by_kind.values():
+        for first in range(0, len(all_rows), largest):
+            rows = all_rows[first : first + largest]
+            size = min(largest, step * math.ceil(len(rows) / step))
+            yield rows + rows[-1:] * (size - len(rows))
+
+
+def _arrange_fields(arrays: Sequence[tuple[tuple[int, ...], str]]) -> tuple[Field, ...]:
+    """Return the fields of arrays with these shapes and types, one behind the other."""
+    fields: list[Field] = []
+    for shape, dtype in arrays:
+        fields.append(Field(_align(fields[-1].end) if fields else 0, shape, dtype))
+    return tuple(fields)
+
+
+def _align(offset: int) -> int:
+    return offset + -offset % _ALIGNMENT
+
+
+class _Replay(NamedTuple):
+    """Applies a group whose fields have been copied into ``parameters``."""
+
+    parameters: Tensor
+    run: Callable[[], None]
+
+
+class BatchAugmenter:
+    """Applies the changes of packed batches on a device. All calls must use one stream, which is not the default one.
+
+    Args:
+        device: where the batches are needed.
+        captures: whether to replay CUDA graphs.
+    """
+
+    def __init__(self, device: torch.device, captures: bool) -> None:
+        self.device = device
+        self._pool = torch.cuda.graph_pool_handle() if captures else None
+        self._pixels: dict[tuple[int, ...], Pixels] = {}
+        self._replays: dict[tuple[object, ...], _Replay] = {}
+
+    def augment(self, buffer: Tensor, layout: Layout) -> tuple[Tensor, Tensor]:
+        """Return the video, uint8 [N,T,1 or 3,H,W], and the masks, uint8 [N,T,H,W], of a buffer on the host."""
+        shape = layout.frames.shape
+        if shape not in self._pixels:
+            self._pixels[shape] = self._allocate_pixels(shape)
+        pixels = self._pixels[shape]
+        pixels.frames.copy_(layout.frames.view_tensor(buffer), non_blocking=True)
+        pixels.masks.copy_(layout.masks.view_tensor(buffer), non_blocking=True)
+        for group in layout.groups:
+            key = shape, group.kind, group.fields
+            if (replay := self._replays.get(key)) is None:
+                self._replays[key] = self._apply_first(group, buffer, pixels)
+            else:
+                replay.parameters.copy_(buffer[group.start : group.start + len(replay.parameters)], non_blocking=True)
+                replay.run()
+        return pixels.frames.clone(), pixels.masks[:, :, 0].clone()
+
+    def _allocate_pixels(self, shape: tuple[int, ...]) -> Pixels:
+        count, length, _, height, width = shape
+        shapes = shape, (count, length, 1, height, width), *[(count, 1, 1, height, width)] * 2
+        return Pixels(*(torch.zeros(planes, dtype=torch.uint8, device=self.device) for planes in shapes))
+
+    def _apply_first(self, group: Group, buffer: Tensor, pixels: Pixels) -> _Replay:
+        """Apply a group that has no replay yet, which also loads its kernels, and return the replay."""
+        parameters = buffer[group.start : group.start + group.fields[-1].end].to(
+            self.device, non_blocking=True, copy=True
+        )
+        indices, *values = (field.view_tensor(parameters) for field in group.fields)
+        change = group.kind(*values)
+
+        def run() -> None:
+            before = Pixels(*(planes.index_select(0, indices) for planes in pixels))
+            after = change.apply(before, on_device)
+            for planes, old, new in zip(pixels, before, after, strict=True):
+                if new is not old:
+                    planes.index_copy_(0, indices, new)
+
+        run()
+        return _Replay(parameters, run if self._pool is None else self._capture(run).replay)
+
+    def _capture(self, run: Callable[[], None]) -> torch.cuda.CUDAGraph:
+        """Return the graph of some work. It waits for the GPU, since capturing resets what other graphs draw from."""
+        graph = torch.cuda.CUDAGraph()
+        torch.cuda.synchronize(self.device)
+        with collector_paused():  # freeing an unreachable graph would break the capture
+            graph.capture_begin(self._pool, capture_error_mode="thread_local")
+            try:
+                run()
+            finally:
+                graph.capture_end()
+        torch.cuda.synchronize(self.device)
+        return graph

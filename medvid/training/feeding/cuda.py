@@ -1,0 +1,145 @@
+"""Feed a CUDA GPU so that it does not wait for a batch.
+
+Batches are copied from pinned memory on a stream of their own, while the GPU still works on the step before. If a clip
+is only a video with its masks, the workers merely fetch its frames and draw its changes, and the GPU applies these on
+that stream too. Which of the two augments depends on the settings and the data, but never on the number of workers.
+"""
+
+import copy
+import math
+import time
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader
+
+from medvid.media.augmenting.batches import GROUP_PIXELS, BatchAugmenter, DeferredChanges
+from medvid.media.augmenting.clips import RandomChanges
+from medvid.system.clocks import read_steady_clock
+from medvid.training.feeding.parcels import PARCEL, Packer, Parcel
+from medvid.training.feeding.recent import MemoryCache
+from medvid_core.cases import Batch, Sample
+from medvid_core.data.batches import collate, to_device
+from medvid_core.data.sampling import RankBatches
+from medvid_core.data.training_clips import TrainingClips
+from medvid_core.runtime.transfers import keep_original
+from medvid_core.training.feeder import BatchFeeder
+from medvid_core.training.trainer import Trainer
+
+_LARGEST_CLIP = 2 * GROUP_PIXELS
+"""The pixels of the largest clip that a GPU augments. More would take too much of its memory from the network."""
+
+_SLOT_BYTES_PER_PIXEL = 16
+"""Room for three channels, a mask, grain as float32, and the planes of a clip's other changes."""
+
+
+def build_feeder(trainer: Trainer) -> BatchFeeder:
+    """Return what brings a trainer its batches."""
+    return CudaFeeder(trainer) if trainer.accelerator.device.type == "cuda" else BatchFeeder(trainer)
+
+
+def defer_augmentation(dataset: TrainingClips) -> TrainingClips | None:
+    """Return the data set whose changes a GPU applies; None if the workers must make the finished clips."""
+    plan, augmentation = dataset.clips, dataset.augmentation
+    has_only_frames = plan.pixels and plan.features is None and plan.augmented_features is None
+    is_small = plan.config.frames * math.prod(plan.config.size) <= _LARGEST_CLIP
+    if not (dataset.compact and has_only_frames and is_small and plan.spec.channels == 3):
+        return None
+    other_streams = set(plan.spec.streams) - {"video", "mask"}
+    for case in dataset.cases:
+        if case.points or any(case.streams[name].kind != "numbers" for name in other_streams & case.streams.keys()):
+            return None
+    deferred = copy.copy(dataset)
+    if augmentation is not None:
+        if (
+            not isinstance(augmentation, RandomChanges)
+            or augmentation.patch
+            or augmentation.pad
+            or augmentation.config.noise
+        ):
+            return None
+        deferred.augmentation = DeferredChanges(augmentation.config)
+    if plan.frame_cache is not None:
+        deferred.clips = replace(plan, frame_cache=MemoryCache(plan.frame_cache))
+    return deferred
+
+
+class CudaFeeder(BatchFeeder):
+    """Copies batches to the GPU on a side stream, and augments them there if it can.
+
+    Attributes:
+        augmenter: None if the workers augment.
+    """
+
+    def __init__(self, trainer: Trainer) -> None:
+        super().__init__(trainer)
+        self.stream = torch.cuda.Stream(self.device, priority=-1)  # its kernels are small, and the next step needs them
+        self.augmenter: BatchAugmenter | None = None
+        if (deferred := defer_augmentation(self.dataset)) is not None:
+            self.dataset = deferred
+            self.augmenter = BatchAugmenter(self.device, captures=_can_capture())
+
+    def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
+        """Return the loader of the remaining steps."""
+        loader = super().build_loader(workers, pin)
+        if self.augmenter is not None:
+            config = self.clip_plan.config
+            pixels = self.trainer.batches.clips_at_once * config.frames * math.prod(config.size)
+            slots = 1 + (loader.prefetch_factor or 0)
+            loader.collate_fn = Packer(workers, slots, _SLOT_BYTES_PER_PIXEL * pixels + 2**20)
+        return loader
+
+    def send(self, batch: Batch) -> Batch:
+        """Return a batch on the GPU, ready for whatever the current stream does next."""
+        current = torch.cuda.current_stream(self.device)
+        entries: dict[str, Any] = dict(batch)
+        parcel: Parcel | None = entries.pop(PARCEL, None)
+        with torch.cuda.stream(self.stream):
+            moved = to_device(entries, self.device)
+            if parcel is not None and self.augmenter is not None:
+                moved["video"], moved["mask"] = self.augmenter.augment(parcel.open(), parcel.layout)
+        current.wait_stream(self.stream)
+        for tensor in _list_tensors(moved):
+            tensor.record_stream(current)
+        if parcel is not None:
+            moved["video"] = moved["video"].expand(-1, -1, 3, -1, -1)
+            moved["mask"] = moved["mask"].long()
+            if not parcel.layout.groups:
+                keep_original(moved["mask"], parcel.layout.masks.view_tensor(parcel.open())[:, :, 0])
+        return moved
+
+
+def _list_tensors(value: object) -> list[Tensor]:
+    """Return the tensors of a batch, or of one of its entries."""
+    if isinstance(value, dict | list):
+        items = value.values() if isinstance(value, dict) else value
+        return [tensor for item in items if not isinstance(item, str | bool) for tensor in _list_tensors(item)]
+    return [value] if isinstance(value, Tensor) else []
+
+
+def _can_capture() -> bool:
+    """Whether this build of PyTorch has CUDA graphs."""
+    try:
+        torch.cuda.CUDAGraph()
+    except RuntimeError:
+        return False
+    return True
+
+
+def time_loading(dataset: TrainingClips, batches: RankBatches, seconds: float) -> float:
+    """Return the seconds that one worker of a CUDA GPU takes for a clip whose frames are in the caches."""
+    deferred = defer_augmentation(dataset)
+    samples, stack = (dataset, collate) if deferred is None else (deferred, Packer())
+    ends_at, spent_s, clip_count = time.perf_counter() + seconds, 0.0, 0
+    for keys in batches:
+        if deferred is not None:
+            stack([samples[key] for key in keys])  # fills the cache in memory
+        began = read_steady_clock()
+        stack([samples[key] for key in keys])
+        spent_s += read_steady_clock() - began
+        clip_count += len(keys)
+        if time.perf_counter() >= ends_at:
+            break
+    return spent_s / clip_count

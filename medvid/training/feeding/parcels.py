@@ -1,0 +1,101 @@
+"""Hand the pixels of a batch from a loader's worker to the training process, in memory that is used again and again.
+
+PyTorch would create and map new shared memory for each batch, whose page faults cost more than making the batch.
+"""
+
+import secrets
+import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import get_worker_info
+
+from medvid.media.augmenting.batches import CHANGES, Layout, pack_clips
+from medvid.media.augmenting.drawing import drop_equal_channels
+from medvid.system.sharing import allocate_shared
+from medvid_core.arrays import Array
+from medvid_core.cases import Sample
+from medvid_core.data.batches import collate
+from medvid_core.data.handover import pack_for_handover
+
+PARCEL = "parcel"
+"""The entry of a batch that holds its `Parcel`, in place of ``video`` and ``mask``."""
+
+_PACKERS = weakref.WeakValueDictionary[str, "Packer"]()
+"""The packers that this process has made, by their names."""
+
+
+@dataclass(frozen=True)
+class Parcel:
+    """The packed pixels and changes of a batch.
+
+    Attributes:
+        layout: what the buffer holds.
+        buffer: the bytes, or the name of a `Packer` and the slot in which they lie.
+    """
+
+    layout: Layout
+    buffer: Tensor | Array | tuple[str, int]
+
+    def open(self) -> Tensor:
+        """Return the bytes."""
+        if isinstance(self.buffer, tuple):
+            name, slot = self.buffer
+            return torch.from_numpy(_PACKERS[name].view_slot(slot)[: self.layout.size])
+        return torch.as_tensor(self.buffer)
+
+    def pin_memory(self) -> Parcel:
+        """Return a copy in pinned memory, which frees the slot. The loader calls this before it asks for more."""
+        return Parcel(self.layout, self.open().pin_memory())
+
+
+class Packer:
+    """The ``collate_fn`` of a loader that pins its batches. Each worker fills its own slots in turn.
+
+    Args:
+        workers: their number; 0 if this process loads the clips.
+        slots_per_worker: more than the batches that a worker makes ahead.
+        slot_bytes: the room for a batch, of which only the used pages take memory. A larger one goes through a pipe.
+    """
+
+    def __init__(self, workers: int = 0, slots_per_worker: int = 0, slot_bytes: int = 0) -> None:
+        self._slots_per_worker, self._slot_bytes = slots_per_worker, slot_bytes
+        self._memory = allocate_shared(workers * slots_per_worker * slot_bytes) if workers else None
+        self._packed_count = 0
+        self._name = secrets.token_hex(8)
+        _PACKERS[self._name] = self
+
+    def view_slot(self, slot: int) -> Array:
+        """Return the bytes of a slot."""
+        assert self._memory is not None
+        return np.frombuffer(self._memory.buffer, np.uint8, self._slot_bytes, slot * self._slot_bytes)
+
+    def __call__(self, samples: Sequence[Sample]) -> dict[str, Any]:
+        """Stack compact samples into a batch with a `Parcel`."""
+        worker = get_worker_info() if self._memory is not None else None
+        buffer: Array | tuple[str, int] = np.empty(0, np.uint8)
+
+        def allocate(size: int) -> Array:
+            nonlocal buffer
+            if worker is None or size > self._slot_bytes:
+                buffer = np.empty(size, np.uint8)
+                return buffer
+            slot = worker.id * self._slots_per_worker + self._packed_count % self._slots_per_worker
+            self._packed_count += 1
+            buffer = self._name, slot
+            return self.view_slot(slot)
+
+        videos = [sample.pop("video") for sample in samples]
+        videos = [
+            video if CHANGES in sample else drop_equal_channels(video)
+            for video, sample in zip(videos, samples, strict=True)
+        ]
+        masks = [sample.pop("mask") for sample in samples]
+        changes = [sample.pop(CHANGES, ()) for sample in samples]
+        layout = pack_clips(videos, masks, changes, allocate)
+        batch = collate(samples) if worker is None else pack_for_handover(collate(samples))
+        return {**batch, PARCEL: Parcel(layout, buffer)}
