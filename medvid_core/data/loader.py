@@ -17,7 +17,7 @@ or, with ``clip.padding=zero``, are 0 after normalisation.
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -269,7 +269,6 @@ class Clip:
         points: the points to be predicted, in pixels from the middle of the clip, [T,K,2].
         labelled: which frames have a mask, [T].
         decoded: the result of decoding, which says where in the video the clip lies.
-        entries: further entries of the sample, such as changes that are left to the device.
     """
 
     video: Tensor
@@ -279,7 +278,6 @@ class Clip:
     points: dict[str, Tensor]
     labelled: Bools
     decoded: Decoded
-    entries: Sample = field(default_factory=dict)
 
     @property
     def size(self) -> tuple[int, int]:
@@ -342,7 +340,6 @@ def _collect_entries(clip: Clip, config: ClipConfig) -> tuple[Sample, dict[str, 
 
     sample = {
         **images,
-        **clip.entries,
         **{name: to_fractions(points) for name, points in clip.streams.items() if name not in images},
         "frame_real": real,
         "mask": clip.mask,

@@ -160,8 +160,10 @@ def _turn_into_context(sample: Sample, mirrored: torch.Tensor) -> None:
     """Let time run forwards in the mirrored frames [T], and drop their targets, which may depend on its direction."""
     times = sample["time_s"]
     sample["time_s"] = times[0] + times.diff(prepend=times[:1]).abs().cumsum(0)
-    for is_present in sample["frame_targets_present"].values():
-        is_present[mirrored] = False
+    present = sample["frame_targets_present"]
+    sample["frame_targets_present"] = {
+        name: present[name].index_put((mirrored,), torch.tensor(False)) for name in present
+    }
 
 
 def build_loader(dataset: TrainingClips, batches: RankBatches, workers: int, pin: bool) -> DataLoader[Sample]:

@@ -1,5 +1,6 @@
 """Changes that imitate other operators and diseases."""
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import cv2
@@ -30,9 +31,9 @@ class Deformation(NamedTuple):
     strengths: Values
 
     @staticmethod
-    def draw(masks: Array, random: Random) -> Deformation:
-        """Draw the change for masks [T,H,W]."""
-        grids, label = draw_grid(4, random, 2), _draw_label(masks, random)
+    def draw(labels: Sequence[int], random: Random) -> Deformation:
+        """Draw the change for one of these classes."""
+        grids, label = draw_grid(4, random, 2), _draw_label(labels, random)
         if label == _NO_LABEL:
             return Deformation(grids, label, np.zeros((2, 1, 1)))
         return Deformation(grids, label, random.uniform(-0.3, 0.9) * random.uniform(0.5, 1.2, (2, 1, 1)))
@@ -55,9 +56,9 @@ class Contraction(NamedTuple):
     strengths: Values
 
     @staticmethod
-    def draw(masks: Array, largest_loss: float, random: Random) -> Contraction:
-        """Draw the change for masks [T,H,W]."""
-        grids, label = draw_grid(4, random, 2), _draw_label(masks, random)
+    def draw(labels: Sequence[int], largest_loss: float, random: Random) -> Contraction:
+        """Draw the change for one of these classes."""
+        grids, label = draw_grid(4, random, 2), _draw_label(labels, random)
         if label == _NO_LABEL:
             return Contraction(grids, label, 1.0, np.zeros((2, 1, 1)))
         return Contraction(grids, label, random.uniform(1 - largest_loss, 1.2), random.uniform(0.7, 1.0, (2, 1, 1)))
@@ -81,10 +82,15 @@ class _Axis(NamedTuple):
     is_present: Values
 
 
-def _draw_label(masks: Array, random: Random) -> int:
+def list_labels(masks: Array) -> list[int]:
+    """Return the classes that uint8 masks [T,H,W] show, without the background."""
     counts = cv2.calcHist([masks.reshape(-1, masks.shape[-1])], [0], None, [256], [0, 256]).ravel()
-    labels = 1 + np.flatnonzero(counts[1:UNLABELLED])
-    return int(labels[random.integers(len(labels))]) if len(labels) else _NO_LABEL
+    labels: list[int] = (1 + np.flatnonzero(counts[1:UNLABELLED])).tolist()
+    return labels
+
+
+def _draw_label(labels: Sequence[int], random: Random) -> int:
+    return labels[random.integers(len(labels))] if labels else _NO_LABEL
 
 
 def _locate_structure(pixels: Pixels, label: Values, ops: Operations) -> tuple[_Axis, _Axis]:
@@ -193,20 +199,14 @@ class Effusion(NamedTuple):
     darkness: Values
 
     @staticmethod
-    def draw(masks: Array, random: Random) -> Effusion | None:
-        """Draw the change; None if the masks show no structure."""
-        if _is_background(masks).all():
-            return None
+    def draw(random: Random) -> Effusion:
+        """Draw the change."""
         return Effusion(random.uniform(0, 0.03), draw_grid(3, random), random.uniform(0.5, 0.9))
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
-        is_outside = _is_background(pixels.masks).all(axis=1, keepdims=True)
+        is_outside = ((pixels.masks == 0) | (pixels.masks == UNLABELLED)).all(axis=1, keepdims=True)
         distance = ops.measure_distance(is_outside) / max(pixels.size) - self.gap
         width = 0.06 * (1 + ops.enlarge(self.width_grid, pixels.size))
         band = (60 * ops.xp.minimum(distance, width - distance)).clip(0, 1)
         return pixels._replace(frames=ops.to_bytes(pixels.frames * (1 - self.darkness * band)))
-
-
-def _is_background(masks: Values) -> Values:
-    return (masks == 0) | (masks == UNLABELLED)

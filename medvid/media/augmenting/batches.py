@@ -1,6 +1,6 @@
 """Apply the random changes to whole batches on their device, from the parameters that the CPU would use.
 
-1. `DeferredChanges` draws the changes of each clip where it is loaded, and leaves its pixels as they are.
+1. The changes of each clip are drawn where it is loaded, and its pixels are left as they are.
 2. `pack_clips` writes the pixels and the parameters of a batch into one buffer. The clips that get the same kind of
    change form a `Group`.
 3. `BatchAugmenter` copies the buffer to the device, and applies one group after the other. On CUDA, each is replayed as
@@ -9,22 +9,16 @@
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.media.augmenting import anatomy, drawing, on_device
+from medvid.media.augmenting import drawing, on_device
 from medvid.media.augmenting.changes import Change, Pixels, choose_dtype, pad_shape
-from medvid.media.augmenting.settings import AugmentConfig
 from medvid.system.sharing import collector_paused
 from medvid_core.arrays import Array
-from medvid_core.data.loader import Clip
-
-CHANGES = "drawn_changes"
-"""The entry of a sample that holds its changes."""
 
 GROUP_PIXELS = 2**21
 """A group has at most this many pixels, or a single clip. That limits the memory of its intermediate results."""
@@ -33,32 +27,6 @@ _GROUP_SIZES = 8
 """Groups are filled up to one of about this many sizes, so that few graphs serve all batches."""
 
 _ALIGNMENT = 64
-
-
-@dataclass(frozen=True)
-class DeferredChanges:
-    """An `medvid_core.data.loader.Augmentation` that adds the drawn changes to the sample, under `CHANGES`."""
-
-    config: AugmentConfig
-
-    @property
-    def pad(self) -> int:
-        """0, since no clip is shifted."""
-        return 0
-
-    def change(self, clip: Clip, seed: int) -> None:
-        """Draw the changes of a clip. A grey video keeps a single channel."""
-        clip.video = drawing.drop_equal_channels(clip.video)
-        changes = list(drawing.draw_changes(clip, self.config, drawing.make_generator(seed)))
-        if any(isinstance(change, anatomy.FindSector) for change in changes):
-            changes.insert(0, anatomy.MarkRegion.find(clip.video.numpy()))
-        clip.entries[CHANGES] = changes
-
-    def shift(self, clip: Clip, seed: int) -> None:
-        """Do nothing."""
-
-    def keep_only_patch(self) -> None:
-        """Return None, since no patch is cut out."""
 
 
 class Field(NamedTuple):

@@ -9,13 +9,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.media.augmenting import colours, drawing, movements
+from medvid.media.augmenting import anatomy, colours, drawing, movements
 from medvid.media.augmenting.changes import Pixels, Random
 from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.loader import Clip
+from medvid_core.errors import ConfigError
 
 _ON_STRUCTURE = 1 / 3
 """The share of patches that are centred on a structure, as in nnU-Net (Isensee et al., Nature Methods 2021)."""
@@ -46,6 +47,11 @@ class RandomChanges:
         """The largest distance of `shift`, in pixels."""
         return self.config.pad
 
+    @property
+    def suits_batches(self) -> bool:
+        """Whether ``batches.py`` can apply all the changes: the clip keeps its size and stays uint8."""
+        return not (self.patch or self.config.pad or self.config.noise)
+
     def change(self, clip: Clip, seed: int) -> None:
         """Apply the same random changes to the video, the mask, the other streams and the points."""
         random = drawing.make_generator(seed)
@@ -75,7 +81,11 @@ def _change(clip: Clip, config: AugmentConfig, random: Random) -> None:
     clip.video = drawing.drop_equal_channels(clip.video)
     image_names = [name for name, kind in clip.kinds.items() if kind == "image"]
     sector = None
-    for change in drawing.draw_changes(clip, config, random):
+    for change in drawing.draw_changes(
+        clip.video.shape, lambda: anatomy.list_labels(clip.mask.numpy()), config, random
+    ):
+        if isinstance(change, anatomy.Deformation | anatomy.Contraction) and (clip.streams or clip.points):
+            raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
         if isinstance(change, movements.Mirroring | movements.Enlargement | movements.Warp):
             change.move(clip)
             continue

@@ -1,7 +1,7 @@
 """Draw the changes that ``augment.…`` asks for: once for a clip, so that its frames stay consistent."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 
 import numpy as np
 from torch import Tensor
@@ -9,11 +9,9 @@ from torch import Tensor
 from medvid.media.augmenting import anatomy, movements
 from medvid.media.augmenting.changes import Change, Random
 from medvid.media.augmenting.colours import COLOUR_CHANGES, draw_colour_changes
-from medvid.media.augmenting.scanners import SCANNER_CHANGES
+from medvid.media.augmenting.scanners import SCANNER_CHANGES, Shape
 from medvid.media.augmenting.settings import WIDE, AugmentConfig
 from medvid_core.box import Box
-from medvid_core.data.loader import Clip
-from medvid_core.errors import ConfigError
 
 ORDER: tuple[type[Change], ...] = (
     anatomy.MarkRegion,
@@ -41,28 +39,38 @@ def make_generator(seed: int) -> Random:
 
 def drop_equal_channels(video: Tensor) -> Tensor:
     """Return a video [T,3,H,W] with a single channel if it is grey."""
-    is_grey = video.stride(1) == 0 or all((frame[1:] == frame[0]).all() for frame in video.numpy())
+    is_grey = all((frame[1:] == frame[0]).all() for frame in video.numpy())
     return video[:, :1] if is_grey else video
 
 
-def draw_changes(clip: Clip, config: AugmentConfig, random: Random) -> Iterator[Change]:
+def draw_changes(
+    shape: Shape, list_labels: Callable[[], Sequence[int]], config: AugmentConfig, random: Random
+) -> Iterator[Change]:
     """Yield changes of the view, the anatomy, its position, the scanner and the colours.
 
-    A change of the anatomy is drawn for the structures that ``clip.mask`` shows when its turn comes.
+    Args:
+        shape: that of the frames, [T,C,H,W], with C 1 if they are grey.
+        list_labels: returns the classes that the masks show. It is called when a change of the anatomy is drawn.
+        config: the settings.
+        random: the source of all numbers.
     """
+    size = shape[-2], shape[-1]
     flips = random.random() < config.horizontal_flip, random.random() < config.vertical_flip
     if any(flips):
         yield movements.Mirroring(*flips)
     if random.random() < config.crop:
-        yield movements.Enlargement.of_box(_choose_crop(clip.size, config.crop_side, random), clip.size)
+        yield movements.Enlargement.of_box(_choose_crop(size, config.crop_side, random), size)
     if random.random() < config.deform:
-        yield _draw_deformation(clip, config.contraction, random)
+        if config.contraction:
+            yield anatomy.Contraction.draw(list_labels(), config.contraction, random)
+        else:
+            yield anatomy.Deformation.draw(list_labels(), random)
     if config.moves_clips and random.random() < config.affine:
-        yield from _draw_movement(clip, config, random)
+        yield from _draw_movement(size, list_labels, config, random)
     for kind in SCANNER_CHANGES:
-        if random.random() < config.scanner and (change := kind.draw(clip.video.shape, random)) is not None:
+        if random.random() < config.scanner and (change := kind.draw(shape, random)) is not None:
             yield change
-    yield from draw_colour_changes(config, len(clip.video), random)
+    yield from draw_colour_changes(config, shape[0], random)
 
 
 def _choose_crop(size: tuple[int, int], sides: tuple[float, float], random: Random) -> Box:
@@ -73,27 +81,21 @@ def _choose_crop(size: tuple[int, int], sides: tuple[float, float], random: Rand
     return Box(top, left, height, width)
 
 
-def _draw_deformation(clip: Clip, contraction: float, random: Random) -> Change:
-    if clip.streams or clip.points:
-        raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
-    if contraction:
-        return anatomy.Contraction.draw(clip.mask.numpy(), contraction, random)
-    return anatomy.Deformation.draw(clip.mask.numpy(), random)
-
-
-def _draw_movement(clip: Clip, config: AugmentConfig, random: Random) -> Iterator[Change]:
+def _draw_movement(
+    size: tuple[int, int], list_labels: Callable[[], Sequence[int]], config: AugmentConfig, random: Random
+) -> Iterator[Change]:
     """Rotate, zoom and shift the clip. Some wide movements leave the ultrasound sector in its place."""
     is_wide = random.random() < config.wide
-    movement = _draw_affine(config, clip.size, is_wide, random)
+    movement = _draw_affine(config, size, is_wide, random)
     if not (is_wide and random.random() < config.sector):
         # Unless the border is black anyway, a black one would be the strongest edge.
         yield movements.Warp(*movement, repeats_border=not config.sector)
         return
     yield anatomy.FindSector.draw(random)
     yield movements.Warp(*movement, repeats_border=False)
-    yield anatomy.RefillSector.draw(clip.size, random)
-    if random.random() < _FLUID and (effusion := anatomy.Effusion.draw(clip.mask.numpy(), random)) is not None:
-        yield effusion
+    yield anatomy.RefillSector.draw(size, random)
+    if random.random() < _FLUID and list_labels():
+        yield anatomy.Effusion.draw(random)
 
 
 def _draw_affine(config: AugmentConfig, size: tuple[int, int], is_wide: bool, random: Random) -> movements.Movement:

@@ -33,12 +33,6 @@ def is_stored(case: Case) -> bool:
     return video is not None and bool(video.paths or video.url)
 
 
-def decodes_by_frame(plan: ClipPlan, case: Case) -> bool:
-    """Whether a video is stored, and each of its frames comes out the same in whichever clip it is."""
-    is_framed_alike = plan.framing is None or getattr(plan.framing, "by_frame", False)
-    return is_stored(case) and is_framed_alike and all(map(_reads_by_frame, _readers(case)))
-
-
 @dataclass(frozen=True)
 class DiskCache:
     """A `medvid_core.data.loader.FrameCache` in a folder, for plans with one framing. No fault of its own is an error.
@@ -59,7 +53,8 @@ class DiskCache:
         """Return what `ClipPlan.decode` does."""
         if not is_stored(case):
             return plan.decode(case, indices, real)
-        by_frame = decodes_by_frame(plan, case)
+        framed = plan.framing is None or getattr(plan.framing, "by_frame", False)
+        by_frame = framed and all(map(_reads_by_frame, _readers(case)))
         if not self._pays(plan, case, by_frame):
             return plan.decode(case, indices, real)
         numbers: list[int] = indices.tolist() if by_frame else list(range(len(indices)))

@@ -5,21 +5,18 @@ is only a video with its masks, the workers merely fetch its frames and draw its
 that stream too. Which of the two augments depends on the settings and the data, but never on the number of workers.
 """
 
-import copy
 import math
 import time
-from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from medvid.media.augmenting.batches import GROUP_PIXELS, BatchAugmenter, DeferredChanges
-from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.batches import BatchAugmenter
 from medvid.system.clocks import read_steady_clock
+from medvid.training.feeding.deferred import DeferredClips, can_defer
 from medvid.training.feeding.parcels import PARCEL, Packer, Parcel
-from medvid.training.feeding.recent import MemoryCache
 from medvid_core.cases import Batch, Sample
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import RankBatches
@@ -28,9 +25,6 @@ from medvid_core.runtime.transfers import keep_original
 from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.trainer import Trainer
 
-_LARGEST_CLIP = 2 * GROUP_PIXELS
-"""The pixels of the largest clip that a GPU augments. More would take too much of its memory from the network."""
-
 _SLOT_BYTES_PER_PIXEL = 16
 """Room for three channels, a mask, grain as float32, and the planes of a clip's other changes."""
 
@@ -38,32 +32,6 @@ _SLOT_BYTES_PER_PIXEL = 16
 def build_feeder(trainer: Trainer) -> BatchFeeder:
     """Return what brings a trainer its batches."""
     return CudaFeeder(trainer) if trainer.accelerator.device.type == "cuda" else BatchFeeder(trainer)
-
-
-def defer_augmentation(dataset: TrainingClips) -> TrainingClips | None:
-    """Return the data set whose changes a GPU applies; None if the workers must make the finished clips."""
-    plan, augmentation = dataset.clips, dataset.augmentation
-    has_only_frames = plan.pixels and plan.features is None and plan.augmented_features is None
-    is_small = plan.config.frames * math.prod(plan.config.size) <= _LARGEST_CLIP
-    if not (dataset.compact and has_only_frames and is_small and plan.spec.channels == 3):
-        return None
-    other_streams = set(plan.spec.streams) - {"video", "mask"}
-    for case in dataset.cases:
-        if case.points or any(case.streams[name].kind != "numbers" for name in other_streams & case.streams.keys()):
-            return None
-    deferred = copy.copy(dataset)
-    if augmentation is not None:
-        if (
-            not isinstance(augmentation, RandomChanges)
-            or augmentation.patch
-            or augmentation.pad
-            or augmentation.config.noise
-        ):
-            return None
-        deferred.augmentation = DeferredChanges(augmentation.config)
-    if plan.frame_cache is not None:
-        deferred.clips = replace(plan, frame_cache=MemoryCache(plan.frame_cache))
-    return deferred
 
 
 class CudaFeeder(BatchFeeder):
@@ -77,8 +45,8 @@ class CudaFeeder(BatchFeeder):
         super().__init__(trainer)
         self.stream = torch.cuda.Stream(self.device, priority=-1)  # its kernels are small, and the next step needs them
         self.augmenter: BatchAugmenter | None = None
-        if (deferred := defer_augmentation(self.dataset)) is not None:
-            self.dataset = deferred
+        if can_defer(self.dataset):
+            self.dataset = DeferredClips(self.dataset)
             self.augmenter = BatchAugmenter(self.device, captures=_can_capture())
 
     def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
@@ -130,11 +98,11 @@ def _can_capture() -> bool:
 
 def time_loading(dataset: TrainingClips, batches: RankBatches, seconds: float) -> float:
     """Return the seconds that one worker of a CUDA GPU takes for a clip whose frames are in the caches."""
-    deferred = defer_augmentation(dataset)
-    samples, stack = (dataset, collate) if deferred is None else (deferred, Packer())
+    is_deferred = can_defer(dataset)
+    samples, stack = (DeferredClips(dataset), Packer()) if is_deferred else (dataset, collate)
     ends_at, spent_s, clip_count = time.perf_counter() + seconds, 0.0, 0
     for keys in batches:
-        if deferred is not None:
+        if is_deferred:
             stack([samples[key] for key in keys])  # fills the cache in memory
         began = read_steady_clock()
         stack([samples[key] for key in keys])

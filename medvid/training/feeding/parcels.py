@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import get_worker_info
 
-from medvid.media.augmenting.batches import CHANGES, Layout, pack_clips
-from medvid.media.augmenting.drawing import drop_equal_channels
+from medvid.media.augmenting.batches import Layout, pack_clips
 from medvid.system.sharing import allocate_shared
+from medvid.training.feeding.deferred import CHANGES
 from medvid_core.arrays import Array
 from medvid_core.cases import Sample
 from medvid_core.data.batches import collate
@@ -75,7 +75,7 @@ class Packer:
         return np.frombuffer(self._memory.buffer, np.uint8, self._slot_bytes, slot * self._slot_bytes)
 
     def __call__(self, samples: Sequence[Sample]) -> dict[str, Any]:
-        """Stack compact samples into a batch with a `Parcel`."""
+        """Stack samples of `DeferredClips` into a batch with a `Parcel`."""
         worker = get_worker_info() if self._memory is not None else None
         buffer: Array | tuple[str, int] = np.empty(0, np.uint8)
 
@@ -90,12 +90,8 @@ class Packer:
             return self.view_slot(slot)
 
         videos = [sample.pop("video") for sample in samples]
-        videos = [
-            video if CHANGES in sample else drop_equal_channels(video)
-            for video, sample in zip(videos, samples, strict=True)
-        ]
         masks = [sample.pop("mask") for sample in samples]
-        changes = [sample.pop(CHANGES, ()) for sample in samples]
+        changes = [sample.pop(CHANGES) for sample in samples]
         layout = pack_clips(videos, masks, changes, allocate)
         batch = collate(samples) if worker is None else pack_for_handover(collate(samples))
         return {**batch, PARCEL: Parcel(layout, buffer)}
