@@ -35,6 +35,7 @@ class SharedList[T](list[T]):
         super().__init__(items)
         self._owner = os.getpid()
         self._packed: _Packed[T] | None = None
+        self._copied: _Packed[T] | None = None
 
     def pack(self) -> None:
         """Put the items into shared memory, unless they are there already or are few."""
@@ -57,6 +58,10 @@ class SharedList[T](list[T]):
             self.pack()
             if self._packed is not None:
                 return _Packed, (self._packed.memory, self._packed.length)
+            # Through the pipe, the list would hold up this process until the other one has imported its libraries.
+            if self._copied is None:
+                self._copied = _Packed(_shared(_blocks(list(self))), len(self))
+            return SharedList, (self._copied,)
         return SharedList, (list(self),)
 
 

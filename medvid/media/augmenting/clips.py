@@ -81,9 +81,11 @@ def _change(clip: Clip, config: AugmentConfig, random: Random) -> None:
     clip.video = drawing.drop_equal_channels(clip.video)
     image_names = [name for name, kind in clip.kinds.items() if kind == "image"]
     sector = None
-    for change in drawing.draw_changes(
-        clip.video.shape, lambda: anatomy.list_labels(clip.mask.numpy()), config, random
-    ):
+
+    def list_labels() -> list[int]:
+        return anatomy.list_labels(clip.mask.numpy())
+
+    for change in drawing.draw_changes(clip.video.shape, list_labels, config, random):
         if isinstance(change, anatomy.Deformation | anatomy.Contraction) and (clip.streams or clip.points):
             raise ConfigError("augment.deform cannot move points or other streams with the video. Set it to 0.")
         if isinstance(change, movements.Mirroring | movements.Enlargement | movements.Warp):

@@ -1,10 +1,18 @@
-"""Decoded frames, kept on disk at the clip's size while a training lasts.
+"""How frames reach the network quickly.
 
-Training reads all files through this one store, shards and prepared videos too. It is not compressed: a clip is
-read 50 to 100 times as fast as from those, which are compressed because they last.
+Decoded frames are kept on disk at the clip's size while a training lasts. Training reads all files through this one
+store, shards and prepared videos too. It is not compressed: a clip is read 50 to 100 times as fast as from those,
+which are compressed because they last.
 
 - ``folder.py``: where they lie, and when they go
 - ``budget.py``: how processes share the room
 - ``cache.py``: which frames are kept, and when they count as outdated
 - ``chunks.py``: the files
+
+A CUDA GPU has a feeder of its own.
+
+- ``cuda.py``: copies batches on a side stream, and augments them there
+- ``deferred.py``: the clips whose changes are left to the GPU
+- ``parcels.py``: how their pixels leave a worker
+- ``processes.py``: how workers start
 """

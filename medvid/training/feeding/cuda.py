@@ -17,6 +17,7 @@ from medvid.media.augmenting.batches import BatchAugmenter
 from medvid.system.clocks import read_steady_clock
 from medvid.training.feeding.deferred import DeferredClips, can_defer
 from medvid.training.feeding.parcels import PARCEL, Packer, Parcel
+from medvid.training.feeding.processes import make_worker_setup, prepare_workers
 from medvid_core.cases import Batch, Sample
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import RankBatches
@@ -52,6 +53,9 @@ class CudaFeeder(BatchFeeder):
     def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
         """Return the loader of the remaining steps."""
         loader = super().build_loader(workers, pin)
+        if workers:
+            loader.multiprocessing_context = prepare_workers()
+            loader.worker_init_fn = make_worker_setup()
         if self.augmenter is not None:
             config = self.clip_plan.config
             pixels = self.trainer.batches.clips_at_once * config.frames * math.prod(config.size)

@@ -9,9 +9,10 @@ import torch.nn.functional as F
 from PIL import Image, ImageEnhance
 from torchvision.transforms.v2 import functional as VF
 
-from medvid.media.augmenting import movements
+from medvid.media.augmenting import colours, movements
+from medvid.media.augmenting.changes import Pixels
 from medvid.media.augmenting.clips import RandomChanges, build_augmentation
-from medvid.media.augmenting.colours import ColourChange, draw_change
+from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
@@ -67,7 +68,7 @@ def test_an_enlarged_part_is_that_part_resized():
     video = smooth()
     box = Box(4, 9, 30, 42)
     clip = make_clip(video, vector=torch.ones(5, 2, 40, 56))
-    movements.enlarge(clip, box)
+    movements.Enlargement.of_box(box, clip.size).move(clip)
     wanted = F.interpolate(box.cut(video).float(), (40, 56), mode="bilinear")
     assert (clip.video - wanted)[..., 1:-1, 1:-1].abs().max() < 1.5
     certain = (clip.video[:, 0] - 127.5).abs() > 16
@@ -218,7 +219,10 @@ def test_colour_is_drawn_for_every_frame_where_asked():
 
 def test_the_factors_have_the_ranges_of_the_original_vivim():
     config = AugmentConfig(brightness=0.5, contrast=0.5, saturation=1.0, sharpness=2.0, colour_per_frame=True)
-    factors = draw_change(config, 2000, np.random.default_rng(0)).factors
+    tone, saturation, sharpness = colours.draw_colour_changes(config, 2000, np.random.default_rng(0))
+    of_saturation = saturation.matrices[..., 0, 0] - saturation.matrices[..., 1, 0]
+    of_sharpness = 1 - 13 * sharpness.kernels[..., 0, 0]
+    factors = np.column_stack([values.ravel() for values in (*tone[:2], of_saturation, of_sharpness)])
     assert factors.min(0) == pytest.approx([0.5, 0.5, 0, 0], abs=0.01)
     assert factors.max(0) == pytest.approx([1.5, 1.5, 2, 3], abs=0.01)
 
@@ -228,8 +232,10 @@ def test_the_factors_have_the_ranges_of_the_original_vivim():
 def test_a_factor_does_what_it_does_in_pillow(place, name, factor):
     """The papers' code uses Pillow. The mean for the contrast is taken from a sample of the pixels."""
     video = smooth(1, channels=1).repeat(1, 3, 1, 1) if name == "Contrast" else coloured(1)
-    factors = np.where(np.arange(4) == place, factor, 1.0)[None]
-    found = ColourChange(factors, 1.0, 0.0, 0.0, torch.Generator()).apply(video)[0].permute(1, 2, 0).int().numpy()
+    factors = np.full((1, 1, 1, 1), factor)
+    changes = colours.Tone(factor, 1.0, 1.0), colours.Tone(1.0, factor, 1.0)
+    changes += colours.Saturation.from_factors(factors), colours.Sharpness.from_factors(factors)
+    found = apply_change(changes[place], Pixels(video.numpy()[None])).frames[0, 0].transpose(1, 2, 0).astype(int)
     wanted = getattr(ImageEnhance, name)(Image.fromarray(video[0].permute(1, 2, 0).numpy())).enhance(factor)
     assert np.abs(found - wanted)[1:-1, 1:-1].max() <= (4 if name == "Contrast" else 1)
 
