@@ -49,7 +49,7 @@ class RandomChanges:
 
     @property
     def suits_batches(self) -> bool:
-        """Whether ``batches.py`` can apply all the changes: the clip keeps its size and stays uint8."""
+        """Whether a GPU can apply all the changes to whole batches: the clip keeps its size and stays uint8."""
         return not (self.patch or self.config.pad or self.config.noise)
 
     def change(self, clip: Clip, seed: int) -> None:

@@ -13,6 +13,7 @@ A CUDA GPU has a feeder of its own.
 
 - ``cuda.py``: copies batches on a side stream, and augments them there
 - ``deferred.py``: the clips whose changes are left to the GPU
+- ``augmenter.py``: applies these changes
 - ``parcels.py``: how their pixels leave a worker
 - ``processes.py``: how workers start
 """

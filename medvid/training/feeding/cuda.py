@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from medvid.media.augmenting.batches import BatchAugmenter
 from medvid.system.clocks import read_steady_clock
+from medvid.training.feeding.augmenter import BatchAugmenter
 from medvid.training.feeding.deferred import DeferredClips, can_defer
 from medvid.training.feeding.parcels import PARCEL, Packer, Parcel
 from medvid.training.feeding.processes import make_worker_setup, prepare_workers

@@ -6,9 +6,9 @@ import time
 from dataclasses import dataclass
 
 from medvid.media.augmenting import anatomy, drawing
-from medvid.media.augmenting.batches import GROUP_PIXELS
 from medvid.media.augmenting.changes import Change
 from medvid.media.augmenting.clips import RandomChanges
+from medvid.media.augmenting.packing import GROUP_PIXELS
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.training.feeding.cache import is_stored
 from medvid_core.arrays import Bools, Integers

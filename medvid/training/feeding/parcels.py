@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import get_worker_info
 
-from medvid.media.augmenting.batches import Layout, pack_clips
+from medvid.media.augmenting.packing import Layout, pack_clips
 from medvid.system.sharing import allocate_shared
 from medvid.training.feeding.deferred import CHANGES
 from medvid_core.arrays import Array
