@@ -116,6 +116,8 @@ def test_a_step_does_not_wait_for_the_gpu(seen, name):
     _, *later = seen[name]["waits"]  # the first step checks the network's outputs
     if name in ("frozen", "gaps", "phases"):  # features that go into the cache are fetched from the GPU
         later = [{where: count for where, count in each.items() if "features" not in where} for each in later]
+    if name in ("medivista-sam", "paper"):  # prompts are drawn from masks that the GPU may have augmented
+        later = [{where: count for where, count in each.items() if "network/model" not in where} for each in later]
     assert [sum(each.values()) for each in later] == [0, 0], later
     assert seen[name]["summed_on"] == ["cuda"]
 

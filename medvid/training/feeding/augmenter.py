@@ -74,7 +74,12 @@ class BatchAugmenter:
                     planes.index_copy_(0, indices, new)
 
         run()
-        return _Replay(parameters, run if self._pool is None else self._capture(run).replay)
+        if self._pool is not None:
+            try:
+                return _Replay(parameters, self._capture(run).replay)
+            except torch.OutOfMemoryError:  # unlike an ordinary call, a capture cannot take back cached memory
+                self._pool = None
+        return _Replay(parameters, run)
 
     def _capture(self, run: Callable[[], None]) -> torch.cuda.CUDAGraph:
         """Return the graph of some work. It waits for the GPU, since capturing resets what other graphs draw from."""

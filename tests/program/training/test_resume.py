@@ -161,7 +161,7 @@ def test_a_loading_process_that_dies_during_the_handover_counts_as_killed(tmp_pa
         raise ConnectionResetError(errno.ECONNRESET, "Connection reset by peer")
 
     with pytest.raises(RuntimeError) as caught:
-        feeder._take(dying(), 2, torch.device("cpu"))
+        feeder._take(dying(), 2)
     assert "A process that loads clips was killed" in outcome._mishap(caught.value, tmp_path)
 
 
