@@ -35,6 +35,8 @@ from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress, announce_compiling
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
+from medvid.training.feeding.cuda import time_loading
+from medvid.training.feeding.processes import prepare_workers
 from medvid.training.inputs import model_info, plan_reading
 from medvid.training.replay import STEPS_UNTIL_REPLAY, replay_steps
 from medvid.training.scaling.strategies import enable_checkpointing
@@ -256,6 +258,8 @@ class _Lockstep:
 def rehearse(composed: ResolvedConfig, cases: Sequence[Case], seconds: float) -> dict[str, float]:
     """Return what a run with these settings costs on this machine; see `medvid.planning.measuring.Timer`."""
     accelerator = create_accelerator(composed.config.train.precision)
+    if accelerator.device.type == "cuda" and composed.config.train.workers != 0:
+        prepare_workers()  # for the run that follows
     lockstep, costs = _Lockstep(accelerator), dict[str, float]()
     try:
         with leave_no_trace(), open_private_folder(composed.config.cache) as folder, suppress(InterruptedError):
@@ -440,6 +444,8 @@ def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> t
     batches = session.batches
     loaded = start_loader(build_loader(dataset, batches, 0, pin=session.accelerator.device.type == "cuda"))
     batch = next(loaded)
+    if session.accelerator.device.type == "cuda" and dataset.clips.features is None:
+        return batch, time_loading(dataset, batches, seconds / 10)
     return batch, _time(lambda: next(loaded), seconds / 10) / batches.clips_at_once
 
 
