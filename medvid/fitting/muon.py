@@ -134,7 +134,7 @@ def orthogonalise(stacks: Sequence[Tensor]) -> list[Tensor]:
     for rows in {stack.shape[1] for stack in stacks}:
         members = {index: stack for index, stack in enumerate(stacks) if stack.shape[1] == rows}
         grams = torch.cat([stack @ stack.mT for stack in members.values()])
-        factors = _find_whitening_factors(grams).split([len(stack) for stack in members.values()])
+        factors = torch.split(_find_whitening_factors(grams), [len(stack) for stack in members.values()])
         for (index, stack), factor in zip(members.items(), factors, strict=True):
             results[index] = factor @ stack
     return [results[index] for index in range(len(stacks))]
@@ -154,4 +154,5 @@ def _find_whitening_factors(grams: Tensor) -> Tensor:
             grams = factors[-1] @ grams @ factors[-1]
         factors.append(torch.baddbmm(grams, grams, grams, beta=linear, alpha=quadratic))
         factors[-1].diagonal(dim1=1, dim2=2).add_(constant)
-    return functools.reduce(torch.bmm, reversed(factors)) * (bounds * squared_norms).rsqrt()
+    product = functools.reduce(torch.bmm, reversed(factors))
+    return product * torch.rsqrt(bounds * squared_norms)

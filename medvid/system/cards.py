@@ -14,10 +14,10 @@ if TYPE_CHECKING:
 
 def find_current_card() -> torch.device | None:
     """Return the CUDA GPU of this thread; None if the process uses none."""
-    torch = sys.modules.get("torch")
-    if torch is None or not hasattr(torch, "cuda") or not torch.cuda.is_initialized():  # it may be half imported
+    module = sys.modules.get("torch")
+    if module is None or not hasattr(module, "cuda") or not module.cuda.is_initialized():  # it may be half imported
         return None
-    card: torch.device = torch.device("cuda", torch.cuda.current_device())
+    card: torch.device = module.device("cuda", module.cuda.current_device())
     return card
 
 

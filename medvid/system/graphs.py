@@ -90,11 +90,11 @@ def allow_capture(groups: Sequence[dict[str, Any]]) -> Iterator[None]:
             group["capturable"] = False
 
 
-class _Inspector(TorchDispatchMode):
+class _Inspector(TorchDispatchMode):  # type: ignore[no-untyped-call]
     """Lists the operators that a replay would skip or get wrong."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.obstacles: list[str] = []
 
     def __torch_dispatch__(

@@ -59,7 +59,7 @@ def broadcast_buffers(accelerator: Accelerator, module: nn.Module) -> None:
         group = [buffers[index] for index in indices]
         joined = torch.cat([buffer.flatten() for buffer in group]).to(accelerator.device)  # NCCL needs it on the GPU
         distributed.broadcast(joined, src=0)
-        pieces = joined.split([buffer.numel() for buffer in group])
+        pieces = torch.split(joined, [buffer.numel() for buffer in group])
         torch._foreach_copy_(group, [piece.view(buffer.shape) for piece, buffer in zip(pieces, group, strict=True)])
 
 

@@ -13,10 +13,12 @@ class StopControl:
     Attributes:
         asked: whether a stop was requested.
         alone: whether this is the only process. Several must stop after the same step, so none is interrupted.
+        interrupted: whether `waiting` has ended with an exception. The last complete step is then saved.
     """
 
     asked = False
     alone = True
+    interrupted = False
 
     def waiting(self) -> AbstractContextManager[None]:
         """Enclose code that may hang, and that changes nothing of a checkpoint."""
