@@ -1,10 +1,11 @@
-"""The temporal stage learns the same on a real GPU as on the CPU, with CUDA graphs and without them."""
+"""What is fitted after training is the same on a real GPU as on the CPU, with CUDA graphs and without them."""
 
 import numpy as np
 import pytest
 import torch
 from torch.nn.utils import parameters_to_vector
 
+from medvid.fitting.layers.decoding.probe import FrameProbe
 from medvid.fitting.stage import fit_stage
 from medvid.fitting.stage_examples import SegmentedClip
 from medvid.system.devices import choose_backends, cuda_kernels
@@ -47,3 +48,13 @@ def test_replayed_steps_teach_the_stage_what_the_cpu_teaches_it(kind, monkeypatc
     for is_capturable in (False, True):
         assert (learn(kind, "cuda", is_capturable) - expected).norm() < 0.05 * expected.norm()
         assert bool(replays) == is_capturable
+
+
+def test_the_probe_of_frames_is_that_of_the_cpu():
+    torch.manual_seed(0)
+    labels = [torch.randint(-1, 3, (length,)) for length in (200, 300)]
+    features = [5 + torch.randn(len(classes), 32) + torch.eye(32)[classes] for classes in labels]
+    on_cpu, on_gpu = FrameProbe(32, 4), FrameProbe(32, 4).cuda()
+    on_cpu.fit(features, labels)
+    on_gpu.fit([values.cuda() for values in features], [classes.cuda() for classes in labels])
+    torch.testing.assert_close(on_gpu.cpu().state_dict(), on_cpu.state_dict(), rtol=1e-3, atol=1e-4)

@@ -45,17 +45,20 @@ class FrameProbe(nn.Module):
     def fit(self, features: Sequence[Tensor], labels: Sequence[Tensor]) -> None:
         """Fit the features [T,D] of some recordings to their labels [T], which are -1 where unknown."""
         classes, width = self.weight.shape
-        x = torch.cat([values[own >= 0] for values, own in zip(features, labels, strict=True)]).cpu()
-        y, weights = weigh_frames(labels)
+        device = features[0].device if features[0].is_cuda else torch.device("cpu")
+        x = torch.cat([values[own >= 0] for values, own in zip(features, labels, strict=True)]).to(device)
+        y, weights = (tensor.to(device) for tensor in weigh_frames(labels))
         centre = weights @ x
-        spread = (weights @ (x - centre).square()).sqrt()
+        x -= centre  # in place, since the frames may take much of a GPU's memory
+        spread = (weights @ x.square()).sqrt()
         spread = spread.clamp(min=0.1 * float(spread.mean()) + 1e-6)  # what is constant here may vary in new patients
-        x = (x - centre) / spread
+        x /= spread
         members = F.one_hot(y, classes).T * weights
         is_seen = members.sum(1) > 0
         means = F.normalize(members, p=1) @ x
-        residuals = (x - means[y]) * weights[:, None].sqrt()
-        directions = torch.linalg.solve(residuals.T @ residuals + _SHRINKAGE * torch.eye(width), means.T).T
+        residuals = x.sub_(means[y]).mul_(weights[:, None].sqrt())
+        covariance = (residuals.T @ residuals).cpu() + _SHRINKAGE * torch.eye(width)
+        directions = torch.linalg.solve(covariance, means.T.cpu()).T.to(device)  # quicker than loading a GPU's solver
         distances = (directions * means).sum(1)
         unit = distances[is_seen].mean().clamp(min=1e-6)  # so that fits to different patients have one scale
         weight = directions / spread / unit
