@@ -7,10 +7,12 @@ from typing import Any, NamedTuple, cast
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from medvid_scan.backends import BACKENDS, Choice, choose_backend, kernels_compiled
 from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.errors import ScanError
+from medvid_scan.orders import Order
 from medvid_scan.scan import grouped_scan
 from medvid_scan.scan_op import scan_flops
 
@@ -37,9 +39,11 @@ class ScanMixer(nn.Module):
     Attributes:
         branches: suffixes of the parameters that each scan order owns (``conv1d``, ``x_proj``, ``dt_proj``, ``A_log``,
             ``D``).
+        orders: the order of each branch.
     """
 
     branches: tuple[str, ...] = ("",)
+    orders: tuple[Order, ...] = (Order.FORWARD,)
 
     def __init__(
         self,
@@ -162,10 +166,34 @@ class ScanMixer(nn.Module):
             backend="torch" if continued else self.scan_backend,
         )
 
-    def _split(self, tokens: Tensor, real: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Tokens [B,L,C] -> x [B,E,L], zero where padded, and the gate z [B,E,L]."""
-        x, z = (half.transpose(1, 2) for half in self.in_proj(tokens).chunk(2, dim=2))
-        return (x if real is None else x.masked_fill(~real[:, None], 0)), z
+    def _list_positions(self, x: Tensor, chunks: int) -> Tensor:
+        """The positions of x [B,E,L] as each branch visits them, int32 [K,L]."""
+        return torch.stack([order.list_positions(x.shape[2], chunks, x.device) for order in self.orders])
+
+    def _mix(self, tokens: Tensor, chunks: int = 1, real: Tensor | None = None) -> Tensor:
+        """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans. Arguments as in `mixer_triton.mix`."""
+        xz = self.in_proj(tokens)
+        if _is_eager(xz) and choose_backend(self.scan_backend, xz.device, xz.dtype).name == "triton":
+            from medvid_scan.mixer_triton import mix
+
+            return cast(Tensor, self.out_proj(mix(xz, self._list_branch_parameters(), self.orders, chunks, real)))
+        x, z = _split(xz, real)
+        if self.orders == (Order.FORWARD,):
+            y, _ = self._scan(self._convolve(x), real=real, gate=z[:, None])
+            return cast(Tensor, self.out_proj(y[:, 0].transpose(1, 2)))
+        order = self._list_positions(x, chunks)
+        y, _ = self._scan(self._convolve(x, order), order, real)
+        # taken apart as they lie in memory, so that their gradients are joined with contiguous features too
+        first, *others = y.permute(1, 0, 3, 2).unbind()
+        return cast(Tensor, self.out_proj(sum(others, first) / len(self.branches) * F.silu(z.transpose(1, 2))))
+
+    def _list_branch_parameters(self) -> list[Tensor]:
+        parameters = []
+        for suffix in self.branches:
+            conv, x_proj, dt_proj = (getattr(self, name + suffix) for name in ("conv1d", "x_proj", "dt_proj"))
+            parameters += [conv.weight, conv.bias, x_proj.weight, dt_proj.weight, dt_proj.bias]
+            parameters += [getattr(self, f"A{suffix}_log"), getattr(self, f"D{suffix}")]
+        return parameters
 
 
 class MambaMixer(ScanMixer):
@@ -180,9 +208,7 @@ class MambaMixer(ScanMixer):
 
     def forward(self, tokens: Tensor) -> Tensor:
         """Tokens [B,L,C] -> [B,L,C]."""
-        x, z = self._split(tokens)
-        y, _ = self._scan(self._convolve(x), gate=z[:, None])
-        return cast(Tensor, self.out_proj(y[:, 0].transpose(1, 2)))
+        return self._mix(tokens)
 
     def initial_state(self, batch: int) -> MixerState:
         """The state from which a stream of `batch` sequences starts."""
@@ -208,7 +234,7 @@ class MambaMixer(ScanMixer):
         for name, got, wanted in zip(state._fields, state, self.initial_state(tokens.shape[0]), strict=True):
             if got.shape != wanted.shape:
                 raise ValueError(f"state.{name} must have shape {tuple(wanted.shape)}; got {tuple(got.shape)}.")
-        x, z = self._split(tokens)
+        x, z = _split(self.in_proj(tokens))
         x = torch.cat([state.recent.to(x.dtype), x], dim=2)
         u = self._convolve(x)[..., self.d_conv - 1 :]
         y, hidden = self._scan(u, gate=z[:, None], hidden=state.hidden[:, None])
@@ -224,14 +250,11 @@ class BidirectionalMixer(ScanMixer):
     """
 
     branches = ("", "_b")
+    orders = (Order.FORWARD, Order.REVERSED)
 
     def forward(self, tokens: Tensor, real: Tensor | None = None) -> Tensor:
         """Tokens [B,L,C] -> [B,L,C], meaningless where padded; `real` [B,L] (bool) is False for padding."""
-        x, z = self._split(tokens, real)
-        ahead = torch.arange(x.shape[2], dtype=torch.int32, device=x.device)
-        order = torch.stack([ahead, ahead.flip(0)])
-        y, _ = self._scan(self._convolve(x, order), order, real)
-        return cast(Tensor, self.out_proj((y.mean(1) * F.silu(z)).transpose(1, 2)))
+        return self._mix(tokens, real=real)
 
 
 def spatio_temporal_orders(length: int, chunks: int, device: torch.device | str = "cpu") -> Tensor:
@@ -240,8 +263,7 @@ def spatio_temporal_orders(length: int, chunks: int, device: torch.device | str 
     In the given order; reversed; and cut into `chunks` equal pieces that are interleaved: with one piece per frame, the
     scan follows one pixel through time, then the next pixel.
     """
-    ahead = torch.arange(length, dtype=torch.int32, device=device)
-    return torch.stack([ahead, ahead.flip(0), ahead.view(chunks, -1).t().flatten()])
+    return torch.stack([order.list_positions(length, chunks, device) for order in SpatioTemporalMixer.orders])
 
 
 class SpatioTemporalMixer(ScanMixer):
@@ -258,6 +280,7 @@ class SpatioTemporalMixer(ScanMixer):
     """
 
     branches: tuple[str, ...] = ("", "_b", "_s")
+    orders: tuple[Order, ...] = (Order.FORWARD, Order.REVERSED, Order.INTERLEAVED)
     SCANS = ("forward", "backward", "spatial")
 
     def __init__(
@@ -273,16 +296,15 @@ class SpatioTemporalMixer(ScanMixer):
     ) -> None:
         if not scans or set(scans) - set(self.SCANS):
             raise ScanError(f"scans={list(scans)} must name at least one of {', '.join(self.SCANS)}, and no other.")
-        self._orders = [number for number, name in enumerate(self.SCANS) if name in scans]
-        self.branches = tuple(self.branches[number] for number in self._orders)
+        chosen = [index for index, name in enumerate(self.SCANS) if name in scans]
+        self.branches = tuple(self.branches[index] for index in chosen)
+        self.orders = tuple(self.orders[index] for index in chosen)
         super().__init__(d_model, d_state, d_conv, expand, dt_rank, scan_backend)
         self.frames = frames
 
     def scan_orders(self, x: Tensor, chunks: int) -> Tensor:
         """x [B,E,L] -> ungated outputs of the scans [B,K,E,L], in the order of the tokens."""
-        order = spatio_temporal_orders(x.shape[2], chunks, x.device)
-        if len(self._orders) < len(order):
-            order = torch.stack([order[number] for number in self._orders])  # a list as index would wait for a GPU
+        order = self._list_positions(x, chunks)
         return self._scan(self._convolve(x, order), order)[0]
 
     def forward(self, tokens: Tensor, frames: int) -> Tensor:
@@ -294,10 +316,20 @@ class SpatioTemporalMixer(ScanMixer):
                 f"The spatial-first scan cuts {length} tokens in {chunks} equal chunks, which is impossible. "
                 "Choose a number of frames that divides them, or none to follow the clip."
             )
-        x, z = self._split(tokens)
-        # taken apart as they lie in memory, so that their gradients are joined with contiguous features too
-        first, *others = self.scan_orders(x, chunks).permute(1, 0, 3, 2).unbind()
-        return cast(Tensor, self.out_proj(sum(others, first) / len(self.branches) * F.silu(z.transpose(1, 2))))
+        return self._mix(tokens, chunks)
+
+
+def _split(xz: Tensor, real: Tensor | None = None) -> tuple[Tensor, Tensor]:
+    """in_proj's output [B,L,2E] -> x [B,E,L], zero where padded, and the gate z [B,E,L]."""
+    x, z = (half.transpose(1, 2) for half in xz.chunk(2, dim=2))
+    return (x if real is None else x.masked_fill(~real[:, None], 0)), z
+
+
+def _is_eager(x: Tensor) -> bool:
+    """Whether kernels may be launched on a tensor directly. What traces, transforms or counts must see operators."""
+    if torch.compiler.is_compiling() or is_in_torch_dispatch_mode() or torch._C._are_functorch_transforms_active():
+        return False
+    return type(x) is Tensor and x.numel() > 0
 
 
 def _exact(x: Tensor) -> Tensor:

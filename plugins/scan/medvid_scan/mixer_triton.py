@@ -1,0 +1,615 @@
+# Kernels build up tuples in loops; Triton does not support starred expressions.
+# ruff: noqa: RUF005
+# mypy: disable-error-code="assignment,misc"
+"""Everything that a Mamba mixer does between in_proj and out_proj, for all its scan orders, in a few Triton kernels.
+
+Forward, `prepare_sequences` convolves and projects the tokens, and writes the inputs of `recurrence_triton` in each
+branch's visiting order. `gate_outputs` brings the results back to the order of the tokens, averages and gates them.
+The backward pass retraces this in four kernels. There are no atomics, so results are bit-identical from run to run.
+
+The parameters of all branches are passed as one vector, see `locate_parameters`, and so are their gradients. A
+*position* is the index of a token, and a *time* is the step at which a branch visits it.
+"""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+import triton.language as tl
+from torch import Tensor
+from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
+from torch.autograd.function import once_differentiable
+
+from medvid_scan import recurrence_triton as recurrence
+from medvid_scan.orders import Order
+from medvid_scan.recurrence_triton import BLOCK, Sequences, jit, jit_with, sigmoid, silu_slope, softplus
+
+PRECISION = tl.constexpr("ieee" if torch.version.hip else "tf32x3")
+"""How matrices of float32 are multiplied: both ways are as exact as float32."""
+PROGRAMS = 500
+"""Programs of `backpropagate_projections` that keep a large GPU busy. Each leaves a gradient of all parameters."""
+TILES = {"prepare": (32, 64, 4), "gate": (16, 64, 4), "gate_back": (16, 64, 4), "collect": (32, 64, 4), "project": (16, 64, 4), "conv": (32, 64, 4)}
+
+_ANY_VALUE = ["branches", "batch", "length", "rank", "states", "reversed_bits", "interleaved_bits", "chunks"]
+"""Arguments whose values must not make Triton compile a kernel again."""
+
+
+class Sizes(NamedTuple):
+    """The last arguments of the kernels. Bit k of `reversed_bits` and `interleaved_bits` describes branch k."""
+
+    branches: int
+    batch: int
+    length: int
+    padded_length: int
+    channels: int
+    padded_channels: int
+    rank: int
+    states: int
+    reversed_bits: int
+    interleaved_bits: int
+    chunks: int
+
+
+# -- Indices ---------------------------------------------------------------------------------------------------------
+
+
+@jit
+def locate_parameters(
+    vector: tl.tensor, index: tl.tensor, channels: tl.tensor, rank: tl.tensor, states: tl.tensor, WIDTH: tl.constexpr
+) -> tl.tuple:
+    """Pointers to the parameters of one branch.
+
+    They are the convolution's weight [E,W] and bias [E], x_proj [R+2N,E], dt_proj's weight [E,R] and bias [E], A_log
+    [E,N] and D [E].
+    """
+    conv_weight = vector + index * (WIDTH + 2 * rank + 3 * states + 3) * channels
+    conv_bias = conv_weight + WIDTH * channels
+    x_weight = conv_bias + channels
+    dt_weight = x_weight + (rank + 2 * states) * channels
+    dt_bias = dt_weight + rank * channels
+    A_log = dt_bias + channels
+    return conv_weight, conv_bias, x_weight, dt_weight, dt_bias, A_log, A_log + states * channels
+
+
+@jit
+def describe_order(
+    branch: tl.tensor, length: tl.tensor, reversed_bits: tl.tensor, interleaved_bits: tl.tensor, chunks: tl.tensor
+) -> tl.tuple:
+    """Whether a branch's order is reversed, the number of chunks that it interleaves, and their length."""
+    count = tl.where((interleaved_bits >> branch) & 1 != 0, chunks, 1)
+    return (reversed_bits >> branch) & 1 != 0, count, length // count
+
+
+@jit
+def transpose_index(index: tl.tensor, rows: tl.tensor, columns: tl.tensor) -> tl.tensor:
+    """Where an element of a matrix [rows, columns] lies in its transpose."""
+    row = (index.to(tl.uint32) // columns.to(tl.uint32)).to(tl.int32)
+    return (index - row * columns) * rows + row
+
+
+@jit
+def to_positions(times: tl.tensor, length: tl.tensor, order: tl.tuple) -> tl.tensor:
+    """The positions visited at these times; arbitrary outside the sequence."""
+    is_reversed, chunks, chunk_length = order
+    return transpose_index(tl.where(is_reversed, length - 1 - times, times), chunk_length, chunks)
+
+
+@jit
+def to_times(positions: tl.tensor, length: tl.tensor, order: tl.tuple) -> tl.tensor:
+    """The times at which these positions are visited. Padding stays where it is."""
+    is_reversed, chunks, chunk_length = order
+    times = transpose_index(positions, chunks, chunk_length)
+    return tl.where(positions < length, tl.where(is_reversed, length - 1 - times, times), positions)
+
+
+@jit
+def locate_tile(length: tl.tensor, channels: tl.tensor, ROWS: tl.constexpr, COLUMNS: tl.constexpr) -> tl.tuple:
+    """The sequence, rows and columns of a program in a grid over [sequences, length, channels]."""
+    blocks, tiles = tl.cdiv(channels, COLUMNS), tl.cdiv(length, ROWS)
+    tile = tl.program_id(0) // blocks
+    columns = tl.program_id(0) % blocks * COLUMNS + tl.arange(0, COLUMNS)
+    return (tile // tiles).to(tl.int64), tile % tiles * ROWS + tl.arange(0, ROWS), columns
+
+
+@jit
+def is_real(real: tl.tensor, sample: tl.tensor, positions: tl.tensor, length: tl.tensor, mask: tl.tensor) -> tl.tensor:
+    """Narrow a mask of positions to those that `real` [B,L] does not mark as padding."""
+    if real is not None:
+        mask &= tl.load(real + sample * length + positions, mask=mask, other=0) != 0
+    return mask
+
+
+# -- Tiles -----------------------------------------------------------------------------------------------------------
+
+
+@jit
+def load_tile(
+    matrix: tl.tensor, stride: tl.tensor, rows: tl.tensor, row_mask: tl.tensor, columns: tl.tensor, width: tl.tensor
+) -> tl.tensor:
+    """Rows and columns of a matrix; zero outside the mask and from column `width` on."""
+    mask = row_mask[:, None] & (columns < width)[None, :]
+    return tl.load(matrix + rows.to(tl.int64)[:, None] * stride + columns[None, :], mask=mask, other=0.0)
+
+
+@jit
+def store_tile(
+    matrix: tl.tensor,
+    stride: tl.tensor,
+    rows: tl.tensor,
+    row_mask: tl.tensor,
+    columns: tl.tensor,
+    width: tl.tensor,
+    tile: tl.tensor,
+) -> None:
+    """The opposite of `load_tile`."""
+    mask = row_mask[:, None] & (columns < width)[None, :]
+    tl.store(matrix + rows.to(tl.int64)[:, None] * stride + columns[None, :], tile, mask=mask)
+
+
+@jit
+def load_row(vector: tl.tensor, stride: tl.constexpr, columns: tl.tensor, width: tl.tensor) -> tl.tensor:
+    """One number for each channel, float32 [1, columns]."""
+    return tl.load(vector + columns * stride, mask=columns < width, other=0.0).to(tl.float32)[None, :]
+
+
+@jit
+def convolve(
+    xz: tl.tensor,
+    real: tl.tensor,
+    weight: tl.tensor,
+    bias: tl.tensor,
+    sample: tl.tensor,
+    times: tl.tensor,
+    columns: tl.tensor,
+    length: tl.tensor,
+    channels: tl.tensor,
+    order: tl.tuple,
+    WIDTH: tl.constexpr,
+) -> tl.tuple:
+    """The causal convolution before silu, zero in the padding, and the WIDTH tiles of x that it has read."""
+    x = xz + sample * length * 2 * channels
+    total = load_row(bias, 1, columns, channels)
+    taps = ()
+    for j in tl.static_range(WIDTH):
+        earlier = times - (WIDTH - 1 - j)
+        positions = to_positions(earlier, length, order)
+        exists = is_real(real, sample, positions, length, (earlier >= 0) & (times < length))
+        taps = taps + (load_tile(x, 2 * channels, positions, exists, columns, channels),)
+        total += load_row(weight + j, WIDTH, columns, channels) * taps[j].to(tl.float32)
+    return tl.where((times < length)[:, None], total, 0.0), taps
+
+
+@jit
+def add_product(total: tl.tensor, left: tl.tensor, right: tl.tensor) -> tl.tensor:
+    """total + left @ right, with factors of left's type."""
+    return tl.dot(left, right.to(left.dtype), total, input_precision=PRECISION)
+
+
+# -- Forward ---------------------------------------------------------------------------------------------------------
+
+
+@jit_with(do_not_specialize=_ANY_VALUE)
+def prepare_sequences(
+    xz: tl.tensor,
+    real: tl.tensor,
+    parameters: tl.tensor,
+    u: tl.tensor,
+    dt: tl.tensor,
+    A: tl.tensor,
+    BC: tl.tensor,
+    D: tl.tensor,
+    low: tl.tensor,
+    branches: tl.tensor,
+    batch: tl.tensor,
+    length: tl.tensor,
+    padded_length: tl.tensor,
+    channels: tl.tensor,
+    padded_channels: tl.tensor,
+    rank: tl.tensor,
+    states: tl.tensor,
+    reversed_bits: tl.tensor,
+    interleaved_bits: tl.tensor,
+    chunks: tl.tensor,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
+    WIDTH: tl.constexpr,
+    RANK: tl.constexpr,
+    WEIGHTS: tl.constexpr,
+) -> None:
+    """Write `Sequences`, and the low-rank step sizes `low` [S,L,RANK]. A program takes ROWS times of all channels."""
+    sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
+    branch, sample = sequence // batch, sequence % batch
+    order = describe_order(branch, length, reversed_bits, interleaved_bits, chunks)
+    conv_weight, conv_bias, x_weight, dt_weight, dt_bias, A_log, skip = locate_parameters(
+        parameters, branch, channels, rank, states, WIDTH
+    )
+    ranks, weights = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    stored = times < padded_length
+    u += sequence * padded_length * padded_channels
+    dt += sequence * padded_length * padded_channels
+
+    low_tile = tl.zeros([ROWS, RANK], tl.float32)
+    BC_tile = tl.zeros([ROWS, WEIGHTS], tl.float32)
+    for start in range(0, padded_channels, COLUMNS):
+        columns = start + tl.arange(0, COLUMNS)
+        convolved = convolve(xz, real, conv_weight, conv_bias, sample, times, columns, length, channels, order, WIDTH)[0]
+        u_tile = (convolved * sigmoid(convolved)).to(u.dtype.element_ty)
+        store_tile(u, padded_channels, times, stored, columns, padded_channels, u_tile)
+        to_low = load_tile(x_weight, channels, ranks, ranks < rank, columns, channels)
+        to_BC = load_tile(x_weight, channels, rank + weights, weights < 2 * states, columns, channels)
+        low_tile = add_product(low_tile, u_tile, to_low.T)
+        BC_tile = add_product(BC_tile, u_tile, to_BC.T)
+    low_tile = low_tile.to(low.dtype.element_ty)
+    store_tile(low + sequence * padded_length * RANK, RANK, times, stored, ranks, RANK, low_tile)
+    BC += sequence * 2 * states * padded_length
+    store_tile(BC, padded_length, weights, weights < 2 * states, times, padded_length, BC_tile.T)
+
+    advances = is_real(real, sample, to_positions(times, length, order), length, times < length)
+    for start in range(0, padded_channels, COLUMNS):
+        columns = start + tl.arange(0, COLUMNS)
+        to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
+        delta = add_product(tl.zeros([ROWS, COLUMNS], tl.float32), low_tile, to_delta.T)
+        steps = tl.where(advances[:, None], softplus(delta + load_row(dt_bias, 1, columns, channels)), 0.0)
+        store_tile(dt, padded_channels, times, stored, columns, padded_channels, steps)
+
+    # the programs of a branch share the work on A and D
+    programs = batch * tl.cdiv(padded_length, ROWS)
+    for start in range(tl.program_id(0) % programs * COLUMNS, padded_channels, programs * COLUMNS):
+        columns = start + tl.arange(0, COLUMNS)
+        logarithms = load_tile(A_log, states, columns, columns < channels, weights, states).to(tl.float32)
+        rates = A + branch * states * padded_channels
+        store_tile(rates, padded_channels, weights, weights < states, columns, padded_channels, -tl.exp(logarithms).T)
+        tl.store(D + branch * padded_channels + columns[None, :], load_row(skip, 1, columns, channels))
+
+
+@jit_with(do_not_specialize=_ANY_VALUE)
+def gate_outputs(
+    xz: tl.tensor,
+    y: tl.tensor,
+    mean: tl.tensor,
+    gated: tl.tensor,
+    branches: tl.tensor,
+    batch: tl.tensor,
+    length: tl.tensor,
+    padded_length: tl.tensor,
+    channels: tl.tensor,
+    padded_channels: tl.tensor,
+    rank: tl.tensor,
+    states: tl.tensor,
+    reversed_bits: tl.tensor,
+    interleaved_bits: tl.tensor,
+    chunks: tl.tensor,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
+) -> None:
+    """Write the `mean` of the branches' outputs y, and its product with silu(z), both [B,L,E]."""
+    sample, positions, columns = locate_tile(length, channels, ROWS, COLUMNS)
+    exists = positions < length
+    rows = sample * length + positions
+    z = load_tile(xz + channels, 2 * channels, rows, exists, columns, channels).to(tl.float32)
+    total = tl.zeros([ROWS, COLUMNS], tl.float32)
+    for branch in range(branches):
+        times = to_times(positions, length, describe_order(branch, length, reversed_bits, interleaved_bits, chunks))
+        visits = (branch * batch + sample) * padded_length + times
+        total += load_tile(y, padded_channels, visits, exists, columns, channels).to(tl.float32)
+    total *= 1.0 / branches
+    store_tile(mean, channels, rows, exists, columns, channels, total)
+    store_tile(gated, channels, rows, exists, columns, channels, total * z * sigmoid(z))
+
+
+# -- Backward --------------------------------------------------------------------------------------------------------
+
+
+@jit_with(do_not_specialize=_ANY_VALUE)
+def backpropagate_gate(
+    xz: tl.tensor,
+    mean: tl.tensor,
+    dgated: tl.tensor,
+    dxz: tl.tensor,
+    dy: tl.tensor,
+    branches: tl.tensor,
+    batch: tl.tensor,
+    length: tl.tensor,
+    padded_length: tl.tensor,
+    channels: tl.tensor,
+    padded_channels: tl.tensor,
+    rank: tl.tensor,
+    states: tl.tensor,
+    reversed_bits: tl.tensor,
+    interleaved_bits: tl.tensor,
+    chunks: tl.tensor,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
+) -> None:
+    """Write the gradient of z into dxz, and that of every branch's output into dy, with its padding."""
+    sample, positions, columns = locate_tile(padded_length, padded_channels, ROWS, COLUMNS)
+    exists = positions < length
+    rows = sample * length + positions
+    z = load_tile(xz + channels, 2 * channels, rows, exists, columns, channels).to(tl.float32)
+    grad = load_tile(dgated, channels, rows, exists, columns, channels).to(tl.float32)
+    output = load_tile(mean, channels, rows, exists, columns, channels).to(tl.float32)
+    store_tile(dxz + channels, 2 * channels, rows, exists, columns, channels, grad * output * silu_slope(z))
+    grad *= z * sigmoid(z) * (1.0 / branches)
+    for branch in range(branches):
+        times = to_times(positions, length, describe_order(branch, length, reversed_bits, interleaved_bits, chunks))
+        visits = (branch * batch + sample) * padded_length + times
+        store_tile(dy, padded_channels, visits, positions < padded_length, columns, padded_channels, grad)
+
+
+@jit_with(do_not_specialize=_ANY_VALUE)
+def sum_over_channels(
+    parameters: tl.tensor,
+    ddelta: tl.tensor,
+    dBC_by_block: tl.tensor,
+    dlow: tl.tensor,
+    dBC: tl.tensor,
+    branches: tl.tensor,
+    batch: tl.tensor,
+    length: tl.tensor,
+    padded_length: tl.tensor,
+    channels: tl.tensor,
+    padded_channels: tl.tensor,
+    rank: tl.tensor,
+    states: tl.tensor,
+    reversed_bits: tl.tensor,
+    interleaved_bits: tl.tensor,
+    chunks: tl.tensor,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
+    WIDTH: tl.constexpr,
+    RANK: tl.constexpr,
+    WEIGHTS: tl.constexpr,
+) -> None:
+    """Write the gradients of x_proj's outputs: dlow [S,L,RANK] and dBC [S,L,WEIGHTS]."""
+    sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
+    dt_weight = locate_parameters(parameters, sequence // batch, channels, rank, states, WIDTH)[3]
+    ranks, weights = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    rows, stored = sequence * padded_length + times, times < padded_length
+    dlow_tile = tl.zeros([ROWS, RANK], tl.float32)
+    dBC_tile = tl.zeros([WEIGHTS, ROWS], tl.float32)
+    blocks = padded_channels // BLOCK
+    for block in range(blocks):
+        columns = block * BLOCK + tl.arange(0, BLOCK)
+        to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
+        dlow_tile = add_product(dlow_tile, load_tile(ddelta, padded_channels, rows, stored, columns, channels), to_delta)
+        summand = dBC_by_block + (sequence * blocks + block) * 2 * states * padded_length
+        dBC_tile += load_tile(summand, padded_length, weights, weights < 2 * states, times, padded_length)
+    store_tile(dlow, RANK, rows, stored, ranks, RANK, dlow_tile)
+    store_tile(dBC, WEIGHTS, rows, stored, weights, WEIGHTS, dBC_tile.T)
+
+
+@jit_with(do_not_specialize=[*_ANY_VALUE, "segment_length", "span_segments"])
+def backpropagate_projections(
+    xz: tl.tensor,
+    real: tl.tensor,
+    parameters: tl.tensor,
+    low: tl.tensor,
+    dlow: tl.tensor,
+    dBC: tl.tensor,
+    du: tl.tensor,
+    ddelta: tl.tensor,
+    by_segment: tl.tensor,
+    by_span: tl.tensor,
+    segment_length: tl.tensor,
+    span_segments: tl.tensor,
+    branches: tl.tensor,
+    batch: tl.tensor,
+    length: tl.tensor,
+    padded_length: tl.tensor,
+    channels: tl.tensor,
+    padded_channels: tl.tensor,
+    rank: tl.tensor,
+    states: tl.tensor,
+    reversed_bits: tl.tensor,
+    interleaved_bits: tl.tensor,
+    chunks: tl.tensor,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
+    WIDTH: tl.constexpr,
+    RANK: tl.constexpr,
+    WEIGHTS: tl.constexpr,
+) -> None:
+    """Replace du by the gradient of the convolution before silu, and write the gradients of all parameters.
+
+    A program takes a few channels through a span of `span_segments` segments. `by_span` [S,spans,P] gets its sums,
+    among them those of `by_segment`, the recurrence's `PartialGradients.parameters`.
+    """
+    segments = tl.cdiv(padded_length, segment_length)
+    spans, blocks = tl.cdiv(segments, span_segments), tl.cdiv(channels, COLUMNS)
+    span = (tl.program_id(0) // blocks).to(tl.int64)
+    columns = tl.program_id(0) % blocks * COLUMNS + tl.arange(0, COLUMNS)
+    sequence, first_segment = span // spans, (span % spans).to(tl.int32) * span_segments
+    branch, sample = sequence // batch, sequence % batch
+    order = describe_order(branch, length, reversed_bits, interleaved_bits, chunks)
+    conv_weight, conv_bias, x_weight, _, _, A_log, _ = locate_parameters(
+        parameters, branch, channels, rank, states, WIDTH
+    )
+    ranks, weights = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    dtype = low.dtype.element_ty
+    to_low = load_tile(x_weight, channels, ranks, ranks < rank, columns, channels).to(dtype)
+    to_BC = load_tile(x_weight, channels, rank + weights, weights < 2 * states, columns, channels).to(dtype)
+
+    grad_to_low, grad_to_delta = tl.zeros([RANK, COLUMNS], tl.float32), tl.zeros([RANK, COLUMNS], tl.float32)
+    grad_to_BC = tl.zeros([WEIGHTS, COLUMNS], tl.float32)
+    zero = tl.zeros([ROWS, COLUMNS], tl.float32)
+    grad_conv_bias, grad_conv_weight = zero, (zero,) * WIDTH
+    stop = tl.minimum((first_segment + span_segments) * segment_length, length)
+    for start in range(first_segment * segment_length, stop, ROWS):
+        times = start + tl.arange(0, ROWS)
+        rows, exists = sequence * padded_length + times, times < stop
+        dlow_tile = load_tile(dlow, RANK, rows, exists, ranks, RANK)
+        dBC_tile = load_tile(dBC, WEIGHTS, rows, exists, weights, WEIGHTS)
+        low_tile = load_tile(low, RANK, rows, exists, ranks, RANK)
+        ddelta_tile = load_tile(ddelta, padded_channels, rows, exists, columns, channels)
+        grad = load_tile(du, padded_channels, rows, exists, columns, channels).to(tl.float32)
+        convolved, taps = convolve(
+            xz, real, conv_weight, conv_bias, sample, times, columns, length, channels, order, WIDTH
+        )
+        u_tile = convolved * sigmoid(convolved)
+        grad_to_low = add_product(grad_to_low, dlow_tile.T, u_tile)
+        grad_to_BC = add_product(grad_to_BC, dBC_tile.T, u_tile)
+        grad_to_delta = add_product(grad_to_delta, low_tile.T, ddelta_tile)
+        grad = add_product(add_product(grad, dlow_tile, to_low), dBC_tile, to_BC) * silu_slope(convolved)
+        store_tile(du, padded_channels, rows, exists, columns, channels, grad)
+        grad_conv_bias += grad
+        sums = ()
+        for j in tl.static_range(WIDTH):
+            sums = sums + (grad_conv_weight[j] + grad * taps[j].to(tl.float32),)
+        grad_conv_weight = sums
+
+    dconv_weight, dconv_bias, dx_weight, ddt_weight, ddt_bias, dA_log, dskip = locate_parameters(
+        by_span, span, channels, rank, states, WIDTH
+    )
+    is_channel = columns < channels
+    for j in tl.static_range(WIDTH):
+        tl.store(dconv_weight + columns * WIDTH + j, tl.sum(grad_conv_weight[j], 0), mask=is_channel)
+    tl.store(dconv_bias + columns, tl.sum(grad_conv_bias, 0), mask=is_channel)
+    store_tile(dx_weight, channels, ranks, ranks < rank, columns, channels, grad_to_low)
+    store_tile(dx_weight, channels, rank + weights, weights < 2 * states, columns, channels, grad_to_BC)
+    store_tile(ddt_weight, rank, columns, is_channel, ranks, rank, grad_to_delta.T)
+
+    total = tl.zeros([WEIGHTS, COLUMNS], tl.float32)
+    for segment in range(first_segment, tl.minimum(first_segment + span_segments, segments)):
+        summand = by_segment + (sequence * segments + segment) * (states + 2) * padded_channels
+        total += load_tile(summand, padded_channels, weights, weights < states + 2, columns, channels)
+    rates = -tl.exp(load_tile(A_log, states, columns, is_channel, weights, states).to(tl.float32))
+    store_tile(dA_log, states, columns, is_channel, weights, states, total.T * rates)
+    store_tile(dskip, 0, weights, weights == states, columns, channels, total)
+    store_tile(ddt_bias, 0, weights, weights == states + 1, columns, channels, total)
+
+
+@jit_with(do_not_specialize=_ANY_VALUE)
+def backpropagate_convolutions(
+    real: tl.tensor,
+    parameters: tl.tensor,
+    dconvolved: tl.tensor,
+    dxz: tl.tensor,
+    branches: tl.tensor,
+    batch: tl.tensor,
+    length: tl.tensor,
+    padded_length: tl.tensor,
+    channels: tl.tensor,
+    padded_channels: tl.tensor,
+    rank: tl.tensor,
+    states: tl.tensor,
+    reversed_bits: tl.tensor,
+    interleaved_bits: tl.tensor,
+    chunks: tl.tensor,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
+    WIDTH: tl.constexpr,
+) -> None:
+    """Write the gradient of x into dxz: the sum over the branches and the taps of their convolutions."""
+    sample, positions, columns = locate_tile(length, channels, ROWS, COLUMNS)
+    was_read = is_real(real, sample, positions, length, positions < length)
+    total = tl.zeros([ROWS, COLUMNS], tl.float32)
+    for branch in range(branches):
+        weight = locate_parameters(parameters, branch, channels, rank, states, WIDTH)[0]
+        times = to_times(positions, length, describe_order(branch, length, reversed_bits, interleaved_bits, chunks))
+        grads = dconvolved + (branch * batch + sample) * padded_length * padded_channels
+        for j in tl.static_range(WIDTH):
+            later = times + (WIDTH - 1 - j)
+            grad = load_tile(grads, padded_channels, later, was_read & (later < length), columns, channels)
+            total += load_row(weight + j, WIDTH, columns, channels) * grad.to(tl.float32)
+    store_tile(dxz, 2 * channels, sample * length + positions, positions < length, columns, channels, total)
+
+
+# -- Calls -----------------------------------------------------------------------------------------------------------
+
+
+def mix(xz: Tensor, parameters: Sequence[Tensor], orders: Sequence[Order], chunks: int, real: Tensor | None) -> Tensor:
+    """Return the gated mean of the branches' scans, [B,L,E].
+
+    Args:
+        xz: the output of in_proj, [B,L,2E].
+        parameters: those of one branch after the other, each as listed in `locate_parameters`.
+        orders: the order of each branch.
+        chunks: the number of chunks that an interleaved order has. It divides L.
+        real: bool [B,L]; False for padding, which is not convolved and leaves the states as they are.
+    """
+    batch, length, _ = xz.shape
+    conv_weight, _, _, dt_weight, _, A_log, *_ = parameters
+    channels, rank = dt_weight.shape
+    sizes = Sizes(
+        branches=len(orders),
+        batch=batch,
+        length=length,
+        padded_length=recurrence.pad_length(length),
+        channels=channels,
+        padded_channels=recurrence.pad_channels(channels),
+        rank=rank,
+        states=A_log.shape[1],
+        reversed_bits=sum(1 << branch for branch, order in enumerate(orders) if order is Order.REVERSED),
+        interleaved_bits=sum(1 << branch for branch, order in enumerate(orders) if order is Order.INTERLEAVED),
+        chunks=chunks,
+    )
+    widths = (conv_weight.shape[-1], _pad_for_products(rank), _pad_for_products(2 * sizes.states))
+    real = None if real is None else real.expand(batch, length).contiguous()
+    gated: Tensor = _Mix.apply(xz.contiguous(), real, sizes, widths, *parameters)
+    return gated
+
+
+def _pad_for_products(size: int) -> int:
+    """A power of two. From 32 on, so that the levels of a network share their compiled kernels."""
+    return max(32, 1 << (size - 1).bit_length())
+
+
+def _grid(sequences: int, length: int, channels: int, tile: tuple[int, ...]) -> tuple[int]:
+    """The grid of `locate_tile`."""
+    return (sequences * -(-length // tile[0]) * -(-channels // tile[1]),)
+
+
+class _Mix(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, xz: Tensor, real: Tensor | None, sizes: Sizes, widths: tuple[int, int, int], *parameters: Tensor
+    ) -> Tensor:
+        count, length, channels = sizes.branches * sizes.batch, sizes.padded_length, sizes.padded_channels
+        vector = _flatten_dense_tensors(parameters)
+        sequences = Sequences(
+            u=xz.new_empty(count, length, channels),
+            dt=xz.new_empty(count, length, channels),
+            A=xz.new_empty(sizes.branches, sizes.states, channels, dtype=torch.float32),
+            BC=xz.new_empty(count, 2 * sizes.states, length, dtype=torch.float32),
+            D=xz.new_empty(sizes.branches, channels, dtype=torch.float32),
+        )
+        low = xz.new_empty(count, length, widths[1])
+        mean = xz.new_empty(sizes.batch, sizes.length, sizes.channels)
+        gated = torch.empty_like(mean)
+        with torch.cuda.device_of(xz):
+            tile = TILES["prepare"]
+            prepare_sequences[_grid(count, length, 1, tile)](xz, real, vector, *sequences, low, *sizes, *tile[:2], *widths, enable_fp_fusion=True, num_warps=tile[2], num_stages=tile[3] if len(tile) > 3 else 1)
+            y, entering = recurrence.forward(sequences, recurrence.choose_segment_length(sequences.u))
+            tile = TILES["gate"]
+            gate_outputs[_grid(*mean.shape, tile)](xz, y, mean, gated, *sizes, *tile[:2], enable_fp_fusion=True, num_warps=tile[2])
+        ctx.save_for_backward(xz, real, vector, low, entering, mean, *sequences)
+        ctx.sizes, ctx.widths, ctx.parameters = sizes, widths, parameters
+        return gated
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, dgated: Tensor) -> tuple[Tensor | None, ...]:
+        xz, real, vector, low, entering, mean, *saved = ctx.saved_tensors
+        sizes, widths, sequences = ctx.sizes, ctx.widths, Sequences(*saved)
+        count, length, channels = sequences.u.shape
+        segment_length = recurrence.choose_segment_length(sequences.u)
+        dxz, dy, dlow = torch.empty_like(xz), torch.empty_like(sequences.u), torch.empty_like(low)
+        dBC = xz.new_empty(count, length, widths[2])
+        with torch.cuda.device_of(xz):
+            tile = TILES["gate_back"]
+            backpropagate_gate[_grid(sizes.batch, length, channels, tile)](xz, mean, dgated.contiguous(), dxz, dy, *sizes, *tile[:2], enable_fp_fusion=True, num_warps=tile[2])
+            grads = recurrence.backward(sequences, segment_length, entering, dy, softplus=True)
+            tile = TILES["collect"]
+            sum_over_channels[_grid(count, length, 1, tile)](vector, grads.dt, grads.BC, dlow, dBC, *sizes, *tile[:2], *widths, enable_fp_fusion=True, num_warps=tile[2], num_stages=tile[3] if len(tile) > 3 else 1)
+            tile = TILES["project"]
+            segments = entering.shape[1]
+            (per_segment,) = _grid(count, 1, sizes.channels, tile)
+            span_segments = -(-segments * per_segment // PROGRAMS)
+            spans = -(-segments // span_segments)
+            by_span = entering.new_empty(sizes.branches, sizes.batch * spans, len(vector) // sizes.branches)
+            backpropagate_projections[(spans * per_segment,)](
+                xz, real, vector, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span, segment_length, span_segments, *sizes, *tile[:2], *widths, enable_fp_fusion=True, num_warps=tile[2], num_stages=tile[3] if len(tile) > 3 else 1
+            )
+            tile = TILES["conv"]
+            backpropagate_convolutions[_grid(*mean.shape, tile)](real, vector, grads.u, dxz, *sizes, *tile[:2], widths[0], enable_fp_fusion=True, num_warps=tile[2])
+        return dxz, None, None, None, *_unflatten_dense_tensors(by_span.sum(1).view(-1), ctx.parameters)

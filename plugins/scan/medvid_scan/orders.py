@@ -1,0 +1,23 @@
+"""The orders in which the scans of a mixer visit the tokens."""
+
+import enum
+
+import torch
+from torch import Tensor
+
+
+class Order(enum.Enum):
+    """As the tokens are given; reversed; or cut into equal chunks, taking one token of each chunk in turn."""
+
+    FORWARD = enum.auto()
+    REVERSED = enum.auto()
+    INTERLEAVED = enum.auto()
+
+    def list_positions(self, length: int, chunks: int, device: torch.device | str) -> Tensor:
+        """Return the positions as they are visited, int32 [L]."""
+        positions = torch.arange(length, dtype=torch.int32, device=device)
+        if self is Order.REVERSED:
+            return positions.flip(0)
+        if self is Order.INTERLEAVED:
+            return positions.view(chunks, -1).t().flatten()
+        return positions

@@ -1,0 +1,534 @@
+# Kernels build up tuples in loops; Triton does not support starred expressions.
+# ruff: noqa: RUF005
+# mypy: disable-error-code="assignment,misc"
+"""The recurrence of the selective scan as Triton kernels, forward and backward, computed in float32.
+
+The kernels take S sequences in visiting order, padded with zeros (`pad_length`, `pad_channels`), so they need no masks:
+a step of zero leaves a state as it is. `mixer_triton` and `scan_triton` write their inputs in this layout.
+
+**Tiles.** A program is one warp, and a thread owns `PER_LANE` channels. It holds a few successive times in registers,
+as a tuple of tensors [LANES, PER_LANE], and loops over the states. The recurrence and the sums over states are then
+plain arithmetic within a thread. Only dB and dC, which are sums over channels, need other threads.
+
+**Segments.** Sequences are cut into segments with a program each, so that one clip fills a GPU. The forward pass finds
+the last state of every segment from zero, links the segments, and computes the outputs from the entering states. The
+backward pass does the same for the adjoint. Its first sweep also leaves a checkpoint of the states every
+`CHECKPOINT` times, from which `compute_gradients` recomputes the others:
+
+    g_t = C_t dy_t + e_{t+1}         e_t = exp(dt_t A) g_t, what flows on to h_{t-1}
+    dx_t = sum_n g_t B_t             with x_t = dt_t u_t
+    ddt_t = sum_n e_t h_{t-1} A + dx_t u_t
+    dB_t = sum_d g_t x_t             dC_t = sum_d h_t dy_t             dA = sum_t e_t h_{t-1} dt_t
+
+Each of the four passes takes one exponential for every element and state, and these bound the first three.
+There are no atomics and every sum has a fixed order, so results are bit-identical from run to run.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+jit: Callable[[Callable[..., Any]], Any] = triton.jit
+jit_with: Callable[..., Callable[[Callable[..., Any]], Any]] = triton.jit
+
+LANES = tl.constexpr(32)
+"""Threads of a program."""
+PER_LANE = tl.constexpr(2)
+"""Channels of a thread."""
+BLOCK = tl.constexpr(64)
+"""Channels of a program."""
+TILE = tl.constexpr(16)
+"""Times that `sweep_segments` holds in registers."""
+CHECKPOINT = tl.constexpr(8)
+"""Times that `compute_gradients` holds in registers."""
+LINKS = tl.constexpr(16)
+"""Segments that `link_segments` loads at once."""
+LOG2_E = tl.constexpr(1.4426950408889634)
+HUGE = tl.constexpr(3.4028234663852886e38)
+"""The largest float32."""
+LOG1P = tl.constexpr(
+    (
+        1.0,
+        -0.499998927,
+        0.333297104,
+        -0.249516159,
+        0.196632743,
+        -0.152696669,
+        0.105436236,
+        -0.0563736148,
+        0.0195425283,
+        -0.00317605701,
+    )
+)
+"""Coefficients of log(1 + w) / w on [0, 1], interpolated at Chebyshev's points: within 6e-9."""
+
+SEGMENT_LENGTHS = (128, 64, 32, 16)
+PROGRAMS = 3000
+"""Programs that keep a large GPU busy. Segments are shortened until there are as many."""
+OPTIONS: dict[str, dict[str, Any]] = {name: {"num_warps": 1, "enable_fp_fusion": True} for name in ("ends", "out", "adj", "grad")}
+
+_ANY_VALUE = ["batch", "states", "segment_length", "segments"]
+"""Arguments whose values must not make Triton compile a kernel again."""
+
+
+class Sequences(NamedTuple):
+    """The inputs of the recurrence for G groups of S/G sequences, all contiguous; L and E are padded.
+
+    Attributes:
+        u: [S,L,E].
+        dt: step sizes [S,L,E].
+        A: [G,N,E] float32.
+        BC: B and then C, [S,2N,L] float32.
+        D: [G,E] float32.
+    """
+
+    u: Tensor
+    dt: Tensor
+    A: Tensor
+    BC: Tensor
+    D: Tensor
+
+
+class PartialGradients(NamedTuple):
+    """Gradients of `Sequences`. Those in float32 are still to be summed over their second axis.
+
+    Attributes:
+        u: [S,L,E].
+        dt: [S,L,E].
+        parameters: for each segment the rows of A, then D, then a bias of dt: [S,segments,N+2,E] float32.
+        BC: for each block of channels, [S,E/BLOCK,2N,L] float32.
+    """
+
+    u: Tensor
+    dt: Tensor
+    parameters: Tensor
+    BC: Tensor
+
+
+# -- Arithmetic ------------------------------------------------------------------------------------------------------
+
+
+@jit
+def softplus(x: tl.tensor) -> tl.tensor:
+    """log(1 + e^x).
+
+    log(1 + w) with w = e^-|x| is w times a polynomial: the logarithm itself is inexact near 1, which is where small
+    steps fall.
+    """
+    w = tl.exp2(tl.abs(x) * -LOG2_E)
+    series = tl.full(x.shape, LOG1P[9], tl.float32)
+    for i in tl.static_range(8, -1, -1):
+        series = series * w + LOG1P[i]
+    return series * w + tl.where(x > 0.0, x, 0.0)  # w is NaN where x is
+
+
+@jit
+def softplus_slope(y: tl.tensor) -> tl.tensor:
+    """The derivative of softplus where its value is y: 1 - e^-y, by its series where that would cancel."""
+    series = y * (1.0 + y * (-1 / 2 + y * (1 / 6 + y * (-1 / 24))))
+    return tl.where(y < 0.1, series, 1.0 - tl.exp2(y * -LOG2_E))
+
+
+@jit
+def sigmoid(x: tl.tensor) -> tl.tensor:
+    """1 / (1 + e^-x). A reciprocal square root is one instruction, and a division several."""
+    root = tl.rsqrt(1.0 + tl.exp2(x * -LOG2_E))
+    return root * root
+
+
+@jit
+def silu_slope(x: tl.tensor) -> tl.tensor:
+    """The derivative of x sigmoid(x)."""
+    gate = sigmoid(x)
+    return gate * (1.0 + x * (1.0 - gate))
+
+
+# -- Tiles -----------------------------------------------------------------------------------------------------------
+
+
+@jit
+def locate_block(channels: tl.tensor) -> tl.tuple:
+    """A program's index among those of its block of channels, and these channels [LANES, PER_LANE]."""
+    blocks = channels // BLOCK
+    within = tl.arange(0, LANES)[:, None] * PER_LANE + tl.arange(0, PER_LANE)[None, :]
+    return tl.program_id(0) // blocks, tl.program_id(0) % blocks * BLOCK + within
+
+
+@jit
+def load_rows(pointers: tl.tensor, stride: tl.tensor, COUNT: tl.constexpr) -> tl.tuple:
+    """Successive rows, in float32."""
+    rows = ()
+    for _ in tl.static_range(COUNT):
+        rows = rows + (tl.load(pointers).to(tl.float32),)
+        pointers += stride
+    return rows
+
+
+@jit
+def multiply_rows(left: tl.tuple, right: tl.tuple) -> tl.tuple:
+    """The product of two tiles."""
+    rows = ()
+    for s in tl.static_range(len(left)):
+        rows = rows + (left[s] * right[s],)
+    return rows
+
+
+@jit
+def load_weights(pointer: tl.tensor, COUNT: tl.constexpr) -> tl.tensor:
+    """Successive times of B or C, one in each lane."""
+    return tl.load(pointer + tl.arange(0, LANES) % COUNT)
+
+
+@jit
+def broadcast_lane(values: tl.tensor, LANE: tl.constexpr) -> tl.tensor:
+    """The value of one lane in all, [LANES, 1]."""
+    return tl.gather(values, tl.full([LANES], LANE, tl.int32), 0)[:, None]
+
+
+@jit
+def sum_over_lanes(values: tl.tuple) -> tl.tensor:
+    """Sum each of 16 tensors [LANES]; lane i gets the sum of tensor i % 16.
+
+    In every round a lane passes half of its values on, so this takes 16 shuffles where 16 calls of `tl.sum` take 80.
+    """
+    lane = tl.arange(0, LANES)
+    for level in tl.static_range(4):
+        is_upper = (lane & (8 >> level)) != 0
+        halved = ()
+        for i in tl.static_range(8 >> level):
+            lower, upper = values[i], values[i + (8 >> level)]
+            received = tl.gather(tl.where(is_upper, lower, upper), lane ^ (8 >> level), 0)
+            halved = halved + (tl.where(is_upper, upper, lower) + received,)
+        values = halved
+    return values[0] + tl.gather(values[0], lane ^ 16, 0)
+
+
+# -- Kernels ---------------------------------------------------------------------------------------------------------
+
+
+@jit_with(do_not_specialize=_ANY_VALUE)
+def sweep_segments(
+    u: tl.tensor,
+    dt: tl.tensor,
+    A: tl.tensor,
+    BC: tl.tensor,
+    D: tl.tensor,
+    entering: tl.tensor,
+    leaving: tl.tensor,
+    durations: tl.tensor,
+    y: tl.tensor,
+    dy: tl.tensor,
+    adjoints: tl.tensor,
+    checkpoints: tl.tensor,
+    batch: tl.tensor,
+    channels: tl.tensor,
+    states: tl.tensor,
+    length: tl.tensor,
+    segment_length: tl.tensor,
+    segments: tl.tensor,
+) -> None:
+    """Run the recurrence through every segment, from `entering` (None: zero) to `leaving`, both [S,segments,N,E].
+
+    It writes those of these that are not None: `durations` [S,segments,E], the sums of the step sizes; the outputs y;
+    and, given dy, the `adjoints` that leave the segments backwards if none enters, and `checkpoints`
+    [S,L/CHECKPOINT,N,E]. Between tiles, the states wait in `leaving`.
+    """
+    index, columns = locate_block(channels)
+    sequence = (index // segments).to(tl.int64)
+    start = index % segments * segment_length
+    group = sequence // batch
+    A += group * states * channels
+    own = index.to(tl.int64) * states * channels
+    leaving += own
+    source = leaving if entering is None else entering + own
+    duration = tl.zeros([LANES, PER_LANE], tl.float32)
+    for time in range(start, tl.minimum(start + segment_length, length), TILE):
+        row = sequence * length + time
+        steps = load_rows(dt + row * channels + columns, channels, TILE)
+        inputs = load_rows(u + row * channels + columns, channels, TILE)
+        drives = multiply_rows(steps, inputs)
+        if y is not None:
+            outputs = multiply_rows(inputs, (tl.load(D + group * channels + columns),) * TILE)
+        is_later = tl.full([1, 1], time, tl.int32) > start
+        has_state = is_later | (entering is not None)
+        weights = BC + sequence * 2 * states * length + time
+
+        # Every iteration loads what the next one needs, which hides the latency of memory.
+        next_rate = tl.load(A + columns)
+        next_state = tl.load(source + columns, mask=has_state, other=0.0)
+        next_B, next_C = load_weights(weights, TILE), load_weights(weights + states * length, TILE)
+        if dy is not None:
+            grads = load_rows(dy + row * channels + columns, channels, TILE)
+            next_adjoint = tl.load(adjoints + own + columns, mask=is_later, other=0.0)
+        for n in range(states):
+            rate, state, B, C = next_rate * LOG2_E, next_state, next_B, next_C
+            ahead = tl.minimum(n + 1, states - 1)
+            next_rate = tl.load(A + ahead * channels + columns)
+            next_state = tl.load(source + ahead * channels + columns, mask=has_state, other=0.0)
+            next_B = load_weights(weights + ahead * length, TILE)
+            next_C = load_weights(weights + (states + ahead) * length, TILE)
+            if dy is not None:
+                adjoint = next_adjoint
+                next_adjoint = tl.load(adjoints + own + ahead * channels + columns, mask=is_later, other=0.0)
+                decay_so_far = tl.exp2(duration * rate)
+            sums = ()
+            for s in tl.static_range(TILE):
+                decay = tl.exp2(steps[s] * rate)
+                if dy is not None:
+                    if s % CHECKPOINT.value == 0:
+                        checkpoint = (row // CHECKPOINT + s // CHECKPOINT.value) * states + n
+                        tl.store(checkpoints + checkpoint * channels + columns, state)
+                    decay_so_far *= decay
+                    adjoint += decay_so_far * (grads[s] * broadcast_lane(C, s))
+                state = decay * state + drives[s] * broadcast_lane(B, s)
+                if y is not None:
+                    sums = sums + (outputs[s] + state * broadcast_lane(C, s),)
+            tl.store(leaving + n * channels + columns, state)
+            if y is not None:
+                outputs = sums
+            if dy is not None:
+                tl.store(adjoints + own + n * channels + columns, adjoint)
+        source = leaving
+        for s in tl.static_range(TILE):
+            duration += steps[s]
+            if y is not None:
+                tl.store(y + (row + s) * channels + columns, outputs[s])
+        tl.debug_barrier()  # the next tile loads what this one has stored
+    if durations is not None:
+        tl.store(durations + index.to(tl.int64) * channels + columns, duration)
+
+
+@jit_with(do_not_specialize=[*_ANY_VALUE, "backwards"])
+def link_segments(
+    A: tl.tensor,
+    durations: tl.tensor,
+    values: tl.tensor,
+    first: tl.tensor,
+    last: tl.tensor,
+    batch: tl.tensor,
+    channels: tl.tensor,
+    states: tl.tensor,
+    segments: tl.tensor,
+    backwards: tl.tensor,
+) -> None:
+    """Replace `values` [S,segments,N,E], which leave the segments if zero enters, by those that do enter them.
+
+    `first` enters the sequence and `last` leaves it; both are [S,N,E] or None.
+    """
+    index, columns = locate_block(channels)
+    sequence, n = (index // states).to(tl.int64), index % states
+    rate = tl.load(A + (sequence // batch * states + n) * channels + columns) * LOG2_E
+    own = index.to(tl.int64) * channels + columns
+    value = tl.zeros([LANES, PER_LANE], tl.float32) if first is None else tl.load(first + own)
+    for done in range(0, segments, LINKS):
+        pointers, elapsed, added = (), (), ()
+        for s in tl.static_range(LINKS):
+            exists = tl.full([1, 1], done + s, tl.int32) < segments
+            segment = sequence * segments + tl.where(backwards != 0, segments - 1 - done - s, done + s)
+            pointers = pointers + (values + (segment * states + n) * channels + columns,)
+            elapsed = elapsed + (tl.load(durations + segment * channels + columns, mask=exists, other=0.0),)
+            added = added + (tl.load(pointers[s], mask=exists, other=0.0),)
+        tl.debug_barrier()
+        for s in tl.static_range(LINKS):
+            tl.store(pointers[s], value, mask=tl.full([1, 1], done + s, tl.int32) < segments)
+            # where A is positive the decay may be infinite, but a state of zero stays zero
+            decay = tl.minimum(tl.exp2(elapsed[s] * rate), HUGE, propagate_nan=tl.PropagateNan.ALL)
+            value = decay * value + added[s]
+    if last is not None:
+        tl.store(last + own, value)
+
+
+@jit_with(do_not_specialize=_ANY_VALUE)
+def compute_gradients(
+    u: tl.tensor,
+    dt: tl.tensor,
+    A: tl.tensor,
+    BC: tl.tensor,
+    D: tl.tensor,
+    dy: tl.tensor,
+    adjoints: tl.tensor,
+    checkpoints: tl.tensor,
+    du: tl.tensor,
+    ddt: tl.tensor,
+    dparameters: tl.tensor,
+    dBC: tl.tensor,
+    batch: tl.tensor,
+    channels: tl.tensor,
+    states: tl.tensor,
+    length: tl.tensor,
+    segment_length: tl.tensor,
+    segments: tl.tensor,
+    SOFTPLUS: tl.constexpr,
+) -> None:
+    """Write `PartialGradients`, from the `adjoints` that enter the segments at their ends. du may be dy."""
+    index, columns = locate_block(channels)
+    sequence = (index // segments).to(tl.int64)
+    start = index % segments * segment_length
+    stop = tl.minimum(start + segment_length, length)
+    group = sequence // batch
+    A += group * states * channels
+    adjoints += index.to(tl.int64) * states * channels
+    dparameters += index.to(tl.int64) * (states + 2) * channels
+    blocks = channels // BLOCK
+    lane = tl.arange(0, LANES)
+    dBC += (sequence * blocks + tl.program_id(0) % blocks) * 2 * states * length
+    dBC += lane // CHECKPOINT * states * length + lane % CHECKPOINT
+    zero = tl.zeros([LANES, PER_LANE], tl.float32)
+    grad_skip, grad_bias = zero, zero
+    for done in range(0, stop - start, CHECKPOINT):
+        time = stop - CHECKPOINT - done
+        row = sequence * length + time
+        steps = load_rows(dt + row * channels + columns, channels, CHECKPOINT)
+        drives = multiply_rows(steps, load_rows(u + row * channels + columns, channels, CHECKPOINT))
+        grads = load_rows(dy + row * channels + columns, channels, CHECKPOINT)
+        checkpoint = checkpoints + row // CHECKPOINT * states * channels
+        weights = BC + sequence * 2 * states * length + time
+        grad_drives, grad_steps = (zero,) * CHECKPOINT, (zero,) * CHECKPOINT
+
+        next_rate, next_state = tl.load(A + columns), tl.load(checkpoint + columns)
+        next_adjoint = tl.load(adjoints + columns)
+        next_B, next_C = load_weights(weights, CHECKPOINT), load_weights(weights + states * length, CHECKPOINT)
+        for n in range(states):
+            rate, state, adjoint, B, C = next_rate, next_state.to(tl.float32), next_adjoint, next_B, next_C
+            ahead = tl.minimum(n + 1, states - 1)
+            next_rate = tl.load(A + ahead * channels + columns)
+            next_state = tl.load(checkpoint + ahead * channels + columns)
+            next_adjoint = tl.load(adjoints + ahead * channels + columns)
+            next_B = load_weights(weights + ahead * length, CHECKPOINT)
+            next_C = load_weights(weights + (states + ahead) * length, CHECKPOINT)
+            grad_rate_so_far = tl.load(dparameters + n * channels + columns, mask=tl.full([1, 1], done, tl.int32) > 0, other=0.0)
+
+            decays, previous, grad_C = (), (), ()
+            for s in tl.static_range(CHECKPOINT):
+                decays = decays + (tl.exp2(steps[s] * (rate * LOG2_E)),)
+                previous = previous + (state,)
+                state = decays[s] * state + drives[s] * broadcast_lane(B, s)
+                grad_C = grad_C + (tl.sum(state * grads[s], 1),)
+
+            grad_rate, grad_B, drive_sums, step_sums = zero, (), (), ()
+            for s in tl.static_range(CHECKPOINT - 1, -1, -1):
+                grad_state = adjoint + grads[s] * broadcast_lane(C, s)
+                adjoint = decays[s] * grad_state
+                grad_exponent = adjoint * previous[s]
+                grad_rate += grad_exponent * steps[s]
+                grad_B = (tl.sum(grad_state * drives[s], 1),) + grad_B
+                drive_sums = (grad_drives[s] + grad_state * broadcast_lane(B, s),) + drive_sums
+                step_sums = (grad_steps[s] + grad_exponent * rate,) + step_sums
+            grad_drives, grad_steps = drive_sums, step_sums
+            tl.store(adjoints + n * channels + columns, adjoint)
+            tl.store(dparameters + n * channels + columns, grad_rate_so_far + grad_rate)
+            tl.store(dBC + (n * length + time), sum_over_lanes(grad_B + grad_C), mask=lane < 2 * CHECKPOINT)
+
+        tl.debug_barrier()  # the next tile loads what this one has stored
+        inputs = load_rows(u + row * channels + columns, channels, CHECKPOINT)  # again, to spare registers
+        skip = tl.load(D + group * channels + columns)
+        for s in tl.static_range(CHECKPOINT):
+            grad_step = grad_drives[s] * inputs[s] + grad_steps[s]
+            if SOFTPLUS:
+                grad_step *= softplus_slope(steps[s])
+            tl.store(ddt + (row + s) * channels + columns, grad_step)
+            tl.store(du + (row + s) * channels + columns, grad_drives[s] * steps[s] + skip * grads[s])
+            grad_skip += grads[s] * inputs[s]
+            grad_bias += grad_step
+    tl.store(dparameters + states * channels + columns, grad_skip)
+    tl.store(dparameters + (states + 1) * channels + columns, grad_bias)
+
+
+# -- Calls -----------------------------------------------------------------------------------------------------------
+
+
+def pad_length(length: int) -> int:
+    """Return the length to which sequences are padded."""
+    return length + -length % int(TILE.value)
+
+
+def pad_channels(channels: int) -> int:
+    """Return the number to which channels are padded."""
+    return channels + -channels % int(BLOCK.value)
+
+
+def choose_segment_length(u: Tensor) -> int:
+    """Return the longest segment that gives `PROGRAMS` programs. It depends on the shape alone, and so do results."""
+    rows = u.numel() // BLOCK.value
+    return next((length for length in SEGMENT_LENGTHS if rows >= PROGRAMS * length), SEGMENT_LENGTHS[-1])
+
+
+def forward(
+    sequences: Sequences, segment_length: int, first: Tensor | None = None, last: Tensor | None = None
+) -> tuple[Tensor, Tensor]:
+    """Return the outputs [S,L,E], and the states that enter the segments, [S,segments,N,E].
+
+    Args:
+        sequences: the inputs.
+        segment_length: a multiple of `TILE`.
+        first: the initial state [S,N,E]; None is zero.
+        last: is filled with the last state [S,N,E].
+    """
+    grid, sizes = _plan_launch(sequences, segment_length)
+    _, channels, states, _, _, segments = sizes
+    entering = sequences.A.new_empty(len(sequences.u), segments, states, channels)
+    durations = entering.new_empty(len(entering), segments, channels)
+    y = torch.empty_like(sequences.u)
+    sweep_segments[grid](*sequences, None, entering, durations, None, None, None, None, *sizes, **OPTIONS["ends"])
+    _link(sequences.A, durations, entering, first, last, backwards=False)
+    sweep_segments[grid](*sequences, entering, torch.empty_like(entering), None, y, None, None, None, *sizes, **OPTIONS["out"])
+    return y, entering
+
+
+def backward(
+    sequences: Sequences,
+    segment_length: int,
+    entering: Tensor,
+    dy: Tensor,
+    softplus: bool,
+    grad_last: Tensor | None = None,
+    grad_first: Tensor | None = None,
+) -> PartialGradients:
+    """Return the gradients of the inputs.
+
+    Args:
+        sequences: as given to `forward`.
+        segment_length: as given to `forward`.
+        entering: as returned by `forward`.
+        dy: the gradient of the outputs, which that of u overwrites.
+        softplus: whether dt came from softplus, whose argument then gets the gradient.
+        grad_last: the gradient of the last state [S,N,E]; None is zero.
+        grad_first: is filled with the gradient of the initial state [S,N,E].
+    """
+    grid, sizes = _plan_launch(sequences, segment_length)
+    _, channels, states, length, _, segments = sizes
+    count = len(dy)
+    adjoints = torch.empty_like(entering)
+    durations = entering.new_empty(count, segments, channels)
+    # Rounding a checkpoint does not accumulate. float16 would lack the range.
+    kept_type = torch.bfloat16 if dy.dtype == torch.bfloat16 else torch.float32
+    checkpoints = dy.new_empty(count, length // CHECKPOINT.value, states, channels, dtype=kept_type)
+    dparameters = entering.new_empty(count, segments, states + 2, channels)  # until then, room for the sweep's states
+    sweep_segments[grid](*sequences, entering, dparameters, durations, None, dy, adjoints, checkpoints, *sizes, **OPTIONS["adj"])
+    _link(sequences.A, durations, adjoints, grad_last, grad_first, backwards=True)
+    dBC = entering.new_empty(count, channels // BLOCK.value, 2 * states, length)
+    grads = PartialGradients(dy, torch.empty_like(sequences.dt), dparameters, dBC)
+    compute_gradients[grid](*sequences, dy, adjoints, checkpoints, *grads, *sizes, softplus, **OPTIONS["grad"])
+    return grads
+
+
+def _plan_launch(sequences: Sequences, segment_length: int) -> tuple[tuple[int], tuple[int, ...]]:
+    """The grid with a program for each segment and block of channels, and the kernels' last arguments."""
+    count, length, channels = sequences.u.shape
+    groups, states, _ = sequences.A.shape
+    segments = -(-length // segment_length)
+    grid = (count * segments * channels // BLOCK.value,)
+    return grid, (count // groups, channels, states, length, segment_length, segments)
+
+
+def _link(
+    A: Tensor, durations: Tensor, values: Tensor, first: Tensor | None, last: Tensor | None, backwards: bool
+) -> None:
+    count, segments, states, channels = values.shape
+    sizes = (count // len(A), channels, states, segments)
+    grid = (count * states * channels // BLOCK.value,)
+    link_segments[grid](A, durations, values, first, last, *sizes, int(backwards), num_warps=1, enable_fp_fusion=True)
