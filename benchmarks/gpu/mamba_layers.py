@@ -92,7 +92,9 @@ def run_rival(mixer: Any, tokens: Tensor, frames: int, is_fused: bool) -> Tensor
             x, z = visited.chunk(2, 1)
             u = causal_conv1d_fn(x, conv.weight[:, 0], conv.bias, activation="silu")
             low, B, C = x_proj(u.mT).mT.split([mixer.dt_rank, mixer.d_state, mixer.d_state], 1)
-            y = selective_scan_fn(u, dt_proj.weight @ low, A, B.contiguous(), C.contiguous(), D, z, dt_proj.bias, True).mT
+            y = selective_scan_fn(
+                u, dt_proj.weight @ low, A, B.contiguous(), C.contiguous(), D, z, dt_proj.bias, True
+            ).mT
         outputs.append(reorder(y, 1, order, (-1, frames)))
     first, *others = outputs
     mean: Tensor = sum(others, first) / len(outputs) if others else first

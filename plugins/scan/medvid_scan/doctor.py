@@ -15,10 +15,14 @@ from torch import Tensor
 from medvid_scan import conv
 from medvid_scan.backends import BACKENDS, absence, interpreted, misfit
 from medvid_scan.depthwise import depthwise_conv
+from medvid_scan.mamba import SpatioTemporalMixer
 from medvid_scan.scan import grouped_scan
 
 LIMITS: Mapping[torch.dtype, float] = {torch.float32: 2e-5, torch.bfloat16: 8e-3, torch.float16: 1e-3}
 """Largest allowed relative error by type of u; in half precision one unit in the last place of the result."""
+
+MIXER_ROUNDINGS = 8
+"""The error of a mixer is divided by this: it rounds what passes between its steps, forward and backward."""
 
 LIBRARIES = ("medvid-scan", "torch", "numba", "triton", "mamba-ssm")
 
@@ -240,6 +244,22 @@ def _depthwise(dtype: torch.dtype) -> dict[str, Tensor]:
     return differentiate(problem.to("cpu", dtype), lambda **x: [depthwise_conv(**x)])
 
 
+def _mix(backend: str, device: str, dtype: torch.dtype, rounding: torch.dtype) -> dict[str, Tensor]:
+    """Return the output and the gradients of a whole mixer with three orders, whose inputs are rounded to a type."""
+    g = torch.Generator().manual_seed(3)
+    width, states, frames, length = (4, 2, 3, 9) if _simulated("triton") else (40, 16, 5, 135)
+    with torch.device("meta"):  # its own initialisation would draw from the global generator
+        mixer = SpatioTemporalMixer(width, states, scan_backend=backend)
+    shapes = {"tokens": (2, length, width)} | {name: x.shape for name, x in mixer.named_parameters()}
+    inputs = {name: torch.randn(shape, generator=g) / math.sqrt(shape[-1]) for name, shape in shapes.items()}
+    problem = Problem(inputs, None, (torch.randn(shapes["tokens"], generator=g),)).to("cpu", rounding)
+
+    def compute(tokens: Tensor, **parameters: Tensor) -> list[Tensor]:
+        return [torch.func.functional_call(mixer, parameters, (tokens, frames))]
+
+    return differentiate(problem.to(device, dtype), compute)
+
+
 def _compare(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]:
     """Compare a backend with the definition on all cases; return the `worst_error`."""
     found = []
@@ -252,6 +272,10 @@ def _compare(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]
     if backend == "cpu" and dtype == torch.float32:  # the only type that our kernel computes in
         wanted = _depthwise(torch.float64)
         found.append(worst_error(_depthwise(torch.float32), wanted, "of the depth-wise convolution"))
+    if backend == "triton":  # mixers have kernels of their own
+        wanted = _mix("reference", "cpu", torch.float64, dtype)
+        error, where = worst_error(_mix(backend, device, dtype, dtype), wanted, "of a mixer")
+        found.append((error / MIXER_ROUNDINGS, where))
     return max(found)
 
 

@@ -7,11 +7,11 @@ from typing import Any, NamedTuple, cast
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.utils._python_dispatch import is_in_torch_dispatch_mode
 
 from medvid_scan.backends import BACKENDS, Choice, choose_backend, kernels_compiled
 from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.errors import ScanError
+from medvid_scan.mixer_op import mix
 from medvid_scan.orders import Order
 from medvid_scan.scan import grouped_scan
 from medvid_scan.scan_op import scan_flops
@@ -171,12 +171,11 @@ class ScanMixer(nn.Module):
         return torch.stack([order.list_positions(x.shape[2], chunks, x.device) for order in self.orders])
 
     def _mix(self, tokens: Tensor, chunks: int = 1, real: Tensor | None = None) -> Tensor:
-        """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans. Arguments as in `mixer_triton.mix`."""
+        """Tokens [B,L,C] -> [B,L,C], by the mean of the branches' scans. Arguments as in `mixer_op.mix`."""
         xz = self.in_proj(tokens)
-        if _is_eager(xz) and choose_backend(self.scan_backend, xz.device, xz.dtype).name == "triton":
-            from medvid_scan.mixer_triton import mix
-
-            return cast(Tensor, self.out_proj(mix(xz, self._list_branch_parameters(), self.orders, chunks, real)))
+        if self._is_fused(xz):
+            gated, _ = mix(xz, self._list_branch_parameters(), self.orders, chunks, real)
+            return cast(Tensor, self.out_proj(gated))
         x, z = _split(xz, real)
         if self.orders == (Order.FORWARD,):
             y, _ = self._scan(self._convolve(x), real=real, gate=z[:, None])
@@ -186,6 +185,12 @@ class ScanMixer(nn.Module):
         # taken apart as they lie in memory, so that their gradients are joined with contiguous features too
         first, *others = y.permute(1, 0, 3, 2).unbind()
         return cast(Tensor, self.out_proj(sum(others, first) / len(self.branches) * F.silu(z.transpose(1, 2))))
+
+    def _is_fused(self, xz: Tensor) -> bool:
+        """Whether `mix` takes over. Exports, ``torch.func`` and subclasses of tensors need the separate operators."""
+        if choose_backend(self.scan_backend, xz.device, xz.dtype).name != "triton" or torch.compiler.is_exporting():
+            return False
+        return type(xz) is Tensor and not torch._C._are_functorch_transforms_active()
 
     def _list_branch_parameters(self) -> list[Tensor]:
         parameters = []
@@ -234,7 +239,14 @@ class MambaMixer(ScanMixer):
         for name, got, wanted in zip(state._fields, state, self.initial_state(tokens.shape[0]), strict=True):
             if got.shape != wanted.shape:
                 raise ValueError(f"state.{name} must have shape {tuple(wanted.shape)}; got {tuple(got.shape)}.")
-        x, z = _split(self.in_proj(tokens))
+        xz = self.in_proj(tokens)
+        if self._is_fused(xz):
+            context = F.pad(state.recent.to(xz.dtype).mT, (0, self.d_inner))
+            xz = torch.cat([context, xz], dim=1)
+            gated, hidden = mix(xz, self._list_branch_parameters(), self.orders, hidden=state.hidden)
+            recent = xz[:, tokens.shape[1] :, : self.d_inner].mT
+            return cast(Tensor, self.out_proj(gated[:, self.d_conv - 1 :])), MixerState(recent, hidden)
+        x, z = _split(xz)
         x = torch.cat([state.recent.to(x.dtype), x], dim=2)
         u = self._convolve(x)[..., self.d_conv - 1 :]
         y, hidden = self._scan(u, gate=z[:, None], hidden=state.hidden[:, None])
@@ -323,13 +335,6 @@ def _split(xz: Tensor, real: Tensor | None = None) -> tuple[Tensor, Tensor]:
     """in_proj's output [B,L,2E] -> x [B,E,L], zero where padded, and the gate z [B,E,L]."""
     x, z = (half.transpose(1, 2) for half in xz.chunk(2, dim=2))
     return (x if real is None else x.masked_fill(~real[:, None], 0)), z
-
-
-def _is_eager(x: Tensor) -> bool:
-    """Whether kernels may be launched on a tensor directly. What traces, transforms or counts must see operators."""
-    if torch.compiler.is_compiling() or is_in_torch_dispatch_mode() or torch._C._are_functorch_transforms_active():
-        return False
-    return type(x) is Tensor and x.numel() > 0
 
 
 def _exact(x: Tensor) -> Tensor:

@@ -11,31 +11,38 @@ The parameters of all branches are passed as one vector, see `locate_parameters`
 *position* is the index of a token, and a *time* is the step at which a branch visits it.
 """
 
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 import triton.language as tl
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
-from torch.autograd.function import once_differentiable
+from torch._utils import _flatten_dense_tensors
 
 from medvid_scan import recurrence_triton as recurrence
-from medvid_scan.orders import Order
-from medvid_scan.recurrence_triton import BLOCK, Sequences, jit, jit_with, sigmoid, silu_slope, softplus
+from medvid_scan.mixer_op import Layout
+from medvid_scan.recurrence_triton import (
+    BLOCK,
+    Sequences,
+    add_channels,
+    jit,
+    jit_with,
+    launch,
+    sigmoid,
+    silu_slope,
+    softplus,
+)
 
 PRECISION = tl.constexpr("ieee" if torch.version.hip else "tf32x3")
 """How matrices of float32 are multiplied: both ways are as exact as float32."""
 PROGRAMS = 500
 """Programs of `backpropagate_projections` that keep a large GPU busy. Each leaves a gradient of all parameters."""
-TILES = {"prepare": (32, 64, 4), "gate": (16, 64, 4), "gate_back": (16, 64, 4), "collect": (32, 64, 4), "project": (16, 64, 4), "conv": (32, 64, 4)}
 
 _ANY_VALUE = ["branches", "batch", "length", "rank", "states", "reversed_bits", "interleaved_bits", "chunks"]
 """Arguments whose values must not make Triton compile a kernel again."""
 
 
 class Sizes(NamedTuple):
-    """The last arguments of the kernels. Bit k of `reversed_bits` and `interleaved_bits` describes branch k."""
+    """The last arguments of the kernels. Most are described in `Layout`."""
 
     branches: int
     batch: int
@@ -50,6 +57,33 @@ class Sizes(NamedTuple):
     chunks: int
 
 
+class Widths(NamedTuple):
+    """Sizes for which kernels are compiled: WIDTH, and the padded numbers of x_proj's outputs, RANK and WEIGHTS."""
+
+    convolution: int
+    rank: int
+    weights: int
+
+
+class Tile(NamedTuple):
+    """The times and channels that a program holds at once (ROWS and COLUMNS), and Triton's options for it."""
+
+    rows: int
+    columns: int
+    warps: int = 4
+    stages: int = 1
+
+
+TILES = {
+    "prepare_sequences": Tile(32, 64),
+    "gate_outputs": Tile(16, 64),
+    "backpropagate_gate": Tile(16, 64),
+    "sum_over_channels": Tile(32, 64),
+    "backpropagate_projections": Tile(16, 64),
+    "backpropagate_convolutions": Tile(32, 64),
+}
+
+
 # -- Indices ---------------------------------------------------------------------------------------------------------
 
 
@@ -57,11 +91,7 @@ class Sizes(NamedTuple):
 def locate_parameters(
     vector: tl.tensor, index: tl.tensor, channels: tl.tensor, rank: tl.tensor, states: tl.tensor, WIDTH: tl.constexpr
 ) -> tl.tuple:
-    """Pointers to the parameters of one branch.
-
-    They are the convolution's weight [E,W] and bias [E], x_proj [R+2N,E], dt_proj's weight [E,R] and bias [E], A_log
-    [E,N] and D [E].
-    """
+    """Pointers to the parameters of one branch, as `mixer_op.mix` lists them."""
     conv_weight = vector + index * (WIDTH + 2 * rank + 3 * states + 3) * channels
     conv_bias = conv_weight + WIDTH * channels
     x_weight = conv_bias + channels
@@ -188,7 +218,7 @@ def add_product(total: tl.tensor, left: tl.tensor, right: tl.tensor) -> tl.tenso
 # -- Forward ---------------------------------------------------------------------------------------------------------
 
 
-@jit_with(do_not_specialize=_ANY_VALUE)
+@jit_with(do_not_specialize=[*_ANY_VALUE, "context"])
 def prepare_sequences(
     xz: tl.tensor,
     real: tl.tensor,
@@ -199,6 +229,7 @@ def prepare_sequences(
     BC: tl.tensor,
     D: tl.tensor,
     low: tl.tensor,
+    context: tl.tensor,
     branches: tl.tensor,
     batch: tl.tensor,
     length: tl.tensor,
@@ -210,11 +241,11 @@ def prepare_sequences(
     reversed_bits: tl.tensor,
     interleaved_bits: tl.tensor,
     chunks: tl.tensor,
-    ROWS: tl.constexpr,
-    COLUMNS: tl.constexpr,
     WIDTH: tl.constexpr,
     RANK: tl.constexpr,
     WEIGHTS: tl.constexpr,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
 ) -> None:
     """Write `Sequences`, and the low-rank step sizes `low` [S,L,RANK]. A program takes ROWS times of all channels."""
     sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
@@ -232,7 +263,9 @@ def prepare_sequences(
     BC_tile = tl.zeros([ROWS, WEIGHTS], tl.float32)
     for start in range(0, padded_channels, COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
-        convolved = convolve(xz, real, conv_weight, conv_bias, sample, times, columns, length, channels, order, WIDTH)[0]
+        convolved = convolve(xz, real, conv_weight, conv_bias, sample, times, columns, length, channels, order, WIDTH)[
+            0
+        ]
         u_tile = (convolved * sigmoid(convolved)).to(u.dtype.element_ty)
         store_tile(u, padded_channels, times, stored, columns, padded_channels, u_tile)
         to_low = load_tile(x_weight, channels, ranks, ranks < rank, columns, channels)
@@ -244,7 +277,7 @@ def prepare_sequences(
     BC += sequence * 2 * states * padded_length
     store_tile(BC, padded_length, weights, weights < 2 * states, times, padded_length, BC_tile.T)
 
-    advances = is_real(real, sample, to_positions(times, length, order), length, times < length)
+    advances = is_real(real, sample, to_positions(times, length, order), length, (times >= context) & (times < length))
     for start in range(0, padded_channels, COLUMNS):
         columns = start + tl.arange(0, COLUMNS)
         to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
@@ -354,11 +387,11 @@ def sum_over_channels(
     reversed_bits: tl.tensor,
     interleaved_bits: tl.tensor,
     chunks: tl.tensor,
-    ROWS: tl.constexpr,
-    COLUMNS: tl.constexpr,
     WIDTH: tl.constexpr,
     RANK: tl.constexpr,
     WEIGHTS: tl.constexpr,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
 ) -> None:
     """Write the gradients of x_proj's outputs: dlow [S,L,RANK] and dBC [S,L,WEIGHTS]."""
     sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
@@ -371,7 +404,9 @@ def sum_over_channels(
     for block in range(blocks):
         columns = block * BLOCK + tl.arange(0, BLOCK)
         to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
-        dlow_tile = add_product(dlow_tile, load_tile(ddelta, padded_channels, rows, stored, columns, channels), to_delta)
+        dlow_tile = add_product(
+            dlow_tile, load_tile(ddelta, padded_channels, rows, stored, columns, channels), to_delta
+        )
         summand = dBC_by_block + (sequence * blocks + block) * 2 * states * padded_length
         dBC_tile += load_tile(summand, padded_length, weights, weights < 2 * states, times, padded_length)
     store_tile(dlow, RANK, rows, stored, ranks, RANK, dlow_tile)
@@ -403,11 +438,11 @@ def backpropagate_projections(
     reversed_bits: tl.tensor,
     interleaved_bits: tl.tensor,
     chunks: tl.tensor,
-    ROWS: tl.constexpr,
-    COLUMNS: tl.constexpr,
     WIDTH: tl.constexpr,
     RANK: tl.constexpr,
     WEIGHTS: tl.constexpr,
+    ROWS: tl.constexpr,
+    COLUMNS: tl.constexpr,
 ) -> None:
     """Replace du by the gradient of the convolution before silu, and write the gradients of all parameters.
 
@@ -480,9 +515,9 @@ def backpropagate_projections(
 
 @jit_with(do_not_specialize=_ANY_VALUE)
 def backpropagate_convolutions(
+    dconvolved: tl.tensor,
     real: tl.tensor,
     parameters: tl.tensor,
-    dconvolved: tl.tensor,
     dxz: tl.tensor,
     branches: tl.tensor,
     batch: tl.tensor,
@@ -495,9 +530,9 @@ def backpropagate_convolutions(
     reversed_bits: tl.tensor,
     interleaved_bits: tl.tensor,
     chunks: tl.tensor,
+    WIDTH: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
-    WIDTH: tl.constexpr,
 ) -> None:
     """Write the gradient of x into dxz: the sum over the branches and the taps of their convolutions."""
     sample, positions, columns = locate_tile(length, channels, ROWS, COLUMNS)
@@ -517,99 +552,94 @@ def backpropagate_convolutions(
 # -- Calls -----------------------------------------------------------------------------------------------------------
 
 
-def mix(xz: Tensor, parameters: Sequence[Tensor], orders: Sequence[Order], chunks: int, real: Tensor | None) -> Tensor:
-    """Return the gated mean of the branches' scans, [B,L,E].
+def forward(
+    xz: Tensor, layout: Layout, real: Tensor | None, hidden: Tensor | None, parameters: list[Tensor]
+) -> list[Tensor]:
+    """Return the two results of `mixer_op.mix`, followed by what `backward` needs."""
+    sizes, widths = _derive_sizes(xz, layout)
+    count, length, channels = sizes.branches * sizes.batch, sizes.padded_length, sizes.padded_channels
+    vector = _flatten_dense_tensors(parameters)  # type: ignore[no-untyped-call]
+    sequences = Sequences(
+        u=xz.new_empty(count, length, channels),
+        dt=xz.new_empty(count, length, channels),
+        A=xz.new_empty(sizes.branches, sizes.states, channels, dtype=torch.float32),
+        BC=xz.new_empty(count, 2 * sizes.states, length, dtype=torch.float32),
+        D=xz.new_empty(sizes.branches, channels, dtype=torch.float32),
+    )
+    low = xz.new_empty(count, length, widths.rank)
+    mean = xz.new_empty(sizes.batch, sizes.length, sizes.channels)
+    gated = torch.empty_like(mean)
+    first = None if hidden is None else add_channels(hidden.float().mT)
+    with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
+        _launch_tiles(
+            prepare_sequences, (count, length, 1), xz, real, vector, *sequences, low, layout.context, *sizes, *widths
+        )
+        y, entering, leaving = recurrence.forward(sequences, recurrence.choose_segment_length(sequences.u), first)
+        _launch_tiles(gate_outputs, mean.shape, xz, y, mean, gated, *sizes)
+    last = leaving.new_empty(0) if hidden is None else _copy_state(leaving[:, -1], sizes)
+    return [gated, last, vector, low, entering, mean, *sequences]
 
-    Args:
-        xz: the output of in_proj, [B,L,2E].
-        parameters: those of one branch after the other, each as listed in `locate_parameters`.
-        orders: the order of each branch.
-        chunks: the number of chunks that an interleaved order has. It divides L.
-        real: bool [B,L]; False for padding, which is not convolved and leaves the states as they are.
-    """
-    batch, length, _ = xz.shape
-    conv_weight, _, _, dt_weight, _, A_log, *_ = parameters
-    channels, rank = dt_weight.shape
+
+def backward(
+    dgated: Tensor, dlast: Tensor | None, xz: Tensor, layout: Layout, real: Tensor | None, saved: list[Tensor]
+) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the gradients of xz, of the initial states (empty without dlast), and of the vector of parameters."""
+    sizes, widths = _derive_sizes(xz, layout)
+    vector, low, entering, mean = saved[:4]
+    sequences = Sequences(*saved[4:])
+    count, length, channels = sequences.u.shape
+    dxz, dy, dlow = torch.empty_like(xz), torch.empty_like(sequences.u), torch.empty_like(low)
+    dBC = xz.new_empty(count, length, widths.weights)
+    adjoint = None if dlast is None else add_channels(dlast.mT)
+
+    segment_length, segments = recurrence.choose_segment_length(sequences.u), entering.shape[1]
+    blocks = -(-sizes.channels // TILES["backpropagate_projections"].columns)
+    span_segments = -(-count * segments * blocks // PROGRAMS)
+    spans = -(-segments // span_segments)
+    by_span = entering.new_empty(sizes.branches, sizes.batch * spans, vector.shape[0] // sizes.branches)
+    with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
+        _launch_tiles(backpropagate_gate, (sizes.batch, length, channels), xz, mean, dgated, dxz, dy, *sizes)
+        grads = recurrence.backward(sequences, segment_length, entering, dy, softplus=True, grad_last=adjoint)
+        _launch_tiles(sum_over_channels, (count, length, 1), vector, grads.dt, grads.BC, dlow, dBC, *sizes, *widths)
+        tensors = (xz, real, vector, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span)
+        shape = (count * spans, 1, sizes.channels)
+        _launch_tiles(backpropagate_projections, shape, *tensors, segment_length, span_segments, *sizes, *widths)
+        _launch_tiles(backpropagate_convolutions, mean.shape, grads.u, real, vector, dxz, *sizes, widths.convolution)
+    dhidden = by_span.new_empty(0) if dlast is None else _copy_state(grads.first, sizes)
+    return dxz, dhidden, by_span.sum(1).view(-1)
+
+
+def _derive_sizes(xz: Tensor, layout: Layout) -> tuple[Sizes, Widths]:
+    batch, length, channels = xz.shape[0], xz.shape[1], xz.shape[2] // 2
     sizes = Sizes(
-        branches=len(orders),
+        branches=layout.branches,
         batch=batch,
         length=length,
         padded_length=recurrence.pad_length(length),
         channels=channels,
         padded_channels=recurrence.pad_channels(channels),
-        rank=rank,
-        states=A_log.shape[1],
-        reversed_bits=sum(1 << branch for branch, order in enumerate(orders) if order is Order.REVERSED),
-        interleaved_bits=sum(1 << branch for branch, order in enumerate(orders) if order is Order.INTERLEAVED),
-        chunks=chunks,
+        rank=layout.rank,
+        states=layout.states,
+        reversed_bits=layout.reversed_bits,
+        interleaved_bits=layout.interleaved_bits,
+        chunks=layout.chunks,
     )
-    widths = (conv_weight.shape[-1], _pad_for_products(rank), _pad_for_products(2 * sizes.states))
-    real = None if real is None else real.expand(batch, length).contiguous()
-    gated: Tensor = _Mix.apply(xz.contiguous(), real, sizes, widths, *parameters)
-    return gated
+    return sizes, Widths(layout.width, _pad_for_products(layout.rank), _pad_for_products(2 * layout.states))
 
 
 def _pad_for_products(size: int) -> int:
     """A power of two. From 32 on, so that the levels of a network share their compiled kernels."""
-    return max(32, 1 << (size - 1).bit_length())
+    return max(32, 1 << (int(size) - 1).bit_length())
 
 
-def _grid(sequences: int, length: int, channels: int, tile: tuple[int, ...]) -> tuple[int]:
-    """The grid of `locate_tile`."""
-    return (sequences * -(-length // tile[0]) * -(-channels // tile[1]),)
+def _copy_state(padded: Tensor, sizes: Sizes) -> Tensor:
+    """[S,N,padded E] -> [S,E,N]."""
+    return padded[..., : sizes.channels].mT.clone(memory_format=torch.contiguous_format)
 
 
-class _Mix(torch.autograd.Function):
-    @staticmethod
-    def forward(
-        ctx: Any, xz: Tensor, real: Tensor | None, sizes: Sizes, widths: tuple[int, int, int], *parameters: Tensor
-    ) -> Tensor:
-        count, length, channels = sizes.branches * sizes.batch, sizes.padded_length, sizes.padded_channels
-        vector = _flatten_dense_tensors(parameters)
-        sequences = Sequences(
-            u=xz.new_empty(count, length, channels),
-            dt=xz.new_empty(count, length, channels),
-            A=xz.new_empty(sizes.branches, sizes.states, channels, dtype=torch.float32),
-            BC=xz.new_empty(count, 2 * sizes.states, length, dtype=torch.float32),
-            D=xz.new_empty(sizes.branches, channels, dtype=torch.float32),
-        )
-        low = xz.new_empty(count, length, widths[1])
-        mean = xz.new_empty(sizes.batch, sizes.length, sizes.channels)
-        gated = torch.empty_like(mean)
-        with torch.cuda.device_of(xz):
-            tile = TILES["prepare"]
-            prepare_sequences[_grid(count, length, 1, tile)](xz, real, vector, *sequences, low, *sizes, *tile[:2], *widths, enable_fp_fusion=True, num_warps=tile[2], num_stages=tile[3] if len(tile) > 3 else 1)
-            y, entering = recurrence.forward(sequences, recurrence.choose_segment_length(sequences.u))
-            tile = TILES["gate"]
-            gate_outputs[_grid(*mean.shape, tile)](xz, y, mean, gated, *sizes, *tile[:2], enable_fp_fusion=True, num_warps=tile[2])
-        ctx.save_for_backward(xz, real, vector, low, entering, mean, *sequences)
-        ctx.sizes, ctx.widths, ctx.parameters = sizes, widths, parameters
-        return gated
-
-    @staticmethod
-    @once_differentiable
-    def backward(ctx: Any, dgated: Tensor) -> tuple[Tensor | None, ...]:
-        xz, real, vector, low, entering, mean, *saved = ctx.saved_tensors
-        sizes, widths, sequences = ctx.sizes, ctx.widths, Sequences(*saved)
-        count, length, channels = sequences.u.shape
-        segment_length = recurrence.choose_segment_length(sequences.u)
-        dxz, dy, dlow = torch.empty_like(xz), torch.empty_like(sequences.u), torch.empty_like(low)
-        dBC = xz.new_empty(count, length, widths[2])
-        with torch.cuda.device_of(xz):
-            tile = TILES["gate_back"]
-            backpropagate_gate[_grid(sizes.batch, length, channels, tile)](xz, mean, dgated.contiguous(), dxz, dy, *sizes, *tile[:2], enable_fp_fusion=True, num_warps=tile[2])
-            grads = recurrence.backward(sequences, segment_length, entering, dy, softplus=True)
-            tile = TILES["collect"]
-            sum_over_channels[_grid(count, length, 1, tile)](vector, grads.dt, grads.BC, dlow, dBC, *sizes, *tile[:2], *widths, enable_fp_fusion=True, num_warps=tile[2], num_stages=tile[3] if len(tile) > 3 else 1)
-            tile = TILES["project"]
-            segments = entering.shape[1]
-            (per_segment,) = _grid(count, 1, sizes.channels, tile)
-            span_segments = -(-segments * per_segment // PROGRAMS)
-            spans = -(-segments // span_segments)
-            by_span = entering.new_empty(sizes.branches, sizes.batch * spans, len(vector) // sizes.branches)
-            backpropagate_projections[(spans * per_segment,)](
-                xz, real, vector, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span, segment_length, span_segments, *sizes, *tile[:2], *widths, enable_fp_fusion=True, num_warps=tile[2], num_stages=tile[3] if len(tile) > 3 else 1
-            )
-            tile = TILES["conv"]
-            backpropagate_convolutions[_grid(*mean.shape, tile)](real, vector, grads.u, dxz, *sizes, *tile[:2], widths[0], enable_fp_fusion=True, num_warps=tile[2])
-        return dxz, None, None, None, *_unflatten_dense_tensors(by_span.sum(1).view(-1), ctx.parameters)
+def _launch_tiles(kernel: Any, shape: tuple[int, ...], *arguments: Any) -> None:
+    """Start a program for each tile of a shape [sequences, length, channels], see `locate_tile`."""
+    tile = TILES[kernel.__name__]
+    sequences, length, channels = shape
+    programs = sequences * -(-length // tile.rows) * -(-channels // tile.columns)
+    launch(kernel, programs, *arguments, tile.rows, tile.columns, num_warps=tile.warps, num_stages=tile.stages)

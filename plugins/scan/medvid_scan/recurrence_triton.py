@@ -28,9 +28,11 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
+import torch.nn.functional as F
 import triton
 import triton.language as tl
 from torch import Tensor
+from torch._subclasses import FakeTensor
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
 jit_with: Callable[..., Callable[[Callable[..., Any]], Any]] = triton.jit
@@ -69,7 +71,7 @@ LOG1P = tl.constexpr(
 SEGMENT_LENGTHS = (128, 64, 32, 16)
 PROGRAMS = 3000
 """Programs that keep a large GPU busy. Segments are shortened until there are as many."""
-OPTIONS: dict[str, dict[str, Any]] = {name: {"num_warps": 1, "enable_fp_fusion": True} for name in ("ends", "out", "adj", "grad")}
+OPTIONS: dict[str, dict[str, Any]] = {name: {"num_warps": 1} for name in ("ends", "out", "adj", "grad")}
 
 _ANY_VALUE = ["batch", "states", "segment_length", "segments"]
 """Arguments whose values must not make Triton compile a kernel again."""
@@ -94,19 +96,21 @@ class Sequences(NamedTuple):
 
 
 class PartialGradients(NamedTuple):
-    """Gradients of `Sequences`. Those in float32 are still to be summed over their second axis.
+    """Gradients of `Sequences`. `parameters` and `BC` are still to be summed over their second axis.
 
     Attributes:
         u: [S,L,E].
         dt: [S,L,E].
         parameters: for each segment the rows of A, then D, then a bias of dt: [S,segments,N+2,E] float32.
         BC: for each block of channels, [S,E/BLOCK,2N,L] float32.
+        first: of the initial state, [S,N,E] float32.
     """
 
     u: Tensor
     dt: Tensor
     parameters: Tensor
     BC: Tensor
+    first: Tensor
 
 
 # -- Arithmetic ------------------------------------------------------------------------------------------------------
@@ -308,7 +312,6 @@ def link_segments(
     durations: tl.tensor,
     values: tl.tensor,
     first: tl.tensor,
-    last: tl.tensor,
     batch: tl.tensor,
     channels: tl.tensor,
     states: tl.tensor,
@@ -317,13 +320,14 @@ def link_segments(
 ) -> None:
     """Replace `values` [S,segments,N,E], which leave the segments if zero enters, by those that do enter them.
 
-    `first` enters the sequence and `last` leaves it; both are [S,N,E] or None.
+    `first` [S,N,E] enters the sequence; None is zero.
     """
     index, columns = locate_block(channels)
     sequence, n = (index // states).to(tl.int64), index % states
     rate = tl.load(A + (sequence // batch * states + n) * channels + columns) * LOG2_E
-    own = index.to(tl.int64) * channels + columns
-    value = tl.zeros([LANES, PER_LANE], tl.float32) if first is None else tl.load(first + own)
+    value = tl.zeros([LANES, PER_LANE], tl.float32)
+    if first is not None:
+        value = tl.load(first + index.to(tl.int64) * channels + columns)
     for done in range(0, segments, LINKS):
         pointers, elapsed, added = (), (), ()
         for s in tl.static_range(LINKS):
@@ -338,8 +342,6 @@ def link_segments(
             # where A is positive the decay may be infinite, but a state of zero stays zero
             decay = tl.minimum(tl.exp2(elapsed[s] * rate), HUGE, propagate_nan=tl.PropagateNan.ALL)
             value = decay * value + added[s]
-    if last is not None:
-        tl.store(last + own, value)
 
 
 @jit_with(do_not_specialize=_ANY_VALUE)
@@ -364,7 +366,10 @@ def compute_gradients(
     segments: tl.tensor,
     SOFTPLUS: tl.constexpr,
 ) -> None:
-    """Write `PartialGradients`, from the `adjoints` that enter the segments at their ends. du may be dy."""
+    """Write `PartialGradients`, from the `adjoints` that enter the segments at their ends.
+
+    These are replaced by the adjoints that leave the segments. du may be dy.
+    """
     index, columns = locate_block(channels)
     sequence = (index // segments).to(tl.int64)
     start = index % segments * segment_length
@@ -400,7 +405,9 @@ def compute_gradients(
             next_adjoint = tl.load(adjoints + ahead * channels + columns)
             next_B = load_weights(weights + ahead * length, CHECKPOINT)
             next_C = load_weights(weights + (states + ahead) * length, CHECKPOINT)
-            grad_rate_so_far = tl.load(dparameters + n * channels + columns, mask=tl.full([1, 1], done, tl.int32) > 0, other=0.0)
+            grad_rate_so_far = tl.load(
+                dparameters + n * channels + columns, mask=tl.full([1, 1], done, tl.int32) > 0, other=0.0
+            )
 
             decays, previous, grad_C = (), (), ()
             for s in tl.static_range(CHECKPOINT):
@@ -441,6 +448,12 @@ def compute_gradients(
 # -- Calls -----------------------------------------------------------------------------------------------------------
 
 
+def launch(kernel: Any, programs: int, first: Tensor, *arguments: Any, **options: Any) -> None:
+    """Start a kernel, unless its first argument has no data, as while ``torch.compile`` traces."""
+    if not isinstance(first, FakeTensor):
+        kernel[(programs,)](first, *arguments, enable_fp_fusion=True, **options)
+
+
 def pad_length(length: int) -> int:
     """Return the length to which sequences are padded."""
     return length + -length % int(TILE.value)
@@ -451,32 +464,49 @@ def pad_channels(channels: int) -> int:
     return channels + -channels % int(BLOCK.value)
 
 
+def add_channels(x: Tensor) -> Tensor:
+    """Pad the last axis as channels are padded, and return a contiguous tensor."""
+    padding = pad_channels(x.shape[-1]) - x.shape[-1]
+    return (F.pad(x, (0, padding)) if padding else x).contiguous()
+
+
 def choose_segment_length(u: Tensor) -> int:
     """Return the longest segment that gives `PROGRAMS` programs. It depends on the shape alone, and so do results."""
     rows = u.numel() // BLOCK.value
     return next((length for length in SEGMENT_LENGTHS if rows >= PROGRAMS * length), SEGMENT_LENGTHS[-1])
 
 
-def forward(
-    sequences: Sequences, segment_length: int, first: Tensor | None = None, last: Tensor | None = None
-) -> tuple[Tensor, Tensor]:
-    """Return the outputs [S,L,E], and the states that enter the segments, [S,segments,N,E].
+def forward(sequences: Sequences, segment_length: int, first: Tensor | None = None) -> tuple[Tensor, Tensor, Tensor]:
+    """Return the outputs [S,L,E], and the states that enter and that leave the segments, [S,segments,N,E].
 
     Args:
         sequences: the inputs.
         segment_length: a multiple of `TILE`.
         first: the initial state [S,N,E]; None is zero.
-        last: is filled with the last state [S,N,E].
     """
-    grid, sizes = _plan_launch(sequences, segment_length)
+    programs, sizes = _plan_launch(sequences, segment_length)
     _, channels, states, _, _, segments = sizes
-    entering = sequences.A.new_empty(len(sequences.u), segments, states, channels)
-    durations = entering.new_empty(len(entering), segments, channels)
-    y = torch.empty_like(sequences.u)
-    sweep_segments[grid](*sequences, None, entering, durations, None, None, None, None, *sizes, **OPTIONS["ends"])
-    _link(sequences.A, durations, entering, first, last, backwards=False)
-    sweep_segments[grid](*sequences, entering, torch.empty_like(entering), None, y, None, None, None, *sizes, **OPTIONS["out"])
-    return y, entering
+    count = sequences.u.shape[0]
+    entering = sequences.A.new_empty(count, segments, states, channels)
+    durations = entering.new_empty(count, segments, channels)
+    y, leaving = torch.empty_like(sequences.u), torch.empty_like(entering)
+    launch(
+        sweep_segments,
+        programs,
+        *sequences,
+        None,
+        entering,
+        durations,
+        None,
+        None,
+        None,
+        None,
+        *sizes,
+        **OPTIONS["ends"],
+    )
+    _link(sequences.A, durations, entering, first, backwards=False)
+    launch(sweep_segments, programs, *sequences, entering, leaving, None, y, None, None, None, *sizes, **OPTIONS["out"])
+    return y, entering, leaving
 
 
 def backward(
@@ -486,7 +516,7 @@ def backward(
     dy: Tensor,
     softplus: bool,
     grad_last: Tensor | None = None,
-    grad_first: Tensor | None = None,
+    y: Tensor | None = None,
 ) -> PartialGradients:
     """Return the gradients of the inputs.
 
@@ -497,38 +527,51 @@ def backward(
         dy: the gradient of the outputs, which that of u overwrites.
         softplus: whether dt came from softplus, whose argument then gets the gradient.
         grad_last: the gradient of the last state [S,N,E]; None is zero.
-        grad_first: is filled with the gradient of the initial state [S,N,E].
+        y: is filled with the outputs of `forward`.
     """
-    grid, sizes = _plan_launch(sequences, segment_length)
+    programs, sizes = _plan_launch(sequences, segment_length)
     _, channels, states, length, _, segments = sizes
-    count = len(dy)
+    count = dy.shape[0]
     adjoints = torch.empty_like(entering)
     durations = entering.new_empty(count, segments, channels)
     # Rounding a checkpoint does not accumulate. float16 would lack the range.
     kept_type = torch.bfloat16 if dy.dtype == torch.bfloat16 else torch.float32
     checkpoints = dy.new_empty(count, length // CHECKPOINT.value, states, channels, dtype=kept_type)
     dparameters = entering.new_empty(count, segments, states + 2, channels)  # until then, room for the sweep's states
-    sweep_segments[grid](*sequences, entering, dparameters, durations, None, dy, adjoints, checkpoints, *sizes, **OPTIONS["adj"])
-    _link(sequences.A, durations, adjoints, grad_last, grad_first, backwards=True)
+    launch(
+        sweep_segments,
+        programs,
+        *sequences,
+        entering,
+        dparameters,
+        durations,
+        y,
+        dy,
+        adjoints,
+        checkpoints,
+        *sizes,
+        **OPTIONS["adj"],
+    )
+    _link(sequences.A, durations, adjoints, grad_last, backwards=True)
     dBC = entering.new_empty(count, channels // BLOCK.value, 2 * states, length)
-    grads = PartialGradients(dy, torch.empty_like(sequences.dt), dparameters, dBC)
-    compute_gradients[grid](*sequences, dy, adjoints, checkpoints, *grads, *sizes, softplus, **OPTIONS["grad"])
-    return grads
+    grads = (dy, torch.empty_like(sequences.dt), dparameters, dBC)
+    launch(
+        compute_gradients, programs, *sequences, dy, adjoints, checkpoints, *grads, *sizes, softplus, **OPTIONS["grad"]
+    )
+    return PartialGradients(*grads, first=adjoints[:, 0])
 
 
-def _plan_launch(sequences: Sequences, segment_length: int) -> tuple[tuple[int], tuple[int, ...]]:
-    """The grid with a program for each segment and block of channels, and the kernels' last arguments."""
+def _plan_launch(sequences: Sequences, segment_length: int) -> tuple[int, tuple[int, ...]]:
+    """The number of programs, one for each segment and block of channels, and the kernels' last arguments."""
     count, length, channels = sequences.u.shape
     groups, states, _ = sequences.A.shape
     segments = -(-length // segment_length)
-    grid = (count * segments * channels // BLOCK.value,)
-    return grid, (count // groups, channels, states, length, segment_length, segments)
+    programs = count * segments * channels // BLOCK.value
+    return programs, (count // groups, channels, states, length, segment_length, segments)
 
 
-def _link(
-    A: Tensor, durations: Tensor, values: Tensor, first: Tensor | None, last: Tensor | None, backwards: bool
-) -> None:
+def _link(A: Tensor, durations: Tensor, values: Tensor, first: Tensor | None, backwards: bool) -> None:
     count, segments, states, channels = values.shape
-    sizes = (count // len(A), channels, states, segments)
-    grid = (count * states * channels // BLOCK.value,)
-    link_segments[grid](A, durations, values, first, last, *sizes, int(backwards), num_warps=1, enable_fp_fusion=True)
+    programs = count * states * channels // BLOCK.value
+    sizes = (count // A.shape[0], channels, states, segments)
+    launch(link_segments, programs, A, durations, values, first, *sizes, int(backwards), num_warps=1)

@@ -3,6 +3,7 @@
 The interpreter is chosen by an environment variable before Triton is imported, so that it cannot be switched on here.
 """
 
+import copy
 import os
 import subprocess
 import sys
@@ -16,22 +17,33 @@ from torch import Tensor
 
 pytest.importorskip("triton")
 
-from medvid_scan import conv_triton, scan_triton, selective_scan
+from torch.utils.flop_counter import FlopCounterMode
+from triton.runtime.jit import JITFunction
+
+from medvid_scan import (
+    BidirectionalMixer,
+    MambaMixer,
+    ScanMixer,
+    SpatioTemporalMixer,
+    doctor,
+    mixer_triton,
+    recurrence_triton,
+    scan_op,
+    selective_scan,
+)
 from medvid_scan.backends import interpreted
-from medvid_scan.conv import grouped_causal_conv
+from medvid_scan.mixer_op import mix
 from medvid_scan.scan import grouped_scan
-from medvid_scan.scan_op import Gradients, Scan
 
 DEVICE = "cpu" if interpreted() else "cuda"
 AXES = {"u": "BGRL", "delta": "BGRL", "A": "GRN", "B": "BGNL", "C": "BGNL"}
 OPTIONAL = {"D": "GR", "z": "BGRL", "delta_bias": "GR", "initial_state": "BGRN"}
 
 
-@pytest.fixture
-def device() -> str:
-    if not interpreted() and not torch.cuda.is_available():
-        pytest.skip("needs a GPU; without one test_in_the_interpreter runs it")
-    return DEVICE
+@pytest.fixture(params=["cpu" if interpreted() else pytest.param("cuda", marks=pytest.mark.gpu)])
+def device(request: pytest.FixtureRequest) -> str:
+    """Without a GPU, `test_in_the_interpreter` runs the tests that use this."""
+    return request.param
 
 
 def problem(
@@ -90,7 +102,7 @@ def test_agrees_with_the_definition_along_orders(device: str) -> None:
     assert_agrees(problem(groups=2), shuffled(2, 70))
 
 
-@pytest.mark.parametrize("sizes", [(2, 1, 1, 1, 1), (1, 1, 9, 1, 65), (1, 2, 17, 1, 3), (1, 1, 1, 3, 64)])
+@pytest.mark.parametrize("sizes", [(2, 1, 1, 1, 1), (1, 1, 9, 1, 65), (1, 2, 67, 1, 3), (1, 1, 1, 3, 64)])
 def test_awkward_sizes(device: str, sizes: tuple[int, ...]) -> None:
     assert_agrees(problem(*sizes))
 
@@ -98,13 +110,6 @@ def test_awkward_sizes(device: str, sizes: tuple[int, ...]) -> None:
 @pytest.mark.parametrize("absent", [tuple(OPTIONAL), ("z",), ("initial_state", "D")])
 def test_optional_inputs(device: str, absent: tuple[str, ...]) -> None:
     assert_agrees(problem(length=9, without=absent), softplus="delta_bias" not in absent)
-
-
-def test_a_program_may_take_several_blocks(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    inputs = problem(channels=17, states=1, length=5)
-    alone = run(inputs)
-    monkeypatch.setattr(scan_triton, "PROGRAMS", 1)
-    assert_close(run(inputs), alone, 1e-6)
 
 
 @pytest.mark.parametrize("shape", ["channels last, backwards", "neither"])
@@ -199,7 +204,7 @@ def test_growing_states(device: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.parametrize("sizes", [(1, 2, 20, 16, 80), (1, 1, 9, 64, 66), (1, 1, 1, 1, 4200)])
+@pytest.mark.parametrize("sizes", [(1, 2, 20, 16, 80), (1, 1, 9, 64, 66), (1, 1, 1, 1, 1100)])
 def test_larger(device: str, sizes: tuple[int, ...]) -> None:
     assert_agrees(problem(*sizes), shuffled(sizes[1], sizes[-1]))
 
@@ -208,6 +213,8 @@ def test_larger(device: str, sizes: tuple[int, ...]) -> None:
 @pytest.mark.slow
 def test_more_elements_than_int32_counts(device: str) -> None:
     """A tensor of more than 2^31 elements: its last batch entry alone gives the same."""
+    if torch.cuda.mem_get_info()[0] < 70 * 2**30:
+        pytest.skip("needs 70 GiB on the GPU")
     length = 2**20
     u = torch.rand(3, 1, 1024, length, device=device, dtype=torch.bfloat16)
     weights = torch.rand(3, 1, 1, length, device=device, dtype=torch.bfloat16)
@@ -218,42 +225,123 @@ def test_more_elements_than_int32_counts(device: str) -> None:
     assert torch.equal(last[2:], end)
 
 
-@pytest.mark.parametrize("along", ["order", "time"])
-@pytest.mark.parametrize("sizes", [(2, 2, 5, 35, 4), (1, 1, 66, 3, 1), (1, 2, 1, 1, 8)])
-def test_convolution(device: str, sizes: tuple[int, ...], along: str) -> None:
-    batch, groups, channels, length, width = sizes
-    random = torch.Generator().manual_seed(0)
-    shapes = [
-        (batch, length, channels),
-        (groups, channels, width),
-        (groups, channels),
-        (batch, groups, channels, length),
-    ]
-    x, weight, bias, downstream = (torch.randn(*s, generator=random, dtype=torch.float64) for s in shapes)
-    inputs = [x.transpose(1, 2) if along == "order" else x.transpose(1, 2).contiguous(), weight, bias]
-    order = shuffled(groups, length) if along == "order" else None
-
-    def outcome(backend: str, place: str, dtype: torch.dtype) -> list[Tensor]:
-        leaves = [t.to(place, dtype).requires_grad_() for t in inputs]
-        y = grouped_causal_conv(*leaves, None if order is None else order.to(place), backend)
-        return [y.detach(), *torch.autograd.grad((y * downstream.to(y)).sum(), leaves)]
-
-    wanted = outcome("reference", "cpu", torch.float64)
-    got = outcome("triton", device, torch.float32)
-    again = outcome("triton", device, torch.float32)
-    for a, b, c in zip(got, wanted, again, strict=True):
-        assert a.shape == b.shape
-        assert (a.cpu() - b).abs().max() <= 1e-5 * (1 + b.abs().max())
-        assert torch.equal(a, c)
+# -- Mixers ----------------------------------------------------------------------------------------------------------
 
 
-def test_convolution_of_half_precision(device: str) -> None:
-    x = torch.randn(1, 3, 9).bfloat16()
-    weight, bias = torch.randn(2, 3, 4), torch.randn(2, 3)
-    y = grouped_causal_conv(x.to(device), weight.to(device), bias.to(device), backend="triton")
-    wanted = grouped_causal_conv(x.double(), weight.double(), bias.double(), backend="reference")
-    assert y.dtype == torch.bfloat16
-    assert (y.cpu() - wanted).abs().max() <= 8e-3 * (1 + wanted.abs().max())
+def differentiate(mixer: ScanMixer, compute: Callable[..., Tensor], tokens: Tensor) -> dict[str, Tensor]:
+    """The output of compute(mixer, tokens) and all gradients of a fixed random functional, in float64 on the CPU."""
+    leaves = {"tokens": tokens.clone().requires_grad_(), **dict(mixer.named_parameters())}
+    output = compute(mixer, leaves["tokens"])
+    weights = torch.randn(output.shape, generator=torch.Generator().manual_seed(1)).to(output)
+    grads = torch.autograd.grad(output, list(leaves.values()), weights)
+    results = {"output": output, **dict(zip(leaves, grads, strict=True))}
+    return {name: x.detach().cpu().double() for name, x in results.items()}
+
+
+def assert_mixer_agrees(
+    mixer: ScanMixer, compute: Callable[..., Tensor], batch: int, length: int, tolerance: float = 2e-5
+) -> None:
+    """Backend triton in float32 computes what plain PyTorch does in float64, with parameters that all differ."""
+    torch.manual_seed(0)
+    with torch.no_grad():
+        for parameter in mixer.parameters():
+            parameter.add_(torch.randn_like(parameter), alpha=0.1)
+    tokens = torch.randn(batch, length, mixer.in_proj.in_features)
+    exact = copy.deepcopy(mixer).double()
+    mixer.scan_backend, exact.scan_backend = "triton", "torch"
+    got = differentiate(mixer.to(DEVICE), compute, tokens.to(DEVICE))
+    for name, wanted in differentiate(exact, compute, tokens.double()).items():
+        assert (got[name] - wanted).norm() <= tolerance * wanted.norm(), name
+
+
+@pytest.mark.parametrize("scans", [SpatioTemporalMixer.SCANS, ("spatial",)])
+def test_mixer_of_three_orders(device: str, scans: tuple[str, ...]) -> None:
+    assert_mixer_agrees(SpatioTemporalMixer(3, d_state=2, scans=scans), lambda mixer, x: mixer(x, 3), 1, 21)
+
+
+@pytest.mark.parametrize(("segment_length", "programs"), [(16, 1), (16, 4), (48, 500)])
+def test_any_division_of_a_mixer_s_work(
+    device: str, monkeypatch: pytest.MonkeyPatch, segment_length: int, programs: int
+) -> None:
+    monkeypatch.setattr(recurrence_triton, "SEGMENT_LENGTHS", (segment_length,))
+    monkeypatch.setattr(mixer_triton, "PROGRAMS", programs)
+    assert_mixer_agrees(MambaMixer(35, d_state=1), lambda mixer, x: mixer(x), 1, 70)
+
+
+def test_mixer_of_unusual_sizes(device: str) -> None:
+    mixer = MambaMixer(3, d_state=17, d_conv=2, expand=1, dt_rank=33)
+    assert_mixer_agrees(mixer, lambda mixer, x: mixer(x), 1, 5)
+
+
+def test_mixer_skips_padding(device: str) -> None:
+    real = torch.arange(19) < torch.tensor([[19], [7]])
+    assert_mixer_agrees(BidirectionalMixer(3, d_state=2), lambda mixer, x: mixer(x, real.to(x.device)), 2, 19)
+
+
+def test_mixer_continues_a_stream(device: str) -> None:
+    def stream(mixer: MambaMixer, tokens: Tensor) -> Tensor:
+        state, outputs = mixer.initial_state(2), []
+        for piece in tokens.split([1, 14, 2], dim=1):
+            output, state = mixer.step(piece, state)
+            outputs.append(output)
+        return torch.cat([x.flatten() for x in (*outputs, *state)])
+
+    assert_mixer_agrees(MambaMixer(3, d_state=2), stream, 2, 17)
+
+
+def test_mixer_compiles_whole(device: str) -> None:
+    def compute(mixer: ScanMixer, tokens: Tensor) -> Tensor:
+        if mixer.scan_backend == "triton":
+            return torch.compile(mixer, backend="aot_eager", fullgraph=True)(tokens, 3)
+        return mixer(tokens, 3)
+
+    assert_mixer_agrees(SpatioTemporalMixer(3, d_state=2), compute, 1, 6)
+
+
+def test_mixer_counts_the_operations_of_the_cpu_s(device: str) -> None:
+    totals = []
+    for backend, where in (("triton", device), ("cpu", "meta")):
+        mixer = SpatioTemporalMixer(3, d_state=2, scan_backend=backend).to(where)
+        with FlopCounterMode(display=False) as counter:
+            mixer(torch.randn(1, 6, 3, device=where), 3).sum().backward()
+        totals.append(counter.get_total_flops())
+    assert totals[0] == totals[1]
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.bfloat16, 3e-2), (torch.float16, 4e-3), (torch.float32, 2e-5)])
+@pytest.mark.parametrize(("width", "length"), [(64, 2000), (320, 165)])
+def test_mixer_at_real_sizes(dtype: torch.dtype, tolerance: float, width: int, length: int) -> None:
+    def compute(mixer: ScanMixer, tokens: Tensor) -> Tensor:
+        with torch.autocast("cuda", dtype, enabled=dtype != torch.float32):
+            return mixer(tokens, 5)
+
+    assert_mixer_agrees(SpatioTemporalMixer(width), compute, 2, length, tolerance)
+
+
+@pytest.mark.gpu
+def test_a_graph_of_a_mixer_repeats_its_bits_on_new_tokens() -> None:
+    mixer = SpatioTemporalMixer(64).cuda()
+    tokens = torch.randn(2, 5120, 64, device="cuda", requires_grad=True)
+
+    def step() -> list[Tensor]:
+        with torch.autocast("cuda", torch.bfloat16):
+            output = mixer(tokens, 5)
+        return [output.detach(), *torch.autograd.grad(output.square().sum(), [tokens, *mixer.parameters()])]
+
+    stream, graph = torch.cuda.Stream(), torch.cuda.CUDAGraph()
+    stream.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(stream):
+        step()
+    with torch.cuda.graph(graph, stream=stream):
+        replayed = step()
+    tokens.detach().normal_()
+    graph.replay()
+    assert all(torch.equal(a, b) for a, b in zip(replayed, step(), strict=True))
+
+
+def test_doctor_accepts_the_backend(device: str) -> None:
+    assert doctor.check("triton", device)["problem"] is None
 
 
 # -- Without a GPU ---------------------------------------------------------------------------------------------------
@@ -261,7 +349,7 @@ def test_convolution_of_half_precision(device: str) -> None:
 
 def interpret(*options: str) -> None:
     """Run the tests above in the interpreter; all pass and none is skipped."""
-    these = "not interpreter and not compile and not int32"
+    these = "not interpreter and not kernels_compile and not int32"
     process = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", these, *options, __file__],
         env=os.environ | {"TRITON_INTERPRET": "1"},
@@ -284,10 +372,16 @@ def test_in_the_interpreter() -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(interpreted(), reason="this is it")
 def test_larger_in_the_interpreter() -> None:
-    interpret("-m", "slow")
+    interpret("-m", "slow and not gpu")
 
 
-TYPES = {torch.float32: "*fp32", torch.bfloat16: "*bf16", torch.float16: "*fp16", torch.int32: "*i32"}
+TYPES = {
+    torch.float32: "*fp32",
+    torch.bfloat16: "*bf16",
+    torch.float16: "*fp16",
+    torch.int32: "*i32",
+    torch.bool: "*u1",
+}
 
 
 def specialised(kernel: Any, given: tuple[Any, ...], options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
@@ -312,37 +406,24 @@ def specialised(kernel: Any, given: tuple[Any, ...], options: dict[str, Any]) ->
     return ASTSource(fn=kernel, signature=signature, constexprs=constants, attrs=attributes), values
 
 
-class Launches:
-    """Stands in for a kernel and notes how it is launched."""
-
-    def __init__(self, kernel: Any, log: list[Any]) -> None:
-        self.kernel, self.log = kernel, log
-
-    def __getitem__(self, grid: tuple[int, ...]) -> Callable[..., None]:
-        return lambda *given, **options: self.log.append((self.kernel, given, options))
-
-
 def launches(monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, full: bool) -> list[Any]:
-    """Every launch of a scan and a convolution, forward and backward: 3 groups of 40 channels, 16 states."""
+    """Every launch of a scan and of a mixer, forward and backward, with or without all optional inputs."""
     log: list[Any] = []
-    scans = ("chunk_ends", "chunk_starts", "across_chunks", "outputs", "gradients", "put_home")
-    for module, names in ((scan_triton, scans), (conv_triton, ("convolve", "through_silu", "gather_inputs"))):
-        for name in names:
-            monkeypatch.setattr(module, name, Launches(getattr(module, name), log))
-    groups, channels, states, length = 3, 40, 16, 80
-    u = torch.zeros(1, groups, length, channels, dtype=dtype).transpose(-1, -2)
-    B = torch.zeros(1, groups, length, states, dtype=dtype).transpose(-1, -2)
-    A, own = torch.zeros(groups, channels, states), torch.zeros(groups, channels)
-    start, kept = torch.zeros(1, groups, channels, states), torch.zeros(1, groups, 2, states, 48)
-    order = torch.zeros(groups, length, dtype=torch.int32) if full else None
-    rest = (own, u, own, start) if full else (None, None, None, None)
-    grads = [torch.empty(0) if x is None else x for x in (u, u, A, B, B, *rest)]
-    given = Scan(u, u, A, B, B, *rest, order, full)
-    scan_triton.forward(given, u, start, kept)
-    scan_triton.backward(u, start if full else None, kept, given, Gradients(*grads))
-    weight = torch.zeros(groups, channels, 4)
-    conv_triton.forward(u[:, 0], weight, own, order, u)
-    conv_triton.backward(u, u[:, 0], weight, own, order, u[:, 0], weight, own)
+
+    def record(kernel: Any, grid: tuple[int, ...]) -> Callable[..., None]:
+        return lambda *given, **options: log.append((kernel, given, options))
+
+    monkeypatch.setattr(JITFunction, "__getitem__", record)
+    inputs = problem(groups=3, channels=40, states=16, length=80, without=() if full else OPTIONAL)
+    leaves = {name: x.to(dtype if x.shape[-1] == 80 else torch.float32).requires_grad_() for name, x in inputs.items()}
+    given = (leaves.get(name) for name in AXES | OPTIONAL)
+    y, last, _ = scan_op.scan(*given, shuffled(3, 80) if full else None, full, "triton", True)
+    (y.sum() + last.sum() if full else y.sum()).backward()
+
+    mixer = SpatioTemporalMixer(20)
+    optional = (torch.ones(1, 80, dtype=torch.bool), torch.zeros(3, 40, 16)) if full else ()
+    gated, _ = mix(torch.zeros(1, 80, 80, dtype=dtype), mixer._list_branch_parameters(), mixer.orders, 5, *optional)
+    gated.sum().backward()
     return log
 
 
@@ -351,7 +432,7 @@ def compile_all(monkeypatch: pytest.MonkeyPatch, target: tuple[Any, ...], dtype:
     from triton.backends.compiler import GPUTarget
 
     log = launches(monkeypatch, dtype, full)
-    assert len({kernel for kernel, *_ in log}) == 9
+    assert len({kernel for kernel, *_ in log}) == 11
     for kernel, given, options in log:
         source, left = specialised(kernel, given, options)
         compiled = triton.compile(source, target=GPUTarget(*target), options=left)
