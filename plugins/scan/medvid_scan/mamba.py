@@ -1,5 +1,6 @@
 """Mamba mixers over token sequences, under the parameter names of mamba-ssm (and, for three orders, of Vivim)."""
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple, cast
@@ -115,7 +116,8 @@ class ScanMixer(nn.Module):
 
     def _stacked(self, template: str) -> Tensor:
         """One parameter of every branch, [K, ...]; ``{}`` in the name stands for the suffix."""
-        return torch.stack([self.get_parameter(template.format(suffix)) for suffix in self.branches])
+        paths = (template.format(suffix).split(".") for suffix in self.branches)
+        return torch.stack([cast(Tensor, functools.reduce(getattr, path, self)) for path in paths])
 
     def _convolve(self, x: Tensor, order: Tensor | None = None) -> Tensor:
         """x [B,E,L] -> u [B,K,E,L], for each branch along its order."""
