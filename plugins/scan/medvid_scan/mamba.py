@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from medvid_scan.backends import BACKENDS, Choice, choose_backend, kernels_compiled
 from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.errors import ScanError
-from medvid_scan.mixer_op import mix
+from medvid_scan.mixer_op import MAX_RANK, MAX_STATES, mix
 from medvid_scan.orders import Order
 from medvid_scan.scan import grouped_scan
 from medvid_scan.scan_op import scan_flops
@@ -192,7 +192,8 @@ class ScanMixer(nn.Module):
         """Whether `mix` takes over. Exports, ``torch.func`` and subclasses of tensors need the separate operators."""
         if choose_backend(self.scan_backend, xz.device, xz.dtype).name != "triton" or torch.compiler.is_exporting():
             return False
-        return type(xz) is Tensor and not torch._C._are_functorch_transforms_active()
+        fits = self.d_state <= MAX_STATES and self.dt_rank <= MAX_RANK
+        return fits and type(xz) is Tensor and not torch._C._are_functorch_transforms_active()
 
     def _list_branch_parameters(self) -> list[Tensor]:
         parameters = []

@@ -15,6 +15,9 @@ from torch.autograd.function import once_differentiable
 from medvid_scan.orders import Order
 from medvid_scan.scan_op import register_flops, scan_flops
 
+MAX_STATES, MAX_RANK = 32, 64
+"""Beyond these, a tile of the projections may not fit a GPU's shared memory."""
+
 
 class Layout(NamedTuple):
     """What the kernels must know besides the shape of their input.

@@ -32,7 +32,7 @@ from medvid_scan import (
     selective_scan,
 )
 from medvid_scan.backends import interpreted
-from medvid_scan.mixer_op import mix
+from medvid_scan.mixer_op import MAX_RANK, mix
 from medvid_scan.scan import grouped_scan
 
 DEVICE = "cpu" if interpreted() else "cuda"
@@ -271,6 +271,10 @@ def test_any_division_of_a_mixer_s_work(
 def test_mixer_of_unusual_sizes(device: str) -> None:
     mixer = MambaMixer(3, d_state=17, d_conv=2, expand=1, dt_rank=33)
     assert_mixer_agrees(mixer, lambda mixer, x: mixer(x), 1, 5)
+
+
+def test_a_mixer_too_large_to_fuse(device: str) -> None:
+    assert_mixer_agrees(BidirectionalMixer(3, d_state=1, dt_rank=MAX_RANK + 1), lambda mixer, x: mixer(x), 1, 5)
 
 
 def test_mixer_skips_padding(device: str) -> None:
