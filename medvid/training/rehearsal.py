@@ -35,7 +35,7 @@ from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress, announce_compiling
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
-from medvid.training.feeding.cuda import time_loading
+from medvid.training.feeding.cuda import build_feeder, time_loading
 from medvid.training.feeding.processes import prepare_workers
 from medvid.training.inputs import model_info, plan_reading
 from medvid.training.replay import STEPS_UNTIL_REPLAY, replay_steps
@@ -46,7 +46,7 @@ from medvid.training.trainer import build_lone_trainer, choose_method, keep_fram
 from medvid_core.cases import Batch, Case
 from medvid_core.data.batches import collate, expand_batch, select_clips, to_device
 from medvid_core.data.loader import ClipPlan
-from medvid_core.data.training_clips import TrainingClips, build_loader, start_loader
+from medvid_core.data.training_clips import start_loader
 from medvid_core.errors import DataError, is_out_of_memory
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.optional_methods import find_methods
@@ -54,6 +54,7 @@ from medvid_core.runs.record import Run
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.runtime.stopping import StopControl
 from medvid_core.tasks import drop_unneeded_masks
+from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.method import TrainingMethod
 from medvid_core.training.step import compute_gradients, train_step
 from medvid_core.training.trainer import State
@@ -296,13 +297,14 @@ def _measure(session: Session, seconds: float, lockstep: _Lockstep) -> Iterator[
     if hasattr(for_scoring.features, "encode"):
         yield from _time_encoder(window["video"][None].to(device), (for_scoring, dataset.clips), seconds / 2)
     with keep_frames(step.alone, step.trainer) as caching:
-        batch, loading_s = _time_loading(step.alone, caching.dataset, seconds)
+        feeder = build_feeder(replace(caching, state=State(), method=TrainingMethod()))  # of labelled clips alone
+        batch, loading_s = _time_loading(feeder, seconds)
     yield "loading_s", loading_s
     if session.config.train.unlabelled:
         batch["case_id"] = [_UNLABELLED_ID if place % 2 else name for place, name in enumerate(batch["case_id"])]
 
     def load() -> Batch:
-        moved = to_device(batch, device)
+        moved = feeder.send(batch)  # a GPU may augment it
         return expand_batch(moved, dataset.clips.spec, plain.config.padding) if dataset.compact else moved
 
     yield from _time_steps(step, load, seconds, lockstep)
@@ -439,12 +441,13 @@ def _time_encoder(video: Tensor, plans: Sequence[ClipPlan], seconds: float) -> I
         yield name, clip_s / video.shape[1]
 
 
-def _time_loading(session: Session, dataset: TrainingClips, seconds: float) -> tuple[Batch, float]:
+def _time_loading(feeder: BatchFeeder, seconds: float) -> tuple[Batch, float]:
     """Return a micro-batch, and the seconds that one loader takes for a clip whose frames are in the cache."""
-    batches = session.batches
-    loaded = start_loader(build_loader(dataset, batches, 0, pin=session.accelerator.device.type == "cuda"))
+    dataset, batches = feeder.trainer.dataset, feeder.trainer.batches
+    is_cuda = feeder.device.type == "cuda"
+    loaded = start_loader(feeder.build_loader(workers=0, pin=is_cuda))
     batch = next(loaded)
-    if session.accelerator.device.type == "cuda" and dataset.clips.features is None:
+    if is_cuda and dataset.clips.features is None:
         return batch, time_loading(dataset, batches, seconds / 10)
     return batch, _time(lambda: next(loaded), seconds / 10) / batches.clips_at_once
 
