@@ -48,9 +48,8 @@ def train_settled(
     from medvid.training.checkpoint import shrink_checkpoints_when_done
     from medvid.training.cohort import load_cohort, prepare_cohort
     from medvid.training.criterion import rescore_earlier_best
-    from medvid.training.feeding.cuda import build_feeder
+    from medvid.training.feeding.cuda import build_feeder, prepare_feeder
     from medvid.training.feeding.folder import open_output_cache
-    from medvid.training.feeding.processes import prepare_workers
     from medvid.training.finish import evaluate, fit_after_training, keep_last_validation, write_report
     from medvid.training.first_record import begin_run
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
@@ -62,8 +61,7 @@ def train_settled(
     from medvid_core.training.loop import train_loop
 
     with reserve_run(composed, settled, out, resume, expect_processes) as start, shrink_checkpoints_when_done(start):
-        if start.accelerator.device.type == "cuda" and composed.config.train.workers != 0:
-            prepare_workers()
+        prepare_feeder(start.accelerator.device, composed.config.train.workers)
         precision_notes = check_precision(start)
         trackers = build_trackers(composed.config)
 

@@ -35,8 +35,7 @@ from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress, announce_compiling
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
-from medvid.training.feeding.cuda import build_feeder, time_loading
-from medvid.training.feeding.processes import prepare_workers
+from medvid.training.feeding.cuda import build_feeder, prepare_feeder, time_loading, uses_cuda_feeder
 from medvid.training.inputs import model_info, plan_reading
 from medvid.training.replay import STEPS_UNTIL_REPLAY, replay_steps
 from medvid.training.scaling.strategies import enable_checkpointing
@@ -259,8 +258,7 @@ class _Lockstep:
 def rehearse(composed: ResolvedConfig, cases: Sequence[Case], seconds: float) -> dict[str, float]:
     """Return what a run with these settings costs on this machine; see `medvid.planning.measuring.Timer`."""
     accelerator = create_accelerator(composed.config.train.precision)
-    if accelerator.device.type == "cuda" and composed.config.train.workers != 0:
-        prepare_workers()  # for the run that follows
+    prepare_feeder(accelerator.device, composed.config.train.workers)  # for the run that follows
     lockstep, costs = _Lockstep(accelerator), dict[str, float]()
     try:
         with leave_no_trace(), open_private_folder(composed.config.cache) as folder, suppress(InterruptedError):
@@ -447,7 +445,7 @@ def _time_loading(feeder: BatchFeeder, seconds: float) -> tuple[Batch, float]:
     is_cuda = feeder.device.type == "cuda"
     loaded = start_loader(feeder.build_loader(workers=0, pin=is_cuda))
     batch = next(loaded)
-    if is_cuda and dataset.clips.features is None:
+    if uses_cuda_feeder(feeder.device) and dataset.clips.features is None:
         return batch, time_loading(dataset, batches, seconds / 10)
     return batch, _time(lambda: next(loaded), seconds / 10) / batches.clips_at_once
 

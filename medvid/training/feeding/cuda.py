@@ -30,9 +30,20 @@ _SLOT_BYTES_PER_PIXEL = 16
 """Room for three channels, a mask, grain as float32, and the planes of a clip's other changes."""
 
 
+def uses_cuda_feeder(device: torch.device) -> bool:
+    """Whether a device is fed by `CudaFeeder`, and not by the loop's plain feeder."""
+    return device.type == "cuda"
+
+
+def prepare_feeder(device: torch.device, workers: int | None) -> None:
+    """Let the imports of a later feeder's workers begin in the background. ``workers`` is ``train.workers``."""
+    if uses_cuda_feeder(device) and workers != 0:
+        prepare_workers()
+
+
 def build_feeder(trainer: Trainer) -> BatchFeeder:
     """Return what brings a trainer its batches."""
-    return CudaFeeder(trainer) if trainer.accelerator.device.type == "cuda" else BatchFeeder(trainer)
+    return CudaFeeder(trainer) if uses_cuda_feeder(trainer.accelerator.device) else BatchFeeder(trainer)
 
 
 class CudaFeeder(BatchFeeder):
@@ -44,7 +55,8 @@ class CudaFeeder(BatchFeeder):
 
     def __init__(self, trainer: Trainer) -> None:
         super().__init__(trainer)
-        self.stream = torch.cuda.Stream(self.device, priority=-1)  # its kernels are small, and the next step needs them
+        # It comes first, since its kernels are small and the next step needs them.
+        self.stream = torch.cuda.Stream(self.device, priority=-1)  # type: ignore[no-untyped-call]
         self.augmenter: BatchAugmenter | None = None
         if can_defer(self.dataset):
             self.dataset = DeferredClips(self.dataset)
