@@ -104,12 +104,12 @@ def _list_tensors(value: object) -> list[Tensor]:
 
 
 def _can_capture() -> bool:
-    """Whether this build of PyTorch has CUDA graphs."""
+    """Whether this build of PyTorch has CUDA graphs, and takes its usual kernels, none of which waits."""
     try:
         torch.cuda.CUDAGraph()
     except RuntimeError:
         return False
-    return True
+    return not torch.are_deterministic_algorithms_enabled()
 
 
 def time_loading(dataset: TrainingClips, batches: RankBatches, seconds: float) -> float:
