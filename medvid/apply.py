@@ -1,9 +1,11 @@
 """``predict``: take each video along the way that `medvid.prediction` describes, write its files, and show them."""
 
+import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -16,11 +18,13 @@ from medvid.formatting import counted
 from medvid.media.fan import find_crop
 from medvid.media.held import hold_frames
 from medvid.own.network import Network
+from medvid.prediction.batching.groups import call_in_network_thread
 from medvid.prediction.blocks import TrackedBlocks
 from medvid.prediction.case_folders import MADE, CaseFolders
 from medvid.prediction.cautions import unlike_training
 from medvid.prediction.frame_table import write_frame_table
 from medvid.prediction.lesion_list import Lesion
+from medvid.prediction.pipeline import measure_loads
 from medvid.prediction.positions import depends_on_position
 from medvid.prediction.predictor import CLIP_WORDS, Predictor, TakenMasks, Videos
 from medvid.prediction.prompts import Prompts
@@ -142,7 +146,7 @@ def predict(
         check_positions(predictor, answered, videos.windows)
     windows = replace(videos.windows, watch=predictor.progress.frames)
     job = _Job(predictor, windows, pointed, writer, video, _recall_cautions(folders, left))
-    _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write)
+    _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write, job.measure_loads)
     predictor.leave_lineage(folders.out)
     job.finish(Path(out), unread, single_file)
     return [folders.out / name for _, name in folders.opened.cases]
@@ -166,6 +170,12 @@ class _Job:
     failed: list[ReportError] = field(default_factory=list)
     observers: Observers = field(default_factory=lambda: Observers(registry()))
 
+    def measure_loads(self, cases: Sequence[Case]) -> Sequence[float]:
+        """Return the fraction of a GPU's batch that each case fills. Prompted and assessed videos go alone."""
+        if self.prompts or any(case.assessment for case in cases):
+            return [math.inf] * len(cases)
+        return measure_loads(self.predictor.abilities, self.predictor.info.outputs, cases, self.windows)
+
     def write(self, case: Case, folder: Path) -> None:
         """Fill the folder of a case, and let plugins add to it. DataError: the case cannot be read."""
         with hold_frames() if masks_of(self.predictor.info.outputs) else nullcontext():
@@ -181,6 +191,10 @@ class _Job:
         prompts = self.prompts.get(case.case_id)
         predicted = replace(predict_into(folder, self.predictor, case, self.windows, prompts), video=self.video)
         _write_tables(predicted, self.predictor.info)
+        call_in_network_thread(partial(self._publish, case, predicted))
+
+    def _publish(self, case: Case, predicted: Predicted) -> None:
+        """Show a prediction, and give it to the plugins."""
         self.remarks[case.case_id] = [remark for remark in predicted.prediction.remarks if not remark.of_model]
         self.predictor.say("note", unread_clips(case, predicted.scored))
         if self.writer:

@@ -10,10 +10,10 @@ from medvid.settings.datasets import detect_dataset, find_root, located
 from medvid.system.open_files import releasing_files
 from medvid_core import plugins
 from medvid_core.config.sections import build_section
-from medvid_core.contract import output_specs
+from medvid_core.contract import call, output_specs, require
 from medvid_core.data.cases import Index
 from medvid_core.losses.base import build_loss
-from medvid_core.metrics.base import CaseMetric, Metric, build_metric
+from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, OutputSpec, check_tasks
 
 
@@ -75,3 +75,18 @@ def create_metric(name: str, outputs: Sequence[OutputSpec]) -> Metric | CaseMetr
     outputs = output_specs(outputs)
     check_tasks(spec, outputs)
     return build_metric(spec, outputs)
+
+
+def build_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMetric:
+    """Build a metric for its outputs, under the name that its spec gives it.
+
+    Raises:
+        PluginError: ``MetricSpec.build`` returns something else.
+    """
+    wanted = (
+        f"the metric {spec.name!r}: a subclass of medvid_core.Metric for masks, of medvid_core.CaseMetric for anything "
+        "else"
+    )
+    metric: Metric | CaseMetric = require(call(spec.build, "outputs", outputs), Metric | CaseMetric, spec.build, wanted)
+    metric.name = spec.name
+    return metric

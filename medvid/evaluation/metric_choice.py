@@ -4,10 +4,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from medvid.cohort.contents import Content
+from medvid.components import build_metric
 from medvid.settings.origins import COMMAND_LINE, Giver, read_origins
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
-from medvid_core.metrics.base import CaseMetric, Metric, build_metric
+from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec, check_tasks
 from medvid_core.tasks import masks_of, task_of, without_masks

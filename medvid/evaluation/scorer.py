@@ -1,19 +1,24 @@
 """Score a model on the answers that ``predict`` would give."""
 
+import math
 import operator
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 
 from torch import Tensor, nn
 
 from medvid.cohort.parts import find_classes, list_classes
 from medvid.evaluation.mapping.match import Matched
 from medvid.evaluation.metric_choice import metric_names
+from medvid.evaluation.on_device import DeviceFrameScorer
 from medvid.prediction.abilities import LIVE, SINGLE_FRAMES, Abilities, find_abilities
 from medvid.prediction.adaptation import Adaptation
+from medvid.prediction.batching.groups import run_in_groups
+from medvid.prediction.batching.masks import VALUES_AT_ONCE
 from medvid.prediction.blocks import FrameBlock, TrackedBlocks
-from medvid.prediction.pipeline import predict_case, segment_case
+from medvid.prediction.pipeline import measure_loads, predict_case, segment_case
 from medvid.prediction.prompts import Pointing, Prompts
 from medvid.prediction.stages.adapting import choose_adaptation
 from medvid.prediction.studies import unread_clips
@@ -75,9 +80,15 @@ class Scorer(PlainScorer):
             self._add_answers(row, case, self.predict(model, case, adaptation))
         return row
 
-    def announce(self, cases: Sequence[Case]) -> AbstractContextManager[None]:
-        """Return the context in which each case is read while the one before is scored."""
-        return in_this_order(cases)
+    @contextmanager
+    def schedule(self, model: nn.Module, cases: Sequence[Case]) -> Iterator[Iterator[Callable[[], CaseRow]]]:
+        """Score short cases in groups that fill a GPU. Any other case is read while the one before is scored."""
+        loads = [math.inf] * len(cases)
+        if not (isinstance(model, Answers) or self.pointing) and all(map(thread_safe, self.metrics)):
+            loads = measure_loads(self._get_abilities(model), self._predicted, cases, self.windows)
+        tasks = [partial(self.score, model, case) for case in cases]
+        with in_this_order(cases):
+            yield run_in_groups(tasks, loads)
 
     def list_problems(self, cases: Sequence[Case], rows: Sequence[CaseRow]) -> list[str]:
         """Return a line for each case, and for each video of a study, that could not be read."""
@@ -123,7 +134,10 @@ class Scorer(PlainScorer):
         is_safe = all(map(thread_safe, self._mask_metrics))
         together = PIXELS if is_safe else limits.FRAME_PIXELS
         pointed_at = prompts.frames if prompts else ()
-        frames = FrameScorer(case, self._mask_metrics, classes, self.settings.at, pointed_at, together)
+        scorer_class = FrameScorer
+        if self.device.type == "cuda":
+            scorer_class, together = DeviceFrameScorer, VALUES_AT_ONCE // (4 * classes)  # several threads may score
+        frames = scorer_class(case, self._mask_metrics, classes, self.settings.at, pointed_at, together)
 
         def score(block: FrameBlock) -> Tally:
             return Tally.of(classes, list(while_wanted(frames.score(block))))

@@ -4,6 +4,7 @@ import itertools
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,8 +23,9 @@ from medvid.prediction.adapting.form import find_span, summarise_form
 from medvid.prediction.adapting.matching import TURNS, Match
 from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
 from medvid.prediction.adapting.reading import harmonise_all
+from medvid.prediction.batching.groups import run_in_groups
 from medvid.prediction.order import find_orders
-from medvid.prediction.pipeline import segment_case
+from medvid.prediction.pipeline import measure_loads, segment_case
 from medvid.prediction.resemblance import summarise, summarise_length
 from medvid.prediction.windows import Windows
 from medvid.system.gpu_errors import explain_gpu_error
@@ -134,11 +136,19 @@ class Trials:
 
     def run(self, videos: Sequence[Case], changes: Sequence[Sequence[str]] = ((),), turn: str = "") -> Iterator[Trial]:
         """Yield a trial for each video that can be read, under each of the lists of changes in turn."""
-        for seed, (video, names) in enumerate(zip(videos, itertools.cycle(changes), strict=False)):
+
+        def run_changed(video: Case, names: Sequence[str], seed: int) -> list[Trial]:
             with suppress(DataError):
                 for name in names:
                     video = change_case(video, name, seed)
-                yield from self._run_one(video, self._turn(video, turn) if turn else Adaptation())
+                return list(self._run_one(video, self._turn(video, turn) if turn else Adaptation()))
+            return []
+
+        numbered = enumerate(zip(videos, itertools.cycle(changes), strict=False))
+        tasks = [partial(run_changed, video, names, seed) for seed, (video, names) in numbered]
+        loads = measure_loads(self.abilities, [self.output], videos, replace(self.windows, only=(0,)))
+        for get_trials in run_in_groups(tasks, loads):
+            yield from get_trials()
 
     def _turn(self, video: Case, name: str) -> Adaptation:
         info = replace(describe(self.abilities.model), form=VideoForm(scanner=ScannerForm()))

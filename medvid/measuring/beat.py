@@ -5,6 +5,7 @@ import re
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 from scipy import ndimage
@@ -59,6 +60,7 @@ _ERRORS = 1.0
 """A clip of this length counts as partial only if that is clear by this multiple of the standard error."""
 
 _Ends = tuple[int, int]
+MapFrames = Callable[[Callable[[Any], Any], Iterable[Any]], Iterable[Any]]
 
 
 @dataclass(frozen=True)
@@ -110,6 +112,7 @@ def find_beat(
     doubts: Sequence[str] = (),
     cuts: Sequence[int] = (),
     survey: Callable[[int], Surroundings] = lambda frame: UNKNOWN,
+    map_frames: MapFrames = map,
 ) -> Beat:
     """Find end diastole and end systole of every beat, in the stretch that has the most beats.
 
@@ -120,12 +123,15 @@ def find_beat(
         doubts: for each frame, why its mask is not trusted; empty if it is.
         cuts: the frames with which a further stretch begins.
         survey: returns what lies around the cavity in a frame.
+        map_frames: is used in place of ``map``, such as a pool of threads.
     """
     unmeasured = np.full(DISCS + 1, np.nan)
-    outlines = [
-        (unmeasured, doubt) if doubt else outline(mask, pixel, survey(frame))
-        for frame, (mask, doubt) in enumerate(itertools.zip_longest(masks, doubts))
-    ]
+
+    def measure(numbered: tuple[int, tuple[Bools, str]]) -> tuple[Floats, str]:
+        frame, (mask, doubt) = numbered
+        return (unmeasured, doubt) if doubt else outline(mask, pixel, survey(frame))
+
+    outlines = list(map_frames(measure, enumerate(itertools.zip_longest(masks, doubts))))
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])
     faults = [fault for _, fault in outlines]

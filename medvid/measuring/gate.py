@@ -21,6 +21,7 @@ from medvid.measuring.beat import (
     FEWEST_STEPS,
     WOBBLE,
     Beat,
+    MapFrames,
     duration,
     find_beat,
     judge_areas,
@@ -192,6 +193,7 @@ def ventricle(
     distrust: str = "",
     estimate: Estimate | None = None,
     survey: Callable[[int], Surroundings] = _survey_nothing,
+    map_frames: MapFrames = map,
 ) -> Ventricle:
     """Measure the left ventricle of a video by the method of discs.
 
@@ -201,6 +203,7 @@ def ventricle(
         distrust: why the masks are not trusted; empty if they are.
         estimate: that of the cavity's masks, with which only trusted frames of one stretch count.
         survey: returns what lies around the cavity in a frame.
+        map_frames: see `find_beat`.
     """
     doubts, cuts = (estimate.doubts, estimate.cuts) if estimate else ((), ())
     view, named = view_of(case), named_frames(case)
@@ -220,7 +223,7 @@ def ventricle(
         obstacle = doubt or apart or brief or fault or other or order or judge_areas(both)
         beat = Beat(named, both, obstacle, each=[(named, both)])
     else:
-        beat = find_beat(map(mask, range(case.frames)), pixel, duration(case), doubts, cuts, survey)
+        beat = find_beat(map(mask, range(case.frames)), pixel, duration(case), doubts, cuts, survey, map_frames)
     if reason := beat.obstacle or ("" if view else shape_obstacle(elongation(mask(n), pixel) for n in beat.frames)):
         return _unmeasured(reason)
     in_mm = spacing is not None and not (estimate and any(cut <= beat.frames[0] for cut in list_changes(estimate)))
@@ -261,6 +264,7 @@ def measure_cavity(
     distrust: str,
     quality: Quality | None,
     output: OutputSpec | None = None,
+    map_frames: MapFrames = map,
 ) -> Ventricle:
     """Measure the class of predicted masks that is the left ventricle; see `ventricle`.
 
@@ -270,7 +274,7 @@ def measure_cavity(
     estimate = quality.classes[label - 1] if quality and quality.classes else None
     distrust = "" if quality and estimate and quality.doubt else distrust
     survey = _make_survey(case, read_mask, output, estimate.cuts if estimate else ())
-    return ventricle(case, lambda frame: read_mask(frame) == label, distrust, estimate, survey)
+    return ventricle(case, lambda frame: read_mask(frame) == label, distrust, estimate, survey, map_frames)
 
 
 def _place(mask: Callable[[int], Bools], frames: Sequence[int]) -> Bools:

@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from medvid.measuring import gate
-from medvid.measuring.beat import Beat
+from medvid.measuring.beat import Beat, MapFrames
 from medvid.measuring.chambers import measure_atrium, measure_wall
 from medvid.measuring.surroundings import find_class
 from medvid.measuring.ventricle import DISCS, average_discs, ejected, summed_discs
@@ -83,14 +83,14 @@ class Heartbeat(Event):
         return join_views(*(discs[place] for place in pair)) if pair else Measurements()
 
 
-def measure_ventricle(masks: PredictedMasks) -> Measurements:
+def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Measurements:
     """Measure the left heart, if exactly one class is its ventricle."""
     cavity = find_class(masks.output, "lv")
     if cavity is None:
         return Measurements()
     case = masks.case
     masks = replace(masks, read=functools.lru_cache(2)(masks.read))
-    measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt, masks.quality, output=masks.output)
+    measured = gate.measure_cavity(case, masks.read, cavity, masks.doubt, masks.quality, masks.output, map_frames)
     ef, edv, esv = _list_function(measured.function)
     if ef.withheld:
         others = [replace(blank, title="", withheld=ef.withheld) for blank in (_RATE, _STRAIN, _ATRIUM)]

@@ -2,6 +2,7 @@
 
 import functools
 import math
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -122,6 +123,8 @@ def survey_cine(
     pixel = np.array([1.0, aspect])
     labels = [find_class(output, name) for name in ("lv", "myo", "la")]
 
+    polling = threading.Lock()  # several threads may survey frames, and one poll is enough
+
     @functools.cache
     def poll_voters() -> dict[int, _Clues]:
         voters = frames[:: math.ceil(len(frames) / _VOTERS)]
@@ -132,10 +135,12 @@ def survey_cine(
         return _choose_axis(poll_voters().values())
 
     def survey(frame: int) -> Surroundings:
-        clues = poll_voters().get(frame) or _find_clues(read_mask(frame), labels, sector, pixel)
+        with polling:
+            voters = poll_voters()
+        clues = voters.get(frame) or _find_clues(read_mask(frame), labels, sector, pixel)
         if clues is None:
             return UNKNOWN
-        axis = elect_axis() if poll_voters() else _choose_axis([clues])
+        axis = elect_axis() if voters else _choose_axis([clues])
         plane = _fit_plane(clues.points[clues.at_atrium if clues.at_atrium.any() else clues.is_open], axis)
         edge = clues.sector.edge if clues.sector else None
         return Surroundings(axis / pixel, None if plane is None else plane / pixel, edge)

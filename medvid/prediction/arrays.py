@@ -1,6 +1,7 @@
 """Frames and prompts that a program holds in memory, as the cases and files that the rest of medvid reads."""
 
 import math
+import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -26,26 +27,37 @@ _LAYOUTS = "Give [T,H,W], [T,H,W,3], [T,3,H,W], or one picture"
 _CHANNELS = (1, 3)
 
 _held: WeakValueDictionary[str, Array] = WeakValueDictionary()
-"""The frames in use, by their hash. A `Source` holds only the hash, because caches keep sources for a long time."""
+"""The frames in use, by a key. A `Source` holds only the key, because caches keep sources for a long time."""
 
 
 @contextmanager
-def as_case(frames: Frames) -> Iterator[Case]:
-    """Yield frames as a case, which can be read until the block ends. Errors: as in `as_video`."""
-    video = as_video(frames)
-    key = hash_of(video)
-    video = _held.setdefault(key, video)
+def as_case(frames: Frames, by_content: bool = False) -> Iterator[Case]:
+    """Yield frames as a case, which can be read until the block ends. Errors: as in `as_video`.
+
+    With ``by_content``, caches know the same frames again. That takes a hash of them, which is slower than a GPU.
+    """
+    video = as_video(frames).view()
+    video.flags.writeable = False  # they may be the caller's own
+    key = hash_of(video) if by_content else uuid.uuid4().hex
+    if by_content:  # another call may share them, and outlast this one
+        video = _held.setdefault(key, video.copy())
+        video.flags.writeable = False
+    _held[key] = video
     source = Source(reader=f"{__name__}:read_held", options=key)
     yield Case(case_id="frames", group_id="frames", frames=len(video), streams={"video": source})
 
 
 def read_held(source: Source, frames: Sequence[int]) -> Array:
-    """Read frames of a case from `as_case`."""
-    return _held[source.options][list(frames)]
+    """Read frames of a case from `as_case`. Consecutive ones are not copied, and cannot be changed."""
+    video = _held[source.options]
+    first = frames[0] if len(frames) else 0
+    if first >= 0 and list(frames) == list(range(first, min(len(video), first + len(frames)))):
+        return video[first : first + len(frames)]
+    return video[list(frames)]
 
 
 def as_video(frames: Frames) -> Array:
-    """Return a copy of frames as uint8 [T,H,W] or [T,H,W,3].
+    """Return frames as uint8 [T,H,W] or [T,H,W,3].
 
     Raises:
         DataError: their layout is unknown or ambiguous, or their values are neither uint8 nor from 0 to 1.
@@ -63,7 +75,7 @@ def as_video(frames: Frames) -> Array:
     if not video.size:
         raise DataError(f"There are no frames. {_LAYOUTS}.")
     video = _channels_last(video)
-    return np.array(video[..., 0] if video.shape[-1] == 1 else video, order="C")
+    return np.ascontiguousarray(video[..., 0] if video.shape[-1] == 1 else video)
 
 
 def _array(value: object) -> Array:

@@ -1,14 +1,21 @@
 """The masks of a video, which come in blocks of a few frames, and what is known once all have come."""
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
+
+import numpy as np
 
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.adaptation import Adaptation
+from medvid.prediction.batching.masks import begin_reducing, enlarge_masks
+from medvid.prediction.batching.summary import FrameSummary, is_on_gpu, reduce_maps, summarise_frame
 from medvid.prediction.enlarging import classes_at_source
-from medvid_core.arrays import Array
+from medvid.system.helpers import map_on_cores
+from medvid_core.arrays import Array, Integers
 from medvid_core.inference.mask_block import MaskBlock
+from medvid_core.metrics.pixels import count_values
 
 
 @dataclass(frozen=True)
@@ -29,12 +36,42 @@ class FrameBlock(MaskBlock):
 
     def classes(self, place: int) -> Array:
         """Return the class of each pixel of one of these frames, uint8 [H,W], in source pixels."""
+        if is_on_gpu(self.probabilities):
+            ((masks, _),) = enlarge_masks(replace(self, probabilities=self.probabilities[place, None]))
+            return np.array(masks[0])
         return classes_at_source(self.probabilities[place], self.affine, self.source_size)
 
     def masks(self) -> Iterator[tuple[int, Array]]:
-        """Yield number and `classes` [H,W] of each frame; one is resampled at a time, so that large videos fit."""
-        for place, frame in enumerate(self.frames):
-            yield frame, self.classes(place)
+        """Yield number and `classes` [H,W] of each frame; few are resampled at a time, so that large videos fit."""
+        for frame, mask, _ in self.count_masks():
+            yield frame, np.array(mask) if is_on_gpu(self.probabilities) else mask
+
+    def count_masks(self) -> Iterator[tuple[int, Array, Integers]]:
+        """Yield number, `classes`, and the pixels of each class [K]. A GPU's masks hold pinned memory: keep copies."""
+        if is_on_gpu(self.probabilities):
+            counted = (pair for masks, pixels in enlarge_masks(self) for pair in zip(masks, pixels, strict=True))
+        else:
+            masks = map(self.classes, range(len(self.frames)))
+            counted = ((mask, count_values(mask, max(2, self.probabilities.shape[1]))) for mask in masks)
+        for frame, (mask, pixels) in zip(self.frames, counted, strict=True):
+            yield frame, mask, pixels
+
+    @cached_property
+    def summary(self) -> list[FrameSummary]:
+        """What each frame shows, in the pixels of the network."""
+        if is_on_gpu(self.probabilities):
+            return list(map_on_cores(summarise_frame, self._read_reduced()))
+        return [summarise_frame(reduce_maps(maps)) for maps in np.asarray(self.probabilities)]
+
+    @cached_property
+    def _read_reduced(self) -> Callable[[], Iterator[tuple[Array, Array]]]:
+        return begin_reducing(self.probabilities)
+
+    def begin_summary(self) -> FrameBlock:
+        """Queue a GPU's part of the `summary`, so that reading it will not wait for later kernels. Return the block."""
+        if is_on_gpu(self.probabilities):
+            _ = self._read_reduced
+        return self
 
 
 @dataclass

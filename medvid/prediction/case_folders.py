@@ -1,9 +1,11 @@
 """A folder of results for each video. A command that was stopped goes on with the videos that have none."""
 
+import math
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.recordings import CaseFiles, video_fingerprint
 from medvid.formatting import counted
 from medvid.media.fan import fan_mask
+from medvid.prediction.batching.groups import run_in_groups
 from medvid.prediction.videos import Opened
 from medvid.runs.weights import weights_hash
 from medvid.system.background import in_this_order
@@ -109,7 +112,12 @@ class CaseFolders:
         return {**self.made, "video": video_fingerprint(case), "truth": truth}
 
     def write(
-        self, opened: Opened, accelerator: Accelerator, progress: Progress, write: Callable[[Case, Path], None]
+        self,
+        opened: Opened,
+        accelerator: Accelerator,
+        progress: Progress,
+        write: Callable[[Case, Path], None],
+        measure_loads: Callable[[Sequence[Case]], Sequence[float]] | None = None,
     ) -> tuple[list[Path], dict[str, str]]:
         """Write a folder for each video, each process its share; a folder gets its name once it is complete.
 
@@ -118,6 +126,7 @@ class CaseFolders:
             accelerator: the processes.
             progress: shows a bar.
             write: fills the folder of a case. What it puts into ``made.json`` is kept.
+            measure_loads: gives the loads for `run_in_groups`, if ``write`` may run for several cases at once.
 
         Returns:
             The folders this process wrote, and the reason for each video that no process can read.
@@ -127,25 +136,37 @@ class CaseFolders:
                 stops the command.
         """
         failed, folders = dict(opened.failed), list[Path]()
+        reasons: dict[str, str] = {}
         recorded = {name: case for case, name in self.opened.cases}
         make_folder(self.out)
         if opened.paths and accelerator.is_main_process:
             progress.say(write_paths(self.out, opened.paths))
         group = create_waiting_group(accelerator.num_processes)
         share = opened.cases[accelerator.process_index :: accelerator.num_processes]
+        cases = [case for case, _ in share]
+
+        def write_whole(case: Case, name: str) -> None:
+            with alone(self.out / f".{name}.lock"), self._whole(name) as folder:
+                inputs = self._find_files(recorded[name]).describe()
+                try:
+                    write(case, folder)
+                except DataError as error:
+                    reasons[name] = str(error)
+                    return
+                write_json(folder / MADE, read_json(folder / MADE) | self._record(recorded[name]) | inputs)
+                os.replace(folder, self.out / name)
+
+        tasks = [partial(write_whole, case, name) for case, name in share]
+        loads = measure_loads(cases) if measure_loads else [math.inf] * len(cases)
         try:
-            with progress, in_this_order([case for case, _ in share]):
-                for case, name in progress.track(share, f"{self.what}s"):
-                    with alone(self.out / f".{name}.lock"), self._whole(name) as folder:
-                        inputs = self._find_files(recorded[name]).describe()
-                        try:
-                            write(case, folder)
-                        except DataError as error:
-                            failed[case.case_id] = str(error)
-                            continue
-                        write_json(folder / MADE, read_json(folder / MADE) | self._record(recorded[name]) | inputs)
-                        os.replace(folder, self.out / name)
-                    folders.append(self.out / name)
+            with progress, in_this_order(cases):
+                writings = run_in_groups(tasks, loads)
+                for (case, name), finish in zip(progress.track(share, f"{self.what}s"), writings, strict=True):
+                    finish()
+                    if name in reasons:
+                        failed[case.case_id] = reasons[name]
+                    else:
+                        folders.append(self.out / name)
         except KeyboardInterrupt as error:
             done = f"{len(folders)} of {counted(len(share), 'case')}"
             raise StoppedError(f"Stopped after {done}. The same command goes on from there.") from error

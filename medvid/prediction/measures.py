@@ -3,7 +3,9 @@
 from medvid.measuring import gate
 from medvid.measuring.heart import measure_ventricle
 from medvid.measuring.reasons import Reason
+from medvid.prediction.batching.groups import call_in_network_thread
 from medvid.prediction.lesions.sizes import measure_lesions
+from medvid.system.helpers import map_on_cores
 from medvid_core import Measurements, PredictedMasks, Value
 from medvid_core.errors import PluginError
 from medvid_core.plugins import UPGRADE, registry
@@ -21,7 +23,7 @@ def _measure_scale(masks: PredictedMasks) -> Measurements:
 
 def measure_all(masks: PredictedMasks) -> Measurements:
     """Return all that medvid itself measures."""
-    answers = [measure(masks) for measure in (_measure_scale, measure_lesions, measure_ventricle)]
+    answers = [_measure_scale(masks), measure_lesions(masks), measure_ventricle(masks, map_on_cores)]
     return Measurements(
         [value for answer in answers for value in answer.values],
         [event for answer in answers for event in answer.events],
@@ -32,7 +34,7 @@ def measure_all(masks: PredictedMasks) -> Measurements:
 def ask_plugins(masks: PredictedMasks) -> list[Measurements]:
     """Return what each plugin measures. PluginError: an answer is of another type."""
     hook = registry().manager.hook.medvid_measure
-    answers: list[Measurements] = hook(masks=masks)
+    answers: list[Measurements] = call_in_network_thread(lambda: hook(masks=masks)) if hook.get_hookimpls() else []
     for answer in answers:
         if not isinstance(answer, Measurements):
             plugins = " or ".join(each.plugin_name for each in hook.get_hookimpls())

@@ -13,6 +13,7 @@ from importlib.resources import files
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+import torch
 from PIL import Image
 
 from medvid.measuring.mask_quality import Quality
@@ -40,7 +41,6 @@ from medvid_core.inference.predicted_masks import PredictedMasks
 from medvid_core.inference.running import CONFIDENCE
 from medvid_core.measurements import Event, Measurements, Value
 from medvid_core.metrics.base import Floats, Integers
-from medvid_core.metrics.pixels import count_values
 from medvid_core.remarks import Kind, Remark, make_remarks
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
@@ -426,25 +426,35 @@ def gather_masks(
     first = next(blocks)
     masks = np.empty((frames, *first.source_size), np.uint8)
     soft = np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
+    pixels = np.empty((frames, max(2, classes)), np.int64)
 
     def fill(block: FrameBlock) -> None:
-        for place, (frame, mask) in enumerate(while_wanted(block.masks())):
+        for place, (frame, mask, counts) in enumerate(while_wanted(block.count_masks())):
             masks[frame] = mask
+            pixels[frame] = counts
             if soft is not None:
-                soft[frame] = to_source(block.probabilities[place, None], block.affine, block.source_size)[0].numpy()
+                maps = to_source(block.probabilities[place, None], block.affine, block.source_size)
+                torch.from_numpy(soft[frame]).copy_(maps[0])
 
     map_behind(fill, itertools.chain([first], blocks))
-    return masks, np.array([count_values(mask, max(2, classes)) for mask in masks]), soft
+    return masks, pixels, soft
 
 
-def draw_stills(case: Case, masks: Array, classes: int) -> dict[int, bytes]:
-    """Return a few frames, small and with their masks [T,H,W], as JPEG."""
-    frames = np.unique(np.linspace(0, case.frames - 1, _SHOWN).round().astype(int)).tolist()
-    height, width = masks.shape[1], masks.shape[2] * case.shown_aspect
-    size = (max(1, round(_SIDE * width / max(height, width))), max(1, round(_SIDE * height / max(height, width))))
+def read_stills(case: Case) -> dict[int, Array]:
+    """Return a few frames, small and with their text blacked out."""
     stills = {}
-    for frame in frames:
-        image = np.array(Image.fromarray(read_shown(case, frame)).resize(size))
+    for frame in np.unique(np.linspace(0, case.frames - 1, _SHOWN).round().astype(int)).tolist():
+        image = Image.fromarray(read_shown(case, frame))
+        height, width = image.height, image.width * case.shown_aspect
+        size = (max(1, round(_SIDE * width / max(height, width))), max(1, round(_SIDE * height / max(height, width))))
+        stills[frame] = np.array(image.resize(size))
+    return stills
+
+
+def draw_stills(images: Mapping[int, Array], masks: Array, classes: int) -> dict[int, bytes]:
+    """Return the frames of `read_stills` with their masks, which are among [T,H,W], as JPEG."""
+    stills = {}
+    for frame, image in images.items():
         Image.fromarray(with_prediction(image, masks[frame], classes)).save(buffer := io.BytesIO(), "JPEG", quality=85)
         stills[frame] = buffer.getvalue()
     return stills

@@ -12,13 +12,16 @@ last stages measure as it goes.
 A caller with several videos finds the model's `Abilities` once, and gives these in place of the model.
 """
 
+import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import nn
 
 from medvid.prediction.abilities import Abilities, find_abilities
+from medvid.prediction.batching.sizes import count_filling_windows
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.calibration import add_calibrated, correct_for_class_weights, uncalibrated
 from medvid.prediction.ensemble import average_answers
@@ -32,6 +35,7 @@ from medvid.prediction.stages.pacing import Pacer, Thinner
 from medvid.prediction.stages.restoring import RateRestorer, SizeRestorer
 from medvid.prediction.studies import DEFAULT_POOLING, get_pooling_spec
 from medvid.prediction.windows import Windows
+from medvid.system.background import has_safe_readers, thread_safe
 from medvid_core.data.cases import Case
 from medvid_core.inference.running import Answers, Values
 from medvid_core.models.info import ModelInfo
@@ -81,6 +85,7 @@ def build_pipeline(
     elif masks:  # they are drawn for every frame, so no rate applies
         runner = MaskRunner(abilities, masks, prompts)
         is_judged = info and (info.form or windows.clip.adapt) and not info.form.is_unfinished
+        runner.is_judged = bool(is_judged) and lesions is None
         stages = [
             RecordingAdapter(info, divides=runner.is_local, runner=runner),
             runner,
@@ -144,6 +149,38 @@ def predict_case(model: nn.Module | Abilities, outputs: Sequence[OutputSpec], ca
         if later:
             found = {name: torch.cat([each[name] for each in (found, *later)]) for name in found}
     return correct_for_class_weights(abilities.info, found) if abilities.info else found
+
+
+def measure_loads(
+    abilities: Abilities, outputs: Sequence[OutputSpec], cases: Sequence[Case], windows: Windows
+) -> list[float]:
+    """Return the fraction of a GPU's batch that each case fills; infinity if it must go alone.
+
+    A case goes alone if it needs code that is bound to the caller's thread, or a network that does more than to answer
+    for windows: one that tracks, carries a state, or pools the videos of a study.
+    """
+
+    def takes_plain_windows(member: Abilities) -> bool:
+        uses_stage = member.uses_temporal_stage(windows)
+        if member.is_tracker or (member.carries_state(windows) and not uses_stage):
+            return False
+        plan = windows.clips.adapt_to(member.network)
+        return replace(windows, clips=plan).has_safe_code and (not uses_stage or thread_safe(member.temporal_stage))
+
+    filling_frames = count_filling_windows(windows.clip, windows.device) * windows.clip.frames
+    has_safe_tasks = all(thread_safe(task_of(output)) for output in outputs)
+    if filling_frames == windows.clip.frames or not (
+        has_safe_tasks and all(map(takes_plain_windows, abilities.members))
+    ):
+        return [math.inf] * len(cases)
+
+    def measure(case: Case) -> float:
+        if case.clips or not has_safe_readers(case):
+            return math.inf
+        own = replace(windows, whole_clip=all(task_of(output).belongs_to == "clip" for output in outputs))
+        return len(own.starts(case.frames)) * windows.clip.frames / filling_frames
+
+    return list(map(measure, cases))
 
 
 def _run_recording(

@@ -5,7 +5,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, Self, cast
 
@@ -43,7 +43,7 @@ from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.prediction.gate import Withheld
 from medvid.prediction.loading import Loaded, load, unused_calibrations
 from medvid.prediction.order import read_orders
-from medvid.prediction.outcome import Prediction, draw_stills, gather_masks
+from medvid.prediction.outcome import Prediction, draw_stills, gather_masks, read_stills
 from medvid.prediction.pipeline import predict_case, segment_case, thin_and_adapt
 from medvid.prediction.prompts import Pointing, Prompts
 from medvid.prediction.segments import make_timelines
@@ -62,6 +62,7 @@ from medvid.runs.cautions import answers_for, list_model_remarks
 from medvid.settings.adapt import STAGE, expand_stage_setting, parse_clip_settings
 from medvid.settings.datasets import check_words
 from medvid.settings.parsing import GivenSettings, to_words
+from medvid.system.background import Worker, has_safe_readers
 from medvid.system.bfloat16 import enable_bfloat16, has_bfloat16
 from medvid.system.devices import choose_backends, create_accelerator, create_local_accelerator
 from medvid.system.file_names import safe_names
@@ -70,7 +71,7 @@ from medvid.system.open_files import release_files
 from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress
 from medvid_core.config.settings import require_choice
-from medvid_core.data.batches import collate, to_device
+from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Array, Batch, Case
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.inference.answers import with_truth
@@ -221,7 +222,11 @@ class Predictor:
         with set_to_evaluation(self.model), ExitStack() as stack:  # its owner may have gone on training it
             folder = stack.enter_context(open_private_folder(cache))
             stack.callback(release_files)
-            given = frames if isinstance(frames, os.PathLike | str) else [stack.enter_context(as_case(frames))]
+            given = (
+                frames
+                if isinstance(frames, os.PathLike | str)
+                else [stack.enter_context(as_case(frames, by_content=bool(cache)))]
+            )
             videos = alone.open(given, settings=settings, overlap=overlap, cache=cache or folder / "cache")
             scaled = [(with_scales(case, fps, spacing), name) for case, name in videos.opened.cases]
             videos = Videos(videos.predictor, replace(videos.opened, cases=scaled)).by_study()
@@ -354,7 +359,7 @@ class Predictor:
                 ``clip.adapt=false`` to show the videos to the network as they are; ``clip.windows=0`` to cover
                 every frame; ``model.temporal_stage=false`` to segment each frame alone.
             overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
-            batch_size: windows computed together.
+            batch_size: windows computed together; a CUDA GPU takes as many more as fill it.
             cache: folder of prepared videos and features; empty: in the user's cache folder.
 
         Raises:
@@ -411,10 +416,15 @@ class Predictor:
         if (output := masks_of(self.info.outputs)) is None:
             return self.conclude(case, windows)
         classes, blocks = len(output.classes), TrackedBlocks(self.masks(case, windows, prompts))
-        with hold_frames():
+        with hold_frames(), Worker("medvid-stills") as worker:
+            get_stills: Callable[[], dict[int, Array]] = partial(read_stills, case)
+            if self.device.type == "cuda" and has_safe_readers(case):  # finding their text takes as long as many frames
+                get_stills = worker.submit(get_stills).result
             masks, pixels, soft = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
             found = self.conclude(case, windows, TakenMasks(blocks, pixels, masks.__getitem__))
-            return replace(found, masks=masks, mask_probabilities=soft, stills=draw_stills(case, masks, classes))
+            return replace(
+                found, masks=masks, mask_probabilities=soft, stills=draw_stills(get_stills(), masks, classes)
+            )
 
     def choose_adaptations(self, case: Case, windows: Windows) -> list[Adaptation]:
         """Return how each video of a prepared case is adapted, as far as that is decided without predicting masks."""
@@ -513,7 +523,7 @@ class Videos:
         """Yield the windows of a prepared video in order, as batches on the model's device."""
         thinned = thin_and_adapt(self.predictor.info, case.videos[0], self.windows)
         for _, samples in thinned.windows.batches(thinned.video):
-            yield to_device(collate(samples), self.windows.device)
+            yield thinned.windows.upload(samples)
 
     def by_study(self, settings: GivenSettings = ()) -> Videos:
         """Return one case per study if the model or words ``study.KEY=VALUE`` ask for that, with its own predictor."""

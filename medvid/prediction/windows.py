@@ -8,19 +8,26 @@ from typing import cast
 
 import numpy as np
 import torch
+from torch import nn
 
 from medvid.cohort.steps import LOADED_STREAMS
 from medvid.prediction.adaptation import Adaptation
-from medvid.system.background import Reads, has_safe_readers, read_ahead, thread_safe, while_wanted
+from medvid.prediction.batching.groups import run_network
+from medvid.prediction.batching.running import Computed, NetworkCall, upload
+from medvid.prediction.batching.sizes import count_filling_windows
+from medvid.system.background import Reads, has_frame_readers, has_safe_readers, read_ahead, thread_safe, while_wanted
+from medvid.system.helpers import map_on_cores
 from medvid_core.arrays import Array
-from medvid_core.data.batches import expand_batch
 from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
-from medvid_core.inference.cutting import Chunk, PlainWindows
+from medvid_core.inference.cutting import Chunk, Keep, PlainWindows
 
 _OF_FRAMES = ("video", "frame_real", "mask", "mask_labelled", "frame_index", "time_s")
 _TARGETS = ("frame_targets", "frame_targets_present")
 """The entries of a sample whose first axis is time, and those that hold such a tensor for each output."""
+
+_FRAMES_AT_ONCE = 16
+"""Short windows are read together, up to so many frames. A reader may hold all of them at the size of the video."""
 
 
 @dataclass(frozen=True)
@@ -45,8 +52,32 @@ class Windows(PlainWindows):
         clip = replace(self.clip, **adaptation.clip, fan_crop="none" if adaptation.matrix else self.clip.fan_crop)
         return replace(self, clips=replace(self.clips, config=clip, adaptation=adaptation))
 
+    @property
+    def has_safe_code(self) -> bool:
+        """Whether any thread may make the clips. Features that are not cached yet come from the network."""
+        code = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
+        return self.clips.features is None and all(map(thread_safe, code))
+
+    def group_starts(self, frames: int) -> list[list[int]]:
+        """Return the `starts` in groups that are computed together. After the first, they fill a GPU.
+
+        The first is the same on every device, since its masks decide whether another adaptation is tried.
+        """
+        starts = self.starts(frames)
+        size = max(self.batch_size, count_filling_windows(self.clip, self.device))
+        borders = [0, *range(self.batch_size, len(starts), size), len(starts)]
+        return [starts[first:end] for first, end in itertools.pairwise(borders)]
+
+    def upload(self, samples: Sequence[Sample]) -> Batch:
+        """Return the samples of `batches` or `steps` as the batch that a network gets, on its device."""
+        return upload(samples, self.clips, self.device)
+
+    def run(self, model: nn.Module, samples: list[Sample], keep: Keep) -> Computed:
+        """Compute a chunk, in smaller batches if the memory runs out; in a group of videos, together with theirs."""
+        return run_network(NetworkCall(model, self, samples, keep))
+
     def batches(self, case: Case) -> Iterator[Chunk]:
-        """Yield first frames and samples of the windows that are computed together, in order.
+        """Yield first frames and compact samples of the windows that are computed together, in order.
 
         The next ones are read meanwhile. If clips contain only the video, windows that overlap share their frames.
         """
@@ -62,22 +93,25 @@ class Windows(PlainWindows):
     def _ahead(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
         if self.adaptation:  # as another case, it keeps the next video from being read ahead in the same way
             case = self.adaptation.apply(case)
-        code = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
-        # features that are not cached yet come from the network, which must stay in its own thread
-        ahead = self.clips.features is None and all(map(thread_safe, code)) and has_safe_readers(case)
+        ahead = self.has_safe_code and has_safe_readers(case)
         for chunk in read_ahead(case, (self, reads.__name__), reads) if ahead else (read() for read in reads(case)):
             self.watch(max(0, chunk[0][0]), case.frames)
             yield chunk
 
     def _batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        shared = _SharedFrames(case, self.clips)
+        on_gpu = self.device.type == "cuda"  # a network on the CPU has a use for all cores
+        spread = replace(self, clips=replace(self.clips, map_images=map_on_cores)) if on_gpu else self
+        shared = _SharedFrames(case, spread.clips)
         span = self.clip.stride * (self.clip.frames - 1)
+        together = max(self.batch_size, _FRAMES_AT_ONCE // self.clip.frames)
 
         def read(starts: list[int]) -> Chunk:
             overlap = self.clip.blend == "centre" or any(b - a <= span for a, b in itertools.pairwise(starts))
-            if overlap and _consist_of_frames(self.clips):
-                return starts, shared.read_windows(starts)
-            return starts, [self.read(case, start) for start in while_wanted(starts)]
+            are_short = self.clip.frames * len(starts[:together]) <= _FRAMES_AT_ONCE and has_frame_readers(case)
+            if (overlap or are_short) and _consist_of_frames(self.clips):
+                parts = while_wanted(itertools.batched(starts, together, strict=False))
+                return starts, [sample for part in parts for sample in shared.read_windows(part)]
+            return starts, [spread.read(case, start, compact=True) for start in while_wanted(starts)]
 
         for starts in self.group_starts(case.frames):
             yield partial(read, starts)
@@ -87,7 +121,7 @@ class Windows(PlainWindows):
 
     def _step_reads(self, case: Case) -> Iterator[partial[Chunk]]:
         def read(start: int) -> Chunk:
-            return [start], [self.read(case, start, real_only=True)]
+            return [start], [self.read(case, start, real_only=True, compact=True)]
 
         for phase in range(min(self.clip.stride, case.frames)):
             for start in range(phase, case.frames, self.clip.stride * self.clip.frames):
@@ -124,13 +158,12 @@ class _SharedFrames:
             self._held = _join(self._held, read) if len(self._keys) else read
             self._keys = np.append(self._keys, new)
         places = (wanted[..., None] == self._keys).argmax(-1)
-        windows = (cast(Batch, _cut(self._held, own)) for own in places)
-        return [dict(expand_batch(each, clips.spec, clips.config.padding)) for each in windows]
+        return [_cut(self._held, own) for own in places]
 
 
 def _cut(sample: Sample, part: Array) -> Sample:
     """Return some frames of a sample."""
-    cut = sample | {key: sample[key][part] for key in _OF_FRAMES if key in sample}
+    cut = sample | {key: torch.from_numpy(sample[key].numpy()[part]) for key in _OF_FRAMES if key in sample}
     return cut | {key: {name: each[part] for name, each in sample[key].items()} for key in _TARGETS if key in sample}
 
 

@@ -15,11 +15,11 @@ from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.case_folders import MADE
 from medvid.prediction.colours import palette
 from medvid.system.background import map_behind, while_wanted
+from medvid.system.helpers import map_on_cores
 from medvid_core.data.cases import Array
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.metrics.base import Integers
-from medvid_core.metrics.pixels import count_values
 
 TABLE, LIST = "prediction.csv", "predictions.csv"
 """What is predicted for one video, in its folder; and for all videos, beside their folders."""
@@ -71,14 +71,17 @@ def write_masks(
     folder.mkdir(parents=True, exist_ok=True)
     checksums = dict.fromkeys(names, 0)
 
+    def write_frame(counted: tuple[int, Array, Integers]) -> tuple[Path, Integers]:
+        frame, mask, pixels = counted
+        mask = np.array(mask, order="C")
+        save_mask(mask, file := folder / f"{names[frame]}.png", classes)
+        get_held_frames().offer_image(FileVersion.of(str(file)), mask)
+        checksums[names[frame]] = zlib.crc32(mask.data)
+        return file, pixels
+
     def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
-        written = []
-        for frame, mask in while_wanted(block.masks()):
-            save_mask(mask, file := folder / f"{names[frame]}.png", classes)
-            get_held_frames().offer_image(FileVersion.of(str(file)), mask)
-            checksums[names[frame]] = zlib.crc32(np.ascontiguousarray(mask).data)
-            written.append((file, count_values(mask, max(2, len(classes)))))
-        return written
+        map_frames = map_on_cores if block.probabilities.is_cuda else map  # else the network has a use for all cores
+        return list(map_frames(write_frame, while_wanted(block.count_masks())))
 
     frames = [frame for block in map_behind(write, blocks) for frame in block]
     write_json(folder.with_name(f"{folder.name}.json"), {"classes": list(classes), "crc32": checksums})

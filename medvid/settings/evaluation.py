@@ -11,7 +11,7 @@ class EvaluateConfig:
 
     Attributes:
         at: ``source`` scores at the resolution of the original video, ``model`` at the resolution of the clips.
-        batch_size: windows of one case computed together.
+        batch_size: windows computed together. A CUDA GPU takes as many more as fill it, also of several short cases.
         overlays: number of best and of worst cases shown in the report.
         prompt: for models that take prompts, the prompt that each class gets in the first annotated frame that shows
             it: ``point``, ``box``, ``mask`` or ``none``. Prompted frames are not scored, so an ejection fraction that

@@ -18,25 +18,37 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, wait
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, fields, is_dataclass
-from functools import partial
+from functools import cache, partial
 from queue import SimpleQueue
 from types import ModuleType
 from typing import Any, Self
 
 from medvid.system.cards import find_current_card, use_card
+from medvid.system.hashes import OUR_PACKAGES
 from medvid_core.data.cases import Case
-from medvid_core.data.readers.formats import format_named
+from medvid_core.data.readers.formats import format_named, format_spec
 from medvid_core.errors import PluginError
 from medvid_core.specs import resolve
 
 _BEHIND = 2
 """Items that may wait for `map_behind` while the next is made."""
 
-_TICK_S = 0.2  # on Windows, Ctrl-C does not interrupt a wait without a time limit
+TICK_S = 0.2  # on Windows, Ctrl-C does not interrupt a wait without a time limit
 _PATIENCE_S = 8.0  # for a job that still computes after Ctrl-C
 _BUSY = 0.05  # share of one core
 
+_role = threading.local()
 _DROPPED: contextvars.ContextVar[threading.Event] = contextvars.ContextVar("dropped")
+
+
+def make_helper() -> None:
+    """Mark this thread as one of many that work side by side. It does its background jobs itself."""
+    _role.is_helper = True
+
+
+def is_helper() -> bool:
+    """Whether `make_helper` was called in this thread."""
+    return getattr(_role, "is_helper", False)
 
 
 class Job[T]:
@@ -63,7 +75,7 @@ class Job[T]:
         while not self.future.done():
             if self._dropped.is_set() and self.future.cancel():
                 return self.call()
-            wait([self.future], _TICK_S)
+            wait([self.future], TICK_S)
         return self.call() if isinstance(self.future.exception(), CancelledError) else self.future.result()
 
 
@@ -91,6 +103,10 @@ class Worker:
 
     def submit[T](self, call: Callable[[], T]) -> Job[T]:
         """Add a job."""
+        if is_helper():
+            job = Job(call, _DROPPED.get(self._closed))
+            job.run()
+            return job
         if self._thread.ident is None:
             self._thread.start()
         job = Job(call, self._closed)
@@ -109,8 +125,8 @@ class Worker:
         # the garbage collector may end an abandoned generator in any thread
         while self._thread.is_alive() and self._thread is not threading.current_thread():
             used = time.process_time()
-            self._thread.join(_TICK_S)
-            if interrupted and (time.process_time() - used < _BUSY * _TICK_S or time.monotonic() > deadline):
+            self._thread.join(TICK_S)
+            if interrupted and (time.process_time() - used < _BUSY * TICK_S or time.monotonic() > deadline):
                 return
 
 
@@ -226,6 +242,23 @@ def has_safe_readers(case: Case) -> bool:
     try:
         return all(thread_safe(resolve(name) if ":" in name else format_named(name)) for name in readers)
     except PluginError:  # it is raised when this case is read
+        return False
+
+
+@cache
+def reads_by_frame(reader: str) -> bool:
+    """Whether a frame is the same among any others. A plugin's reader must say so: it may scale them together."""
+    module = reader if ":" in reader else format_spec(reader).module
+    if module.partition(".")[0] in OUR_PACKAGES:
+        return True
+    return bool(getattr(resolve(reader) if ":" in reader else format_named(reader), "by_frame", False))
+
+
+def has_frame_readers(video: Case) -> bool:
+    """Whether the pictures of a video are the same in whichever groups they are read."""
+    try:
+        return all(map(reads_by_frame, set(_readers(video.streams.get("video"))) - {""}))
+    except PluginError:  # it is raised when this video is read
         return False
 
 

@@ -103,7 +103,7 @@ class _MaskCriterion(Metric):
 
     def _score(self, frames: ScoredFrames, place: int, predicted: Array, true: Array) -> dict[str, float]:
         """Return the defined values that one of the frames would have with other masks, uint8 [H,W]."""
-        channels, one = frames.probabilities.shape[1], slice(place, place + 1)
+        channels, one = frames.get_tensors()[0].shape[1], slice(place, place + 1)
         classes = range(channels) if channels > 1 else [1]
         certain = torch.from_numpy(np.stack([predicted == number for number in classes])).float()
         context = frames.labelled[one], frames.spacing, frames.indices[one], frames.case, frames.window
@@ -163,6 +163,7 @@ class _CaseCriterion(CaseMetric):
     def __init__(self, metric: CaseMetric, worst: float) -> None:
         super().__init__(metric.outputs)
         self.name, self.of_alarms, self._metric, self._worst = metric.name, metric.of_alarms, metric, worst
+        self.thread_safe = thread_safe(metric)
         self._cases: Sequence[ScoredCase] = ()
         self._columns = {metric.column(output, part) for output in self.outputs for part in ("", *output.classes)}
 

@@ -53,7 +53,7 @@ def to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Ten
         if box == (0, 0, height, width):
             return inside
         whole = maps.new_zeros(*maps.shape[:2], height, width)
-        whole[:, 0] = float(maps.shape[1] > 1)
+        whole[:, 0].fill_(float(maps.shape[1] > 1))
         box.cut(whole)[:] = inside
         return whole
     grid = make_grid(affine.to(maps), source_size, maps.shape[-2:])

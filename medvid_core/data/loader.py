@@ -18,7 +18,7 @@ or, with ``clip.padding=zero``, are 0 after normalisation.
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -113,6 +113,7 @@ class ClipPlan:
         adaptation: what is done to the one video for which this plan is made; None if that is not chosen yet.
         feature_precision: ``bf16`` if the cached features are computed in bfloat16; otherwise ``no``.
         find_crop: returns the rectangle to which all frames of a video are cropped; needed for ``clip.fan_crop``.
+        map_images: what is used in place of ``map`` to resize frames, such as a pool of threads.
     """
 
     config: ClipConfig
@@ -127,6 +128,7 @@ class ClipPlan:
     adaptation: VideoAdaptation | None = None
     feature_precision: str = "no"
     find_crop: Callable[[Case, ClipConfig], Box | None] | None = None
+    map_images: Callable[..., Any] = map
 
     @property
     def has_preprocessors(self) -> bool:
@@ -163,7 +165,7 @@ class ClipPlan:
             if self.framing is None:
                 crop = self._choose_crop(case)
                 video, source_size = transforms.resize_each(
-                    each_image(source, numbers), len(numbers), crop, config.size
+                    each_image(source, numbers), len(numbers), crop, config.size, self.map_images
                 )
                 box = crop or Box(0, 0, *source_size)
             else:

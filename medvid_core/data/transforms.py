@@ -1,6 +1,6 @@
 """Resize frames, masks and points to a clip's size, and normalise the pixels as a model expects them."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 import torch
@@ -61,7 +61,11 @@ def resize_frames(frames: Array, size: Sequence[int]) -> Tensor:
 
 
 def resize_each(
-    pictures: Iterable[tuple[list[int], Array]], count: int, box: Box | None, size: Sequence[int]
+    pictures: Iterable[tuple[list[int], Array]],
+    count: int,
+    box: Box | None,
+    size: Sequence[int],
+    map_images: Callable[..., Iterable[tuple[int, int]]] = map,
 ) -> tuple[Tensor, tuple[int, int]]:
     """Crop and resize ``count`` frames, each as it comes from `medvid_core.data.readers.each_image`.
 
@@ -69,14 +73,14 @@ def resize_each(
         The video, uint8 [T,3,h,w]; and height and width of the source.
     """
     video = torch.empty(count, 3, *size, dtype=torch.uint8)
-    source_size = (0, 0)
-    for places, picture in pictures:
-        source_size = (picture.shape[0], picture.shape[1])
+
+    def resize(numbered: tuple[list[int], Array]) -> tuple[int, int]:
+        places, picture = numbered
         part = picture if box is None else box.cut_image(picture)
-        resized = _resize_as_decoded(part[None], size).numpy()[0]
-        for place in places:
-            video.numpy()[place] = resized
-    return video, source_size
+        video.numpy()[places] = _resize_as_decoded(part[None], size).numpy()
+        return picture.shape[0], picture.shape[1]
+
+    return video, [(0, 0), *map_images(resize, pictures)][-1]
 
 
 def _resize_as_decoded(frames: Array, size: Sequence[int]) -> Tensor:

@@ -17,7 +17,7 @@ from medvid_core.data.geometry import crop_box, to_source
 from medvid_core.data.readers import read_case_masks
 from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.metrics.base import Metric, ScoredFrames, values_of_frames
-from medvid_core.metrics.pixels import count_values
+from medvid_core.runtime.transfers import send
 
 _PIXELS_AT_ONCE = 2**24
 """Pixels of the masks that are read together to find where they lie."""
@@ -63,6 +63,8 @@ class FrameScorer:
         together: the pixels of the frames that a metric gets together; a larger frame comes alone.
     """
 
+    frames_class = ScoredFrames
+
     def __init__(
         self, case: Case, metrics: Sequence[Metric], classes: int, at: str, pointed_at: Collection[int], together: int
     ) -> None:
@@ -85,13 +87,13 @@ class FrameScorer:
             for few in _groups(range(len(places)), scored_size, self._together):
                 chosen = [places[number] for number in few]
                 frames = [block.frames[place] for place in chosen]
-                part = replace(block, frames=frames, probabilities=block.probabilities[chosen])
+                part = replace(block, frames=frames, probabilities=_select(block.probabilities, chosen))
                 yield self._score_part(part, masks[few[0] : few[-1] + 1])
 
     def _score_part(self, block: MaskBlock, annotation: Array) -> Tally:
         values, masks = bring_to_one_size(block, annotation, self.at)
         if unknown := list(self.case.unknown_classes):  # the masks show them as background
-            values = values.index_fill(1, torch.tensor(unknown), 0)
+            values = values.index_fill(1, send(unknown, values.device), 0)
             values[:, 0] += 1 - values.sum(1)
         drawn = zip(block.frames, masks.numpy(), strict=True)
         labelled = torch.tensor(
@@ -100,25 +102,25 @@ class FrameScorer:
         whole = seen(block) if self.at == "model" else Box(0, 0, *block.source_size)
         mm = self._scale(block.source_size)
         spacing = mm and (mm[0] * whole.height / masks.shape[1], mm[1] * whole.width / masks.shape[2])
-        every = annotated = ScoredFrames(values, masks, labelled, spacing, block.frames, self.case, whole)
+        every = annotated = self.frames_class(values, masks, labelled, spacing, block.frames, self.case, whole)
         if not labelled.all():
             indices = [frame for frame, kept in zip(block.frames, labelled.tolist(), strict=True) if kept]
-            kept = values[labelled], masks[labelled], labelled[labelled]
-            annotated = ScoredFrames(*kept, spacing, indices, self.case, whole)
+            kept = _select(values, labelled.nonzero()[:, 0].tolist()), masks[labelled], labelled[labelled]
+            annotated = self.frames_class(*kept, spacing, indices, self.case, whole)
         back = block.affine.inverse().numpy() if self.at == "model" else np.eye(3)
         annotated.detections = {frame: (own, affine @ back) for frame, (own, affine) in block.detections.items()}
-        pairs = np.zeros((len(annotated.indices), self.classes, self.classes), np.int64)
+        pairs = annotated.pairs if annotated.indices else np.zeros((0, self.classes, self.classes), np.int64)
         columns: dict[str, Tensor] = {}
-        if annotated.indices:
-            for found, true, predicted in zip(pairs, annotated.mask_array, annotated.predicted_array, strict=True):
-                codes = true * np.uint16(self.classes) + predicted  # those of unlabelled pixels lie beyond the table
-                found.flat[:] = count_values(codes, found.size)
-            for metric in self.of_annotated:
-                columns |= values_of_frames(metric, annotated)
+        for metric in self.of_annotated if annotated.indices else ():
+            columns |= values_of_frames(metric, annotated)
         for metric in self.of_all:
             columns |= values_of_frames(metric, every)
         arrays = {name: column.double().numpy() for name, column in columns.items()}
         return Tally(len(pairs), pairs.sum(0), np.count_nonzero(pairs.sum(2), axis=0), arrays)
+
+
+def _select(maps: Tensor, indices: Sequence[int]) -> Tensor:
+    return maps[send(indices, maps.device, torch.long)]
 
 
 def _groups(frames: Sequence[int], size: Sequence[int], pixels: int) -> Iterator[Sequence[int]]:

@@ -1,9 +1,10 @@
 """How a model is scored: case by case, one row per case, the same for any number of processes."""
 
 import math
-from collections.abc import Callable, Iterable, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from types import MappingProxyType
 from typing import Any
 
@@ -92,9 +93,11 @@ class PlainScorer:
             self._add_answers(row, case, with_truth(case, self.others, predicted))
         return row
 
-    def announce(self, cases: Sequence[Case]) -> AbstractContextManager[None]:
-        """Return the context in which these cases are scored, in this order."""
-        return nullcontext()
+    def schedule(
+        self, model: nn.Module, cases: Sequence[Case]
+    ) -> AbstractContextManager[Iterator[Callable[[], CaseRow]]]:
+        """Return a context that gives for each case, in order, a function that returns its row."""
+        return nullcontext(partial(self.score, model, case) for case in cases)
 
     def list_problems(self, cases: Sequence[Case], rows: Sequence[CaseRow]) -> list[str]:
         """Return a line for all that could not be read."""
@@ -162,10 +165,10 @@ def score_cases(
     kept = {} if kept is None else kept
     known, group = dict(kept), create_waiting_group(processes)
     share = [case for case in cases if case.case_id not in known][rank::processes]
-    with scorer.announce(share):
-        for case in track(share):
+    with scorer.schedule(model, share) as scorings:
+        for case, get_row in zip(track(share), scorings, strict=True):
             try:
-                kept[case.case_id] = scorer.score(model, case)
+                kept[case.case_id] = get_row()
             except DataError as error:  # a corrupt file costs its case, not the run
                 kept[case.case_id] = CaseRow(CaseRow.begin(case), problem=str(error))
     model.train(was_training)

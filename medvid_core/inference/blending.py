@@ -13,6 +13,7 @@ from medvid_core.data.sampling import window
 from medvid_core.inference.cutting import PlainWindows, WindowBatch
 from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.inference.running import INTERVAL, Values, activate_masks, activate_outputs, run_windows, take_window
+from medvid_core.runtime.transfers import PendingCopy, look_ahead
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -62,9 +63,10 @@ class FrameMeans:
 
 
 def segment_windows(model: nn.Module, output: OutputSpec, case: Case, windows: PlainWindows) -> Iterator[MaskBlock]:
-    """Yield the class probabilities of every frame, in order."""
+    """Yield the class probabilities of every frame, in order, on the CPU."""
     batches = run_windows(model, case, windows, partial(activate_masks, output, windows))
-    return blend_masks(batches, output, case, windows)
+    blocks = blend_masks(batches, output, case, windows)
+    return (replace(block, probabilities=block.probabilities.cpu()) for block in blocks)
 
 
 def blend_masks(
@@ -76,9 +78,15 @@ def blend_masks(
     offset = windows.counted.start * stride
     blend = Blend()
     for batch in batches:
-        for start, value in zip(batch.starts, batch.outputs[output.name], strict=True):
-            blend.add_window(start + offset, value, weights, case.frames, stride)
-        frames, done = blend.pop_before(batch.following)
+        values = batch.outputs[output.name]
+        frames = [start + offset + stride * step for start in batch.starts for step in range(len(weights))]
+        done: Tensor | None
+        if not blend.sums and frames[0] >= 0 and frames == list(range(frames[0], batch.following)):
+            done = values.flatten(0, 1).contiguous()  # each frame lies in one window alone
+        else:
+            for start, value in zip(batch.starts, values, strict=True):
+                blend.add_window(start + offset, value, weights, case.frames, stride)
+            frames, done = blend.pop_before(batch.following)
         if done is not None:
             height, width = batch.samples[0]["source_size"].tolist()
             yield MaskBlock(frames, done, batch.samples[0]["affine"], (height, width))
@@ -100,12 +108,15 @@ def _average_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case
     frames = FrameMeans(case.frames)
     sums = Values()
     count = 0
-    for batch in run_windows(model, case, windows, partial(activate_outputs, model, outputs)) if outputs else ():
+    batches = run_windows(model, case, windows, partial(activate_outputs, model, outputs)) if outputs else ()
+    copying = ((batch, {name: PendingCopy(value) for name, value in batch.outputs.items()}) for batch in batches)
+    for batch, copies in look_ahead(copying, windows.device):
+        answers = {name: copy.read() for name, copy in copies.items()}
         count += len(batch.starts)
-        for name in (each for each in batch.outputs if each.removesuffix(INTERVAL) in of_video):
-            sums[name] = batch.outputs[name].sum(0) + sums.get(name, 0)
+        for name in (each for each in answers if each.removesuffix(INTERVAL) in of_video):
+            sums[name] = answers[name].sum(0) + sums.get(name, 0)
         for place, start in enumerate(batch.starts):
             indices, real = map(torch.from_numpy, window(start, case.frames, windows.clip))
-            values = take_window(of_frames, batch.outputs, place, batch.samples[place])
+            values = take_window(of_frames, answers, place, batch.samples[place])
             frames.add(indices, values, windows.weights * real)
     return {name: total / count for name, total in sums.items()} | frames.compute()

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from medvid_core.config.settings import ClipConfig
+from medvid_core.contract import describe_batch_on_error
+from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
@@ -18,6 +20,9 @@ Chunk = tuple[list[int], list[Sample]]
 
 RunNetwork = Callable[[nn.Module, Batch], Any]
 """Returns the outputs of a network for a batch."""
+
+Keep = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
+"""Returns what is needed of these outputs."""
 
 
 @dataclass(frozen=True)
@@ -84,12 +89,18 @@ class PlainWindows:
         for starts in self.group_starts(case.frames):
             yield starts, [self.read(case, start) for start in starts]
 
-    def read(self, case: Case, start: int, real_only: bool = False) -> Sample:
+    def read(self, case: Case, start: int, real_only: bool = False, compact: bool = False) -> Sample:
         """Return the window that begins at a frame, without annotation; ``real_only``: cut off where the video ends."""
         indices, real = window(start, case.frames, self.clip)
         if real_only:
             indices, real = indices[real], real[real]
-        return load_sample(case, indices, real, self.clips, masks=False)
+        return load_sample(case, indices, real, self.clips, masks=False, compact=compact)
+
+    def run(self, model: nn.Module, samples: list[Sample], keep: Keep) -> tuple[Tensor, Mapping[str, Tensor]]:
+        """Return the frames that a network gets for a chunk, and what is kept of its outputs; both on the device."""
+        batch = to_device(collate(samples), self.device)
+        with torch.inference_mode(), describe_batch_on_error(batch):
+            return batch["video"], keep(self.run_network(model, batch))
 
 
 @dataclass(frozen=True)
@@ -98,12 +109,14 @@ class WindowBatch:
 
     Attributes:
         starts: first frame of each.
-        samples: what was read.
+        samples: what was read; their frames may still be bytes.
         outputs: of the model; the first axis is the windows.
         following: first frame of the next batch's first window; the number of frames after the last.
+        video: the frames as the model got them, on its device; None if they were not kept.
     """
 
     starts: list[int]
     samples: list[Sample]
     outputs: Mapping[str, Tensor]
     following: int
+    video: Tensor | None = None

@@ -14,7 +14,7 @@ class MaskBlock:
 
     Attributes:
         frames: source frame indices, rising.
-        probabilities: float [n,K,h,w] in model pixels, on the CPU.
+        probabilities: float [n,K,h,w] in model pixels, on the network's CUDA GPU, or else on the CPU.
         affine: [3,3], source → model pixel coordinates.
         source_size: height and width of the source in pixels.
         detections: by frame, a confidence [K,h,w] for metrics that try many thresholds, with its own ``affine``.

@@ -13,11 +13,11 @@ from medvid_core.arrays import Floats as Floats
 from medvid_core.arrays import Integers as Integers
 from medvid_core.box import Box
 from medvid_core.cases import UNLABELLED, Batch, Case
-from medvid_core.contract import call, check_arguments, mapping_of, require
+from medvid_core.contract import check_arguments, mapping_of
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.metrics.batches import PredictedClip, clips_of
-from medvid_core.metrics.pixels import likeliest
-from medvid_core.specs import MetricSpec, OutputSpec
+from medvid_core.metrics.pixels import count_values, likeliest
+from medvid_core.specs import OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
 
 if TYPE_CHECKING:
@@ -97,6 +97,19 @@ class ScoredFrames:
 
         return torch.from_numpy(self.mask_array != UNLABELLED).to(self._mask.device)
 
+    def get_tensors(self) -> tuple[Tensor, Tensor]:
+        """Return the probabilities and the annotation as bytes, on the device where they are cheapest to use."""
+        return self.probabilities, (self.mask if self._replaced("mask") else self._mask).byte()
+
+    @functools.cached_property
+    def pairs(self) -> Integers:
+        """For each frame, how many annotated pixels of each class were predicted as which, [T,K,K]."""
+        classes = self.foreground.stop
+        # the codes of unlabelled pixels lie beyond the table
+        frames = zip(self.mask_array, self.predicted_array, strict=True)
+        counts = [count_values(true * np.uint16(classes) + predicted, classes**2) for true, predicted in frames]
+        return np.array(counts, np.int64).reshape(-1, classes, classes)
+
     @functools.cached_property
     def confusion(self) -> Tensor:
         """Pixels that are true positive, false positive, false negative and true negative, double [T,classes,4].
@@ -114,7 +127,7 @@ class ScoredFrames:
                 tp = np.count_nonzero(predicted & actual)
                 fp, fn = np.count_nonzero(predicted) - tp, np.count_nonzero(actual) - tp
                 row[place] = tp, fp, fn, total - tp - fp - fn
-        return torch.from_numpy(counts).to(self.probabilities.device)
+        return torch.from_numpy(counts).to(self._mask.device)
 
 
 class _OverBatches:
@@ -235,7 +248,8 @@ class Metric(_OverBatches):
         name: the name given by its `MetricSpec`; all its columns begin with it.
         every_frame: whether it also gets frames without annotation.
 
-    With the attribute ``thread_safe = True``, `per_frame` runs beside the network, and gets large frames one by one.
+    With the attribute ``thread_safe = True``, `per_frame` runs beside the network, perhaps for several cases at
+    once, and may get large frames one by one.
     """
 
     CURVE = "/curve"
@@ -292,28 +306,13 @@ class Metric(_OverBatches):
         return self.summarise([{k: v for k, v in row.items() if not isinstance(v, np.ndarray)} for row in rows])
 
 
-def build_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...]) -> Metric | CaseMetric:
-    """Build a metric for its outputs, under the name that its spec gives it.
-
-    Raises:
-        PluginError: ``MetricSpec.build`` returns something else.
-    """
-    wanted = (
-        f"the metric {spec.name!r}: a subclass of medvid_core.Metric for masks, of medvid_core.CaseMetric for anything "
-        "else"
-    )
-    metric: Metric | CaseMetric = require(call(spec.build, "outputs", outputs), Metric | CaseMetric, spec.build, wanted)
-    metric.name = spec.name
-    return metric
-
-
 def values_of_frames(metric: Metric, frames: ScoredFrames) -> Mapping[str, Tensor]:
     """Return a metric's values for frames, by name.
 
     Raises:
         PluginError: the metric does not return a value for each frame.
     """
-    whose, count = f"per_frame of the metric {metric.name!r}", len(frames.probabilities)
+    whose, count = f"per_frame of the metric {metric.name!r}", len(frames.labelled)
     found = mapping_of(metric.per_frame(frames), whose, f"{{{metric.name!r}: tensor [T]}}, a value for each frame")
     for name, column in found.items():
         if tuple(column.shape[:1]) != (count,):

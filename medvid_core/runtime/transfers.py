@@ -4,7 +4,7 @@ The host queues kernels ahead of the GPU. A plain copy in either direction makes
 so does indexing with a mask; the GPU then idles until the queue has filled again.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -58,3 +58,13 @@ class PendingCopy:
         if self._arrival is not None:
             self._arrival.synchronize()
         return self._copy
+
+
+def look_ahead[T](items: Iterable[T], device: torch.device) -> Iterator[T]:
+    """Yield items that a device computes. A CUDA GPU begins the next first, so that it works while the caller does."""
+    begun: list[T] = []
+    for item in items:
+        begun.append(item)
+        if len(begun) > (1 if device.type == "cuda" else 0):
+            yield begun.pop(0)
+    yield from begun

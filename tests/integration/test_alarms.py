@@ -10,6 +10,7 @@ import torch
 from PIL import Image
 
 import medvid as api
+from medvid.components import build_metric
 from medvid.fitting.thresholds import AlarmCurve, fit_alarm_curve
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.ensemble import Ensemble
@@ -17,7 +18,6 @@ from medvid.prediction.segments import Timeline, make_timelines
 from medvid.settings.training import TrainConfig
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.io.tables import read_rows
-from medvid_core.metrics.base import build_metric
 from medvid_core.models.info import ModelInfo
 from medvid_core.models.training_videos import VideoForm
 from medvid_core.plugins import registry

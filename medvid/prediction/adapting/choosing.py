@@ -4,8 +4,6 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-import numpy as np
-
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.form import wrap_angle
 from medvid.prediction.adapting.levels import scale_video
@@ -16,7 +14,6 @@ from medvid.prediction.adapting.timeline import confine, find_timeline
 from medvid.prediction.blocks import FrameBlock
 from medvid.prediction.windows import Windows
 from medvid_core.data.cases import Case
-from medvid_core.metrics import likeliest
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import task_of
 
@@ -81,7 +78,7 @@ def _find_tilt(match: Match) -> float:
 def _estimate(blocks: Sequence[FrameBlock], match: Match) -> float:
     """Return the estimated Dice. Masks that show nothing get 0, or any change that hides a lesion would win."""
     fit = match.form.quality
-    shows_something = any(likeliest(maps).any() for block in blocks for maps in np.asarray(block.probabilities))
+    shows_something = any(frame.classes.any() for block in blocks for frame in block.summary)
     return estimate_dice(measure_symptoms(blocks, fit), fit) if shows_something else 0.0
 
 

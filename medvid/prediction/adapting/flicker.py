@@ -3,7 +3,6 @@
 import math
 from collections import deque
 
-import cv2
 import numpy as np
 
 from medvid_core.arrays import Array
@@ -16,9 +15,6 @@ _JUMP = 0.2
 
 _PLATEAU = 1.5
 """Masks that go on to differ by this many times their jump are moving, as in a fast heartbeat."""
-
-_SIDE = 24
-"""Masks are remembered at this size, and blurred, so that a thin structure that moves a little does not jump."""
 
 
 class Flicker:
@@ -36,12 +32,11 @@ class Flicker:
         """The share of the masks' pixels that flicker; NaN without three masks in a row."""
         return min(1.0, self._flickering / self._area) if self._area else math.nan
 
-    def add(self, frame: int, mask: Array, classes: int) -> None:
-        """Take in the mask [H,W] of a frame, which has so many classes besides the background."""
+    def add(self, frame: int, mask: Array, small: Array) -> None:
+        """Take in the mask [H,W] of a frame, and what `shrink_classes` makes of it."""
         if frame != self._next_frame or any(earlier.shape != mask.shape for earlier in self._latest):
             for memory in (self._latest, self._earlier, self._counted, self._latest_excursions):
                 memory.clear()
-        small = np.stack([_shrink(mask == label) for label in range(1, classes + 1)])
         self._largest = max(self._largest, float(small.sum()))
         if len(self._latest) == 2:
             before, middle = self._latest
@@ -78,9 +73,3 @@ class Flicker:
         for place in places:
             self._flickering += max(0.0, pixels - self._counted[place])
             self._counted[place] = max(pixels, self._counted[place])
-
-
-def _shrink(mask: Array) -> Array:
-    """Return about how many pixels of a binary mask lie in each cell of a small grid."""
-    shares = cv2.resize(mask.astype(np.float32), (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
-    return cv2.GaussianBlur(shares * (mask.size / _SIDE**2), (5, 5), 1)

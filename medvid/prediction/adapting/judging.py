@@ -3,10 +3,9 @@
 Arrays have the axes T for frames and K for classes. A penalty lowers the logarithm of a mask's estimated Dice.
 """
 
-import copy
 import itertools
 import statistics
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -93,12 +92,7 @@ class MaskJudge:
     def review(self, block: FrameBlock) -> FrameBlock:
         """Take in some frames, and remove stray pieces. The estimate is of the masks as the network drew them."""
         self._symptoms.add(block)
-        if not (self._form.in_one_piece and self._symptoms.has_fragments):
-            return block
-        probabilities = copy.deepcopy(block.probabilities)
-        for maps in np.asarray(probabilities):
-            remove_strays(maps, self._form.in_one_piece)
-        return replace(block, probabilities=probabilities)
+        return remove_strays(block, self._form.in_one_piece) if self._form.in_one_piece else block
 
     def conclude(self) -> Quality:
         """Return the estimates. Each doubt names a fault of the picture, or else the symptom that weighs most."""

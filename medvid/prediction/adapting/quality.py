@@ -7,13 +7,18 @@
 - *Flicker* is the share of the masks' pixels that change their class and then change it back, see ``flicker.py``.
 """
 
+import copy
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 import cv2
 import numpy as np
 
 from medvid.prediction.adapting.flicker import Flicker
+from medvid.prediction.batching.masks import read_pixels, write_pixels
+from medvid.prediction.batching.summary import is_on_gpu
 from medvid.prediction.blocks import FrameBlock
+from medvid.system.helpers import map_on_cores
 from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.metrics import likeliest
 from medvid_core.models.training_videos import QualityFit
@@ -30,16 +35,13 @@ class Symptoms:
 
     def __init__(self) -> None:
         self._rows: list[list[tuple[float, float, float]]] = []
-        self.flicker, self.has_fragments = Flicker(), False
+        self.flicker = Flicker()
 
     def add(self, block: FrameBlock) -> None:
         """Take in some frames, which follow the earlier ones."""
-        for frame, maps in zip(block.frames, np.asarray(block.probabilities), strict=True):
-            maps = maps if np.isfinite(maps).all() else np.full_like(maps, 0.5)  # empty, and as unsure as can be
-            classes, of_classes = likeliest(maps), maps[1:] if len(maps) > 1 else maps
-            self._rows.append([_measure_mask(each, classes == label) for label, each in enumerate(of_classes, 1)])
-            self.has_fragments |= any(fragments for *_, fragments in self._rows[-1])
-            self.flicker.add(frame, classes, len(of_classes))
+        for frame, summary in zip(block.frames, block.summary, strict=True):
+            self._rows.append(summary.symptoms)
+            self.flicker.add(frame, summary.classes, summary.shrunk)
 
     @property
     def areas(self) -> Floats:
@@ -53,31 +55,52 @@ class Symptoms:
         return found
 
 
-def _measure_mask(probabilities: Array, mask: Array) -> tuple[float, float, float]:
-    """Return the share of the frame, uncertainty and fragments. An empty mask has its highest probability instead."""
-    if not (area := np.count_nonzero(mask)):
-        return 0.0, float(probabilities.max()), 0.0
-    count, pieces = cv2.connectedComponents(mask.view(np.uint8))
-    largest = area if count == 2 else np.bincount(pieces[mask].astype(int)).max()
-    soft_dice = float(2 * probabilities[mask].sum() / (probabilities.sum() + area))
-    return area / mask.size, 1 - soft_dice, 1 - largest / area
-
-
-def remove_strays(maps: Array, labels: Sequence[int]) -> None:
-    """Take the small pieces of these classes out of probabilities [K,H,W]. A piece near the largest in size stays."""
-    classes = likeliest(maps)
+def remove_strays(block: FrameBlock, labels: Sequence[int]) -> FrameBlock:
+    """Return a block without the small pieces of these classes. A piece near the largest in size stays."""
+    classes = {index: frame.classes.copy() for index, frame in enumerate(block.summary) if frame.has_fragments}
+    if not classes:
+        return block
+    on_gpu = is_on_gpu(block.probabilities)
+    maps = block.probabilities.clone() if on_gpu else copy.deepcopy(block.probabilities)
     for label in labels:
-        mask = classes == label
-        count, pieces = cv2.connectedComponents(mask.view(np.uint8))
-        if count <= 2:
+        masks = [mask == label for mask in classes.values()]
+        strays = dict(zip(classes, (map_on_cores if on_gpu else map)(_find_strays, masks), strict=True))
+        counts = [len(indices) for indices in strays.values()]
+        if not any(counts):
             continue
-        areas = np.bincount(pieces[mask].astype(int))
-        stray = mask & (areas < areas.max() / 3)[pieces]
-        maps[min(label, len(maps) - 1), stray] = 0
-        if len(maps) > 1:
-            maps[0, stray] += 1e-3  # the background wins where no other class is likely
-            maps[:, stray] /= maps[:, stray].sum(0)
-        classes[stray] = likeliest(maps[:, stray])
+        frames = np.repeat(list(strays), counts)
+        rows, columns = np.divmod(np.concatenate(list(strays.values())), maps.shape[-1])
+        if on_gpu:
+            values = _erase_class(read_pixels(maps, (frames, rows, columns)), label)
+            write_pixels(maps, (frames, rows, columns), values)
+        else:
+            values = _erase_class(np.asarray(maps)[frames, :, rows, columns], label)
+            np.asarray(maps)[frames, :, rows, columns] = values
+        for index, own in zip(strays, np.split(likeliest(values.T), np.cumsum(counts)[:-1]), strict=True):
+            classes[index].flat[strays[index]] = own
+    return replace(block, probabilities=maps)
+
+
+def _find_strays(mask: Bools) -> Array:
+    """Return the flat indices of the pixels in the small pieces of a mask."""
+    count, pieces = cv2.connectedComponents(mask.view(np.uint8))
+    if count <= 2:
+        return np.empty(0, int)
+    indices = np.flatnonzero(mask)
+    numbers = pieces.ravel()[indices].astype(int)
+    areas = np.bincount(numbers)
+    strays: Array = indices[(areas < areas.max() / 3)[numbers]]
+    return strays
+
+
+def _erase_class(values: Array, label: int) -> Array:
+    """Take a class out of the probabilities [N,K] of some pixels, in place, and return them."""
+    channels = values.shape[1]
+    values[:, min(label, channels - 1)] = 0
+    if channels > 1:
+        values[:, 0] += 1e-3  # the background wins where no other class is likely
+        values /= values.sum(1, keepdims=True)
+    return values
 
 
 def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:

@@ -23,6 +23,7 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.form import read_form
 from medvid.prediction.adapting.levels import scale_video
 from medvid.prediction.adapting.reading import get_reading
+from medvid.system.helpers import map_on_cores
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
@@ -68,12 +69,12 @@ class CutFinder:
 
     def add(self, image: Array) -> int | None:
         """Take in the next frame, uint8 [H,W,3]. Return the number of an earlier one if a stretch begins with it."""
-        sampled = sample_pixels(image, 8 * _SIDE)
-        grey = cv2.cvtColor(sampled, cv2.COLOR_RGB2GRAY).astype(np.float32)
-        small = cv2.resize(grey, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
+        return self.add_small(*_shrink_frame(image))
+
+    def add_small(self, small: Array, is_empty: bool) -> int | None:
+        """Do as `add`, given what `_shrink_frame` returns."""
         step = 0.0 if self._previous is None else cv2.norm(small, self._previous) / _SIDE
-        darkest, brightest = cv2.minMaxLoc(grey)[:2]
-        self._after.append(_Glance(float(small.mean()), step, brightest <= _BLACK or brightest - darkest <= _NOISE))
+        self._after.append(_Glance(float(small.mean()), step, is_empty))
         self._previous = small
         return self._decide() if len(self._after) == LASTING else None
 
@@ -81,11 +82,6 @@ class CutFinder:
     def has_moved(self) -> bool:
         """Whether the latest frame clearly differs from the one before."""
         return self._after[-1].step > _LEAST_JUMP
-
-    @property
-    def is_empty(self) -> bool:
-        """Whether the latest frame shows nothing."""
-        return self._after[-1].is_empty
 
     def finish(self) -> list[int]:
         """Return the first frames of the stretches that begin near the end of the video."""
@@ -101,6 +97,14 @@ class CutFinder:
             self._first_level = float(np.median([each.level for each in self._before]))
         self._decided += 1
         return self._decided - 1 if is_cut else None
+
+
+def _shrink_frame(image: Array) -> tuple[Array, bool]:
+    """Return a small grey copy of a frame, and whether the frame is empty."""
+    grey = cv2.cvtColor(sample_pixels(image, 8 * _SIDE), cv2.COLOR_RGB2GRAY).astype(np.float32)
+    darkest, brightest = cv2.minMaxLoc(grey)[:2]
+    small = cv2.resize(grey, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
+    return small, brightest <= _BLACK or brightest - darkest <= _NOISE
 
 
 def _differ(before: Sequence[_Glance], after: Sequence[_Glance], first_level: float) -> bool:
@@ -186,10 +190,14 @@ def find_timeline(info: ModelInfo, video: Case) -> Timeline:
 def _follow(source: Source, count: int, finds_flow: bool) -> Timeline:
     finder, cuts, moves = CutFinder(), [0], False
     is_empty, has_flow = np.zeros((2, count), bool)
-    for frame, image in enumerate(read_in_order(source, range(count))):
-        cuts += filter(None, [finder.add(image)])
+
+    def examine(image: Array) -> tuple[Array, bool, bool]:
+        return *_shrink_frame(image), finds_flow and shows_flow(image)
+
+    for frame, (small, is_blank, is_coloured) in enumerate(map_on_cores(examine, read_in_order(source, range(count)))):
+        cuts += filter(None, [finder.add_small(small, is_blank)])
         moves |= finder.has_moved
-        is_empty[frame], has_flow[frame] = finder.is_empty, finds_flow and shows_flow(image)
+        is_empty[frame], has_flow[frame] = is_blank, is_coloured
     stretches = list(itertools.starmap(range, itertools.pairwise([*cuts, *finder.finish(), count])))
     return Timeline(stretches, is_empty, has_flow, moves)
 

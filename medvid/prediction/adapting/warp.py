@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 import cv2
 import numpy as np
 
+from medvid.system.helpers import map_on_cores
 from medvid_core.arrays import Array, Floats
 from medvid_core.data.cases import UNLABELLED, Case, Point, Source
 from medvid_core.data.readers import each_image, read_masks, read_stream
@@ -112,8 +113,11 @@ def read_warped(source: Source, frames: Sequence[int]) -> Array:
     warp: Warp = source.options[1]
     if source.kind == "image":
         images = np.empty((len(frames), *warp.size, 3), np.uint8)
-        for places, image in each_image(original, frames):
-            images[places] = warp.redraw(image)
+
+        def redraw(numbered: tuple[list[int], Array]) -> None:
+            images[numbered[0]] = warp.redraw(numbered[1])
+
+        list(map_on_cores(redraw, each_image(original, frames)))
         return images
     stream = read_stream(original, frames)
     if source.kind == "points":

@@ -23,6 +23,7 @@ from medvid.prediction.stages.base import LiveFrame, Part, Stage
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.models.info import USUAL_FPS
+from medvid_core.runtime.transfers import send
 from medvid_core.specs import OutputSpec
 
 
@@ -39,6 +40,7 @@ class LesionFilter(Stage[Part]):
         self._times_s = find_seconds(recording, np.arange(recording.frames if recording else 0))
         self._latest_s = deque[float](maxlen=10)
         self._waiting = deque[Part]()
+        self._device = torch.device("cpu")
         self._decided = deque[tuple[Array, Array]]()
         values = list_lesion_values(output)
         self._channels = torch.tensor(values if len(output.classes) > 1 else [0])
@@ -55,9 +57,11 @@ class LesionFilter(Stage[Part]):
         block = frames.masks
         assert block is not None
         times_s = [self._keep_time(frames)] if isinstance(frames, LiveFrame) else self._times_s[block.frames]
-        for frame, time_s, maps in zip(block.frames, times_s, block.probabilities.numpy(), strict=True):
+        on_host = block.probabilities.cpu()  # pieces are followed from frame to frame on the host
+        for frame, time_s, maps in zip(block.frames, times_s, on_host.numpy(), strict=True):
             self._decided += self.follower.push(frame, time_s, maps, block.affine.numpy())
-        self._waiting.append(frames)
+        self._device = block.probabilities.device
+        self._waiting.append(replace(frames, masks=replace(block, probabilities=on_host)))
         return self._release()
 
     def finish(self) -> Iterator[Part]:
@@ -78,7 +82,7 @@ class LesionFilter(Stage[Part]):
             maps, scores = zip(*(self._decided.popleft() for _ in block.frames), strict=True)
             if not isinstance(part, LiveFrame):  # no stream is scored
                 block = self._add_detections(block, np.stack(scores))
-            probabilities = torch.from_numpy(np.stack(maps))
+            probabilities = send(torch.from_numpy(np.stack(maps)), self._device)
             yield replace(part, masks=replace(block, probabilities=probabilities, tracks=self.follower.kept))
 
     def _add_detections(self, block: FrameBlock, scores: Array) -> FrameBlock:

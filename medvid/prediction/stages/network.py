@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
+from torch import Tensor
 
 from medvid.prediction.abilities import Abilities
 from medvid.prediction.adaptation import Adaptation
@@ -18,15 +19,16 @@ from medvid.prediction.prompts import Prompts, track_frames
 from medvid.prediction.stages.base import LiveFrame, Recording, Stage
 from medvid.prediction.stages.states import Passes, predict_steps, read_step, step_through
 from medvid.prediction.windows import Windows
-from medvid_core.data.batches import to_device
+from medvid_core.data.batches import normalised, to_device
 from medvid_core.data.cases import Batch, Case
 from medvid_core.data.geometry import resize_affine
 from medvid_core.data.transforms import normalise, resize_frames
 from medvid_core.inference.blending import blend_masks, predict_windows
 from medvid_core.inference.cutting import Chunk, WindowBatch
-from medvid_core.inference.running import Values, activate_masks, move_to_host, run_windows
+from medvid_core.inference.running import Values, activate_masks, run_windows
 from medvid_core.models.build import describe
-from medvid_core.specs import OutputSpec
+from medvid_core.runtime.transfers import look_ahead, send
+from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
 
@@ -35,18 +37,23 @@ class MaskRunner(Stage[Recording]):
 
     Attributes:
         is_local: whether a mask depends only on the frames near it, unlike after a prompt or in a tracker.
+        is_judged: whether the next stage reads the `FrameBlock.summary` of each block.
     """
 
     def __init__(self, abilities: Abilities, output: OutputSpec, prompts: Prompts | None) -> None:
         self._members = abilities.members
         self._first = self._members[0]
         self.is_local = prompts is None and not abilities.is_tracker
+        self.is_judged = False
         self._output = output
         self._prompts = prompts
 
     def push(self, frames: Recording) -> Iterator[Recording]:
         """Yield the masks as they are finished."""
-        for block in frames.begun or self._segment(frames.video, frames.windows):
+        blocks = frames.begun or self._segment(frames.video, frames.windows)
+        if self.is_judged:
+            blocks = look_ahead(map(FrameBlock.begin_summary, blocks), frames.windows.device)
+        for block in blocks:
             yield replace(frames, masks=block)
 
     def fit_windows(self, windows: Windows) -> Windows:
@@ -72,6 +79,8 @@ class MaskRunner(Stage[Recording]):
             probabilities = block.probabilities
             if others:
                 probabilities = torch.stack([each.probabilities for each in (block, *others)]).mean(0)
+            if not probabilities.is_cuda:  # Apple's GPU lacks some of the later operations
+                probabilities = probabilities.cpu()
             frames = [first_frame + frame for frame in block.frames]
             yield FrameBlock(frames, probabilities, block.affine, block.source_size)
 
@@ -92,7 +101,7 @@ class MaskRunner(Stage[Recording]):
             raw = step_through(abilities, video, windows, rising=True)
         else:
             return run_windows(network, video, windows, activate, chunks)
-        return (move_to_host(replace(batch, outputs=activate(batch.outputs))) for batch in raw)
+        return (replace(batch, outputs=activate(batch.outputs)) for batch in raw)
 
     def _read(self, video: Case, windows: Windows) -> list[Iterator[Chunk]]:
         """Return the windows of each network, which are read as they are taken; once, if all take the same."""
@@ -162,7 +171,7 @@ class LiveRunner(Stage[LiveFrame]):
         network = self._abilities.network
         if frames.begins_stretch and all(map(_is_in_picture, info.outputs)):
             self.passes.states.clear()
-        pixels = normalise(resize_frames(frames.seen[None], info.size), info.clip)
+        pixels = _normalise_on(self._device, resize_frames(frames.seen[None], info.size), info.clip)
         affine = resize_affine(frames.seen.shape[:2], info.size)
         if frames.to_redrawn is not None:
             affine = affine @ frames.to_redrawn
@@ -179,9 +188,15 @@ class LiveRunner(Stage[LiveFrame]):
         answers = {name: value if name in of_video else value[0] for name, value in values.items()}
         block = None
         if masks := masks_of(info.outputs):
-            probabilities = task_of(masks).activate(raw[masks.name].float()).cpu()[0]
+            probabilities = task_of(masks).activate(raw[masks.name].float())[0]
+            probabilities = probabilities if probabilities.is_cuda else probabilities.cpu()
             block = FrameBlock([frames.number], probabilities, affine, frames.image.shape[:2])
         yield replace(frames, masks=block, answers=correct_for_class_weights(info, answers | calibrated(info, answers)))
+
+
+def _normalise_on(device: torch.device, video: Tensor, spec: ClipSpec) -> Tensor:
+    """Return frames [T,3,H,W] as the network gets them. A GPU is sent their bytes."""
+    return normalised(send(video, device), spec) if spec.channels == 3 else normalise(video, spec)
 
 
 def _is_in_picture(output: OutputSpec) -> bool:

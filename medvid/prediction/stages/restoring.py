@@ -19,6 +19,7 @@ from medvid_core.box import Box
 from medvid_core.data.cases import Point
 from medvid_core.data.geometry import crop_affine, make_grid
 from medvid_core.models.info import ModelInfo
+from medvid_core.runtime.transfers import send
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -43,17 +44,20 @@ def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
         for frame, (confidence, affine) in block.detections.items()
     }
     rows = tuple(map(tuple, block.affine.tolist()))
-    affine, grid, seen = _plan_restoring(rows, maps.shape[-2:], block.source_size, own.outline)
+    affine, grid, seen = _plan_restoring(rows, maps.shape[-2:], block.source_size, own.outline, maps.device)
     maps = F.grid_sample(maps, grid.expand(len(maps), -1, -1, -1), padding_mode="border", align_corners=False)
-    background = torch.zeros(maps.shape[1], 1, 1)
-    background[0] = float(len(background) > 1)
+    background = send([float(maps.shape[1] > 1)] + [0.0] * (maps.shape[1] - 1), maps.device).view(-1, 1, 1)
     maps = torch.where(seen, maps, background).contiguous()
     return replace(block, probabilities=maps, affine=affine, adaptation=adaptation, detections=detections)
 
 
 @functools.lru_cache(1)  # the blocks of a stretch share it
 def _plan_restoring(
-    rows: tuple[tuple[float, ...], ...], size: torch.Size, source_size: tuple[int, int], outline: tuple[Point, ...]
+    rows: tuple[tuple[float, ...], ...],
+    size: torch.Size,
+    source_size: tuple[int, int],
+    outline: tuple[Point, ...],
+    device: torch.device,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Return the affine map of the rectangle around what the network saw, its grid, and which pixels were seen."""
     height, width = size
@@ -63,7 +67,8 @@ def _plan_restoring(
     restored_size = np.rint(extent * np.linalg.norm(np.array(rows)[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
     affine = crop_affine(Box(*corners.min(0).tolist(), *extent.tolist()), restored_size)
     grid = make_grid(torch.tensor(rows) @ affine.inverse(), restored_size, size)
-    return affine, grid, (grid.abs() <= 1).all(-1) & _fill_outline(outline, affine, restored_size)
+    seen = (grid.abs() <= 1).all(-1) & _fill_outline(outline, affine, restored_size)
+    return affine, send(grid, device), send(seen, device)
 
 
 def _fill_outline(outline: Sequence[Point], affine: Tensor, size: Sequence[int]) -> Tensor:

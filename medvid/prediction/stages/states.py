@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from medvid.prediction.abilities import LIVE, Abilities
 from medvid.prediction.windows import Windows
 from medvid_core.contract import Outputs, describe_batch_on_error, require
-from medvid_core.data.batches import collate, to_device
+from medvid_core.data.batches import to_device
 from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.sampling import window
 from medvid_core.inference.blending import FrameMeans
@@ -53,7 +53,7 @@ def step_through(abilities: Abilities, video: Case, windows: Windows, rising: bo
     passes = Passes(abilities.network, windows.device)
     for (start,), samples in windows.steps(video, rising):
         number = start % clip.stride
-        raw = passes.step(collate(samples), number)
+        raw = passes.step(windows.upload(samples), number)
         following = start + 1 if number + 1 < clip.stride else start - number + clip.stride * clip.frames
         yield WindowBatch([start], samples, raw, min(following, video.frames))
 

@@ -112,7 +112,7 @@ class ValidationPictures:
     def keep_frame(self, case: Case, block: FrameBlock) -> None:
         """Keep the frame that is shown of a case, as the scorer passes its masks."""
         if case.case_id in self.cases and (frame := _choose_frame(case)) in block.frames:
-            probabilities = block.probabilities[block.frames.index(frame), None].clone()
+            probabilities = block.probabilities[block.frames.index(frame), None].to("cpu", copy=True)
             self.blocks[case.case_id] = replace(block, frames=[frame], probabilities=probabilities)
 
     def keep(self, step: int, rows: Sequence[CaseRow]) -> None:

@@ -11,12 +11,13 @@ import pytest
 import torch
 from torch import Tensor
 
+from medvid.components import build_metric
 from medvid.testing.predictions import chance, described, opposite, perfect, unknown
 from medvid.testing.samples import Scene
 from medvid.testing.subject import outputs_of, subject_of
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import ConfigError
-from medvid_core.metrics.base import CaseMetric, Floats, ScoredFrames, build_metric
+from medvid_core.metrics.base import CaseMetric, Floats, ScoredFrames
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
 

@@ -1,6 +1,5 @@
 """Give the frames of a clip from disk where they are kept, and decode and keep the others."""
 
-import functools
 import hashlib
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress
@@ -11,17 +10,16 @@ import numpy as np
 
 from medvid.media.fan import fan_box
 from medvid.media.files import FileVersion
+from medvid.system.background import reads_by_frame
 from medvid.system.clocks import filling_a_cache
-from medvid.system.hashes import OUR_PACKAGES, hash_of
+from medvid.system.hashes import hash_of
 from medvid.training.feeding import chunks
 from medvid.training.feeding.budget import Budget, first_to_create
 from medvid_core.arrays import Bools, Integers
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan, Decoded
 from medvid_core.data.readers import unwrap_thinned
-from medvid_core.data.readers.formats import format_named, format_spec
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.specs import resolve
 
 _MOST_FILES = 1000
 """Checking more files than this for every clip may take longer than decoding it."""
@@ -54,7 +52,7 @@ class DiskCache:
         if not is_stored(case):
             return plan.decode(case, indices, real)
         framed = plan.framing is None or getattr(plan.framing, "by_frame", False)
-        by_frame = framed and all(map(_reads_by_frame, _readers(case)))
+        by_frame = framed and all(map(reads_by_frame, _readers(case)))
         if not self._pays(plan, case, by_frame):
             return plan.decode(case, indices, real)
         numbers: list[int] = indices.tolist() if by_frame else list(range(len(indices)))
@@ -133,15 +131,6 @@ def _readers(case: Case) -> Iterator[str]:
         source, _ = unwrap_thinned(outer, ())
         for part in source.options if source.reader.endswith(".formats.joined:read_joined") else (source,):
             yield part.reader
-
-
-@functools.cache
-def _reads_by_frame(reader: str) -> bool:
-    """Whether a frame is the same among any others. A plugin's reader must say so: it may scale them together."""
-    module = reader if ":" in reader else format_spec(reader).module
-    if module.partition(".")[0] in OUR_PACKAGES:
-        return True
-    return bool(getattr(resolve(reader) if ":" in reader else format_named(reader), "by_frame", False))
 
 
 def _sources(case: Case, by_frame: bool) -> list[Source]:

@@ -119,6 +119,6 @@ class Proposer:
         for block in self._predictor.masks(case, windows):
             self.quality = block.quality
             self.adapted = block.adaptation.summary
-            for (_, mask), maps in zip(block.masks(), block.probabilities.numpy(), strict=True):
+            for (_, mask), maps in zip(block.masks(), block.probabilities.cpu().numpy(), strict=True):
                 losses = [estimate_loss(each) for each in (maps[wanted] if len(maps) > 1 else maps)]
                 yield mask, np.array(np.mean(losses))

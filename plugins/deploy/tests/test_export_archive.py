@@ -13,10 +13,11 @@ from medvid_deploy.export.shipping import write_archive
 
 LEFT_OUT = {
     "adaptation.py": {"replace_fields", "torch"},
-    "blocks.py": {"classes_at_source"},
+    "blocks.py": {"begin_reducing", "classes_at_source", "enlarge_masks"},
     "fan.py": {"frame_files", "stem", "unwrap_thinned"},
     "files.py": {"limits", "raise_if_unavailable"},
     "levels.py": {"read_values"},
+    "quality.py": {"read_pixels", "write_pixels"},
     "warp.py": {"UNLABELLED", "read_masks"},
 }
 """The script never reaches the code that uses these. Any other name needs a stand-in, or its module in the archive."""

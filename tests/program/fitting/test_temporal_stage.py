@@ -62,7 +62,8 @@ def follow(stage, video, logits, size, watch=lambda batch: batch):
 
     def segment(windows):
         for frames, samples in windows:
-            yield watch(WindowBatch(frames, samples, {"mask": logits[0, frames, None]}, frames[-1] + 1))
+            outputs = {"mask": logits[0, frames, None]}
+            yield watch(WindowBatch(frames, samples, outputs, frames[-1] + 1, video[0, frames, None]))
 
     windows = (
         (frames.tolist(), [{"video": video[0, frame, None]} for frame in frames])

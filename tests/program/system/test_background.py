@@ -237,7 +237,7 @@ def test_a_plugins_metric_gets_neighbouring_frames_together(monkeypatch):
 def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monkeypatch):
     began, read = threading.Event(), []
 
-    def window(self, case, start):
+    def window(self, case, start, compact):
         read.append(start)
         if start == 2 and not began.is_set():
             began.set()
@@ -245,7 +245,8 @@ def test_a_batch_is_given_up_between_windows_and_read_again_if_it_is_wanted(monk
         return start
 
     monkeypatch.setattr(Windows, "read", window)
-    case, clips = replace(CASES[0], frames=4), ClipPlan(ClipConfig(frames=1), ClipSpec(frames=1))
+    case, clips = replace(CASES[0], frames=4), ClipPlan(ClipConfig(frames=1), ClipSpec(frames=1), steps=(dict,))
+    monkeypatch.setattr(Windows, "has_safe_code", True)
     with in_this_order([case]):
         batches = Windows(clips, 2, torch.device("cpu")).batches(case)
         next(batches)

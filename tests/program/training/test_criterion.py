@@ -9,13 +9,14 @@ import pytest
 import torch
 
 import medvid
+from medvid.components import build_metric
 from medvid.own import specs
 from medvid.testing.predictions import chance, described, perfect
 from medvid.training.criterion import count_failures
 from medvid_core import Case, CaseMetric, Metric, MetricSpec, OutputSpec, plugins
 from medvid_core.evaluation.scoring import CaseRow, _complete, summarise
 from medvid_core.io import checkpoint
-from medvid_core.metrics.base import ScoredFrames, build_metric, confusion
+from medvid_core.metrics.base import ScoredFrames, confusion
 from medvid_core.training import loop
 
 MASKS = OutputSpec(name="mask", task="segmentation", classes=("background", "lv", "la"))

@@ -5,6 +5,7 @@ Where neighbouring masks have a Dice below 0.88, it corrects only disturbed fram
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -15,6 +16,7 @@ from torch import Tensor, nn
 from medvid.fitting.layers.base import FittedLayer
 from medvid.fitting.layers.temporal_stage import cues
 from medvid.fitting.layers.temporal_stage.views import VIEW, Views, alternate_signs
+from medvid.prediction.batching.groups import call_in_network_thread
 from medvid_core.inference.cutting import WindowBatch
 
 DISTANCES = (1, 2, 3, 4, 6)
@@ -47,6 +49,9 @@ _CLEAR = 0.7
 """The probability from which a pixel of a lesion is left alone."""
 
 _HIDDEN = 12
+
+_MOST_HELD_VALUES = 2**20
+"""The logits of a frame that stay on the device until their section is corrected. A section's take up to 1 GB."""
 
 _Batches = list[WindowBatch]
 _Frames = tuple[list[int], list[dict[str, Any]]]  # their numbers and their samples
@@ -272,24 +277,32 @@ class TemporalStage(FittedLayer):
             state: StageState = {}
             for batch in segment(frames):
                 video, logits = self._unpack(batch, output)
-                yield replace(batch, outputs={output: self(video[None], logits[None], state=state).transpose(0, 1)})
+                corrected = _call_layers(partial(self, video[None], logits[None], state=state))
+                yield replace(batch, outputs={output: corrected.transpose(0, 1)})
         else:
             frames = map(_assign_views, frames) if self.revision is None else frames
-            for section, with_margins in _cut_into_sections(segment(frames)):
+            batches = (self._hold(batch, output) for batch in segment(frames))
+            for section, with_margins in _cut_into_sections(batches):
                 yield from self._correct_section(section, with_margins, output)
 
     def _unpack(self, batch: WindowBatch, output: str) -> tuple[Tensor, Tensor]:
-        """Return frames [N,C,H,W] and logits [N,K,H,W] on the stage's device."""
-        video = torch.cat([sample["video"] for sample in batch.samples])
-        return video.to(self.times), batch.outputs[output][:, 0].to(self.times)
+        """Return frames [N,C,H,W] and logits [N,K,H,W] in the stage's type."""
+        assert batch.video is not None
+        return batch.video[:, 0].to(self.times), batch.outputs[output][:, 0].to(self.times)
+
+    def _hold(self, batch: WindowBatch, output: str) -> WindowBatch:
+        """Return what waits for the rest of its section: small copies, and the logits. Huge ones wait on the host."""
+        video, logits = self._unpack(batch, output)
+        held = {"pictures": self.extract_pictures(video), "masks": cues.resize(logits, cues.MASK_SIDE)}
+        held["logits"] = logits if logits[0].numel() <= _MOST_HELD_VALUES else logits.cpu()
+        return replace(batch, outputs=held, video=None)
 
     def _correct_section(self, section: _Batches, with_margins: _Batches, output: str) -> Iterator[WindowBatch]:
-        """Weigh all frames together at a small size. At their full size, only a few are on the device at a time."""
-        unpacked = (self._unpack(batch, output) for batch in with_margins)
-        small = [(self.extract_pictures(video), cues.resize(logits, cues.MASK_SIDE)) for video, logits in unpacked]
-        pictures, masks = map(torch.cat, zip(*small, strict=True))
-        shares, _ = self._weigh(pictures, masks, pictures.new_ones(1, len(masks), dtype=torch.bool), {})
-        frames = [logits for batch in with_margins for logits in batch.outputs[output][:, 0]]
+        """Weigh all frames together at a small size. Then blend them at their full size, a batch at a time."""
+        pictures, masks = (torch.cat([batch.outputs[name] for batch in with_margins]) for name in ("pictures", "masks"))
+        real = pictures.new_ones(1, len(masks), dtype=torch.bool)
+        shares, _ = _call_layers(partial(self._weigh, pictures, masks, real, {}))
+        frames = [logits for batch in with_margins for logits in batch.outputs["logits"]]
         for batch in section:
             first, count = batch.starts[0] - with_margins[0].starts[0], len(batch.starts)
             around = np.arange(first - REACH, first + count + REACH).clip(0, len(frames) - 1)
@@ -298,6 +311,12 @@ class TemporalStage(FittedLayer):
             neighbours = [limited.narrow(0, REACH + offset, count) for offset in self.offsets]
             blended = self._blend(logits[REACH:-REACH], neighbours, shares[first : first + count])
             yield replace(batch, outputs={output: blended[:, None]})
+
+
+def _call_layers[T](function: Callable[[], T]) -> T:
+    """Call the mixer and the other layers in the network's thread, to which a plugin's kernels may be bound."""
+    result: T = call_in_network_thread(torch.no_grad()(function))
+    return result
 
 
 def _assign_views(frames: _Frames) -> _Frames:

@@ -102,7 +102,7 @@ def answers(model: nn.Module | Predictor, case: Case, overlap: int) -> dict[str,
     windows = Windows(_Uncached(clip, info.clip), 1, predictor.device)
     found = predictor.answers(case, windows)
     if (masks := masks_of(info.outputs)) is not None:
-        found[masks.name] = torch.cat([block.probabilities for block in predictor.masks(case, windows)])
+        found[masks.name] = torch.cat([block.probabilities.cpu() for block in predictor.masks(case, windows)])
     return {name: found[name].numpy() for name in _name_arrays(info)}
 
 

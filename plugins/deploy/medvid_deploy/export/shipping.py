@@ -22,6 +22,7 @@ MODULES = (
     "medvid_core.arrays",
     "medvid.prediction.adaptation",
     "medvid_core.box",
+    "medvid.prediction.batching.summary",
     "medvid.prediction.blocks",
     "medvid_core.inference.mask_block",
     "medvid_core.metrics.pixels",

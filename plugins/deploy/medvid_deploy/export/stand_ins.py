@@ -22,6 +22,7 @@ __all__ = [
     "find_pose",
     "has_deep_values",
     "image_size",
+    "map_on_cores",
     "masks_of",
     "portions",
     "read_images",
@@ -33,6 +34,7 @@ __all__ = [
 
 Array = np.ndarray[Any, Any]
 DataError = ValueError
+map_on_cores = map
 
 
 @dataclass(frozen=True, eq=False)

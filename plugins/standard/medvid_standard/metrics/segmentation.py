@@ -7,12 +7,12 @@ then over classes. If prediction and annotation are both empty the score is 1, i
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from medvid.evaluation.best_threshold import with_classes
 from medvid_core.arrays import Floats
+from medvid_core.data.cases import UNLABELLED
 from medvid_core.metrics import Metric, ScoredFrames, mean
 from medvid_core.specs import OutputSpec
 
@@ -118,19 +118,12 @@ class MeanAbsoluteError(Metric):
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         """Return the error of each frame, 0 to 1."""
-        first = 0 if frames.probabilities.shape[1] == 1 else 1
-        maps = frames.probabilities[:, first:].detach().cpu()
-        maps = maps if maps.dtype == torch.float64 else maps.float()
-        values = np.empty(maps.shape[:2])
-        arrays = maps.numpy(), frames.mask_array, frames.valid.cpu().numpy()
-        for row, probabilities, mask, valid in zip(values, *arrays, strict=True):
-            count = np.count_nonzero(valid)
-            for place, number in enumerate(frames.foreground):
-                error = probabilities[place] - (mask == number)
-                np.abs(error, out=error)
-                if count < valid.size:
-                    error *= valid
-                row[place] = error.sum(dtype=np.float64) / max(1, count)
-        return with_classes(
-            self.name, torch.from_numpy(values).to(frames.probabilities.device), self.outputs, frames.case
-        )
+        maps, mask = frames.get_tensors()
+        maps = maps.detach() if maps.dtype == torch.float64 else maps.detach().float()
+        valid = mask != UNLABELLED
+        sums = [
+            (mask == number).to(maps.dtype).sub_(probabilities).abs_().mul_(valid).sum(2).sum(1, dtype=torch.float64)
+            for number, probabilities in zip(frames.foreground, maps.unbind(1)[-len(frames.foreground) :], strict=True)
+        ]
+        errors = torch.stack(sums, 1) / valid.sum((1, 2)).clamp(min=1)[:, None]
+        return with_classes(self.name, errors.to(frames.labelled.device), self.outputs, frames.case)

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from medvid.components import build_metric
 from medvid.evaluation.analysis.withheld import withheld_warnings
 from medvid.fitting.lesions import LevelCurves, choose_level, choose_threshold
 from medvid.prediction.adaptation import Adaptation
@@ -16,7 +17,6 @@ from medvid.prediction.lesions.following import THRESHOLDS, LesionFollower
 from medvid.prediction.stages.restoring import restore_block
 from medvid_core.data.cases import Case
 from medvid_core.metrics import ScoredFrames
-from medvid_core.metrics.base import build_metric
 from medvid_core.plugins import registry
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_standard.metrics.lesions import match_pieces

@@ -6,6 +6,7 @@ import torch
 
 from medvid.prediction.adapting.flicker import Flicker
 from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
+from medvid.prediction.batching.summary import shrink_classes
 from medvid.prediction.blocks import FrameBlock
 from medvid_core.models.training_videos import QualityFit
 
@@ -54,5 +55,6 @@ def test_movement_is_no_flicker(radii):
 def test_a_thin_wall_that_beats_brings_no_doubt(period):
     distance, flicker = np.hypot(*(np.indices((96, 96)) - 48)), Flicker()
     for frame in range(4 * period):
-        flicker.add(frame, (abs(distance - 27 - 5 * np.cos(2 * np.pi * frame / period)) < 2.5).astype(np.uint8), 1)
+        mask = (abs(distance - 27 - 5 * np.cos(2 * np.pi * frame / period)) < 2.5).astype(np.uint8)
+        flicker.add(frame, mask, shrink_classes(mask, 1))
     assert estimate_dice(np.array([0, 0, flicker.share]), FIT) > FIT.limit

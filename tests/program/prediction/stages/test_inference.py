@@ -15,7 +15,7 @@ from medvid.prediction.windows import Windows
 from medvid.training.epoch import training_items
 from medvid_core import OutputSpec, create_model, load_model, save_model
 from medvid_core.config.settings import ClipConfig
-from medvid_core.data.batches import collate
+from medvid_core.data.batches import collate, expand_batch
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import centred_starts, window
@@ -112,7 +112,7 @@ def test_frames_are_read_once_and_windows_are_what_they_were(monkeypatch, frames
     assert [start for start, _ in found] == centred_starts(11, how.clip)
     assert read == list(range(11))
     for start, sample in found:
-        equal(sample, how.read(case, start))
+        equal(expand_batch(sample, SPEC, padding), how.read(case, start))
 
 
 def test_a_model_with_streams_of_its_own_reads_each_window_by_itself():

@@ -6,17 +6,18 @@ import torch
 
 from medvid.prediction import enlarging
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.pipeline import segment_case
 from medvid.prediction.windows import Windows
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
+from medvid_core.data.batches import expand_batch
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.geometry import crop_affine, to_source
 from medvid_core.data.loader import ClipPlan
 from medvid_core.evaluation import masks as scored_masks
 from medvid_core.metrics.base import Metric, ScoredFrames, confusion, to_classes
 from medvid_core.metrics.pixels import count_values
-from medvid_core.specs import ClipSpec, OutputSpec
+from medvid_core.runtime.transfers import look_ahead
+from medvid_core.specs import ClipSpec
 
 
 def plain_classes(values):
@@ -147,6 +148,7 @@ def test_a_batch_reads_each_frame_once(frames, stride, overlap, padding, monkeyp
     clip = ClipConfig(frames=4, stride=stride, overlap=overlap, size=(8, 8), padding=padding)
     windows = Windows(ClipPlan(clip, ClipSpec(frames=4, size=(8, 8))), 4, torch.device("cpu"))
     ((starts, samples),) = windows.batches(case)
+    samples = [expand_batch(sample, windows.clips.spec, padding) for sample in samples]
     assert [sorted(set(numbers)) for numbers in asked] == [list(range(frames))]
     for start, sample in zip(starts, samples, strict=True):
         alone = windows.read(case, start)
@@ -154,20 +156,8 @@ def test_a_batch_reads_each_frame_once(frames, stride, overlap, padding, monkeyp
         torch.testing.assert_close(sample, alone, rtol=0, atol=0, equal_nan=True)
 
 
-def test_a_gpu_has_its_next_batch_before_the_caller_gets_one(monkeypatch):
-    monkeypatch.setattr("medvid_core.data.readers.resolve", lambda name: drawn)
-    monkeypatch.setattr("medvid_core.inference.running.to_device", lambda batch, device: batch)
-    case = Case(case_id="a", group_id="a", frames=6, streams={"video": Source(reader="frames_of:test")})
-    plan = ClipPlan(ClipConfig(frames=2, size=(8, 8)), ClipSpec(frames=2, size=(8, 8)))
-    output, calls, found = OutputSpec(name="mask", task="segmentation", classes=("a", "b", "c")), [], {}
-
-    def network(batch):
-        calls.append(None)
-        return {"mask": batch["video"]}
-
-    for device in ("cpu", "cuda"):
-        calls.clear()
-        blocks = segment_case(network, output, case, Windows(plan, 1, torch.device(device)))
-        found[device] = [(len(calls), block.frames, block.probabilities.tolist()) for block in blocks]
-    assert [[block[0] for block in blocks] for blocks in found.values()] == [[1, 2, 3], [2, 3, 3]]
-    assert [block[1:] for block in found["cuda"]] == [block[1:] for block in found["cpu"]]
+@pytest.mark.parametrize(("device", "begun"), [("cpu", [1, 2, 3]), ("cuda", [2, 3, 3])])
+def test_a_gpu_has_its_next_batch_before_the_caller_gets_one(device, begun):
+    calls = []
+    batches = (calls.append(number) or number for number in range(3))
+    assert [(number, len(calls)) for number in look_ahead(batches, torch.device(device))] == list(enumerate(begun))

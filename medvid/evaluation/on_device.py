@@ -1,0 +1,77 @@
+"""Compare masks with their annotation on the GPU that has predicted them."""
+
+import functools
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from medvid.prediction.batching.masks import decide_classes
+from medvid_core.arrays import Integers
+from medvid_core.evaluation.masks import FrameScorer
+from medvid_core.metrics.base import ScoredFrames
+from medvid_core.runtime.transfers import PendingCopy, send
+
+
+class FramesOnDevice(ScoredFrames):
+    """Frames whose probabilities lie on a GPU. A metric gets its tensors on the CPU, each copied when first needed."""
+
+    def __init__(self, probabilities: Tensor, *others: Any) -> None:
+        super().__init__(probabilities, *others)
+        self._maps: Tensor = vars(self).pop("probabilities")
+        self.foreground = range(1, max(2, probabilities.shape[1]))
+
+    @functools.cached_property
+    def probabilities(self) -> Tensor:  # type: ignore[override]
+        """[T,K,H,W]. At the size of the video, they are by far the largest copy."""
+        return self._maps.cpu()
+
+    @functools.cached_property
+    def _mask_on_device(self) -> Tensor:
+        return send(self._mask, self._maps.device)
+
+    @functools.cached_property
+    def _classes_on_device(self) -> Tensor:
+        return decide_classes(self._maps)
+
+    @functools.cached_property
+    def _likeliest(self) -> Tensor:
+        if self._is_in_use("probabilities"):
+            return super()._likeliest
+        return PendingCopy(self._classes_on_device).read()
+
+    def _is_in_use(self, *names: str) -> bool:
+        """Whether a metric has read or replaced one of these attributes. From then on, the host's copy counts."""
+        return any(name in vars(self) for name in names)
+
+    def get_tensors(self) -> tuple[Tensor, Tensor]:
+        """Return the probabilities and the annotation as bytes, on the GPU."""
+        return super().get_tensors() if self._is_in_use("probabilities", "mask") else (self._maps, self._mask_on_device)
+
+    @functools.cached_property
+    def pairs(self) -> Integers:
+        """For each frame, how many annotated pixels of each class were predicted as which, [T,K,K]."""
+        frames, classes = len(self._maps), self.foreground.stop
+        rows = self._mask_on_device.clamp(max=classes).int()  # unlabelled pixels get a row of their own
+        rows += (classes + 1) * torch.arange(frames, dtype=torch.int32, device=rows.device).view(-1, 1, 1)
+        codes = rows * classes + self._classes_on_device
+        counts = torch.bincount(codes.flatten(), minlength=frames * (classes + 1) * classes)
+        return counts.cpu().numpy().reshape(frames, classes + 1, classes)[:, :classes]
+
+    @functools.cached_property
+    def confusion(self) -> Tensor:
+        """See `ScoredFrames.confusion`."""
+        if self._is_in_use("probabilities", "mask", "predicted", "valid"):
+            return super().confusion
+        hits = self.pairs.diagonal(axis1=1, axis2=2)
+        extra = self.pairs.sum(1) - hits
+        missed = self.pairs.sum(2) - hits
+        others = self.pairs.sum((1, 2))[:, None] - hits - extra - missed
+        return torch.from_numpy(np.stack([hits, extra, missed, others], 2)[:, 1:]).double()
+
+
+class DeviceFrameScorer(FrameScorer):
+    """Scores the blocks of a case on their GPU."""
+
+    frames_class = FramesOnDevice

@@ -1,0 +1,59 @@
+"""Decide and count the classes of pixels on a GPU. Only masks and a few numbers come back."""
+
+import math
+from collections.abc import Callable, Iterator
+
+import torch
+from torch import Tensor
+
+from medvid_core.arrays import Array, Integers
+from medvid_core.data.geometry import to_source
+from medvid_core.inference.mask_block import MaskBlock
+from medvid_core.runtime.transfers import PendingCopy, send
+
+VALUES_AT_ONCE = 2**26
+"""The probabilities that are enlarged together, unless a single frame has more. They take 256 MB."""
+
+Pixels = tuple[Array, Array, Array]
+"""The frame, the row and the column of each of N pixels."""
+
+
+def decide_classes(maps: Tensor) -> Tensor:
+    """Return the class of each pixel, uint8 [n,H,W], of probabilities [n,K,H,W]; see `likeliest`."""
+    return (maps[:, 0] > 0.5 if maps.shape[1] == 1 else maps.argmax(1)).to(torch.uint8)
+
+
+def begin_reducing(maps: Tensor) -> Callable[[], Iterator[tuple[Array, Array]]]:
+    """Queue for probabilities [n,K,h,w] what `reduce_maps` does for each frame. The returned function waits for it."""
+    is_finite = maps.sum((1, 2, 3), keepdim=True).isfinite()
+    maps = torch.where(is_finite, maps, 0.5)
+    classes = decide_classes(maps)
+    foreground = maps[:, 1:] if maps.shape[1] > 1 else maps
+    labels = torch.arange(1, foreground.shape[1] + 1, dtype=torch.uint8, device=maps.device).view(-1, 1, 1)
+    inside = foreground * (classes[:, None] == labels)
+    sums = torch.stack([inside.sum((2, 3)), foreground.sum((2, 3)), foreground.amax((2, 3))], 2)
+    copies = PendingCopy(classes), PendingCopy(sums)
+    return lambda: zip(*(copy.read().numpy() for copy in copies), strict=True)
+
+
+def read_pixels(maps: Tensor, pixels: Pixels) -> Array:
+    """Return the probabilities [N,K] of some pixels of maps [n,K,h,w]."""
+    frames, rows, columns = (send(torch.from_numpy(axis), maps.device) for axis in pixels)
+    return maps[frames, :, rows, columns].cpu().numpy()
+
+
+def write_pixels(maps: Tensor, pixels: Pixels, values: Array) -> None:
+    """Set the probabilities [N,K] of some pixels of maps [n,K,h,w]."""
+    frames, rows, columns = (send(torch.from_numpy(axis), maps.device) for axis in pixels)
+    maps[frames, :, rows, columns] = send(torch.from_numpy(values), maps.device)
+
+
+def enlarge_masks(block: MaskBlock) -> Iterator[tuple[Array, Integers]]:
+    """Yield the classes of a few frames at a time in source pixels, uint8 [n,H,W], and the pixels of each, [n,K]."""
+    channels = block.probabilities.shape[1]
+    count = max(1, VALUES_AT_ONCE // (channels * math.prod(block.source_size)))
+    for maps in torch.split(block.probabilities, count):
+        classes = decide_classes(to_source(maps, block.affine, block.source_size))
+        pixels = torch.stack([(classes == label).sum((1, 2)) for label in range(max(2, channels))], 1)
+        copies = PendingCopy(classes), PendingCopy(pixels)
+        yield copies[0].read().numpy(), copies[1].read().numpy().copy()

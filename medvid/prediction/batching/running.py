@@ -1,0 +1,116 @@
+"""Run a network over the windows that one or several videos ask for, in batches that fit into the memory."""
+
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from accelerate.utils import recursively_apply
+from torch import Tensor, nn
+
+from medvid.prediction.batching.sizes import BatchLimit, count_filling_windows, round_up_batch
+from medvid_core.contract import describe_batch_on_error
+from medvid_core.data.batches import collate, expand_batch, to_device
+from medvid_core.data.cases import Batch, Sample
+from medvid_core.data.loader import ClipPlan
+from medvid_core.errors import is_out_of_memory
+from medvid_core.inference.cutting import Keep, PlainWindows
+
+Computed = tuple[Tensor, Mapping[str, Tensor]]
+"""The normalised frames of some windows, and what is kept of the network's outputs. Both are on the device."""
+
+_limits = WeakKeyDictionary[object, BatchLimit]()
+
+
+def upload(samples: Sequence[Sample], clips: ClipPlan, device: torch.device) -> Batch:
+    """Return samples as the batch that a network gets. Compact ones travel as bytes, and are normalised there."""
+    batch = collate(samples)
+    if device.type == "cuda":  # from pinned memory, the copy does not wait for the GPU's earlier work
+        batch = recursively_apply(lambda tensor: tensor.pin_memory() if tensor.is_cpu else tensor, batch)
+    return expand_batch(to_device(batch, device), clips.spec, clips.config.padding)
+
+
+@dataclass(frozen=True, eq=False)
+class NetworkCall:
+    """Windows of one video that a network is to compute; see `PlainWindows.run`."""
+
+    model: nn.Module
+    windows: PlainWindows
+    samples: Sequence[Sample]
+    keep: Keep
+
+    @cached_property
+    def kind(self) -> Hashable:
+        """What calls must have in common to share a batch."""
+        clips = self.windows.clips
+        return id(self.model), id(self.windows.run_network), clips.config.padding, _describe_shapes(self.samples[0])
+
+    @property
+    def capacity(self) -> float:
+        """The most windows of such calls that share a batch."""
+        return min(count_filling_windows(self.windows.clip, self.windows.device), self._limit.windows)
+
+    @property
+    def _limit(self) -> BatchLimit:
+        return _limits.setdefault(self.model, BatchLimit())
+
+    def run(self) -> Computed:
+        """Compute the windows. If the GPU's memory runs out, do so in smaller batches."""
+        if len(self.samples) <= self._limit.windows:
+            try:
+                return self.run_with([])[0]
+            except RuntimeError as error:
+                if len(self.samples) == 1 or not is_out_of_memory(error):
+                    raise
+        size = int(self._limit.windows)
+        firsts = range(0, len(self.samples), size)
+        videos, outputs = zip(
+            *(replace(self, samples=self.samples[first : first + size]).run() for first in firsts), strict=True
+        )
+        return torch.cat(videos), {name: torch.cat([part[name] for part in outputs]) for name in outputs[0]}
+
+    def run_with(self, others: Sequence[NetworkCall]) -> list[Computed]:
+        """Compute this call and others of its `kind` in one batch, and return the result of each."""
+        calls = [self, *others]
+        samples = [sample for call in calls for sample in call.samples]
+        size = round_up_batch(len(samples))
+        if len(samples) < size <= self.capacity and not _is_observed(self.model):
+            samples += samples[-1:] * (size - len(samples))
+        try:
+            results = self._run_batch(samples, calls)
+        except RuntimeError as error:
+            if len(samples) > 1 and is_out_of_memory(error):
+                self._limit.note_failure(len(samples))
+            raise
+        self._limit.note_success()
+        return results
+
+    def _run_batch(self, samples: Sequence[Sample], calls: Sequence[NetworkCall]) -> list[Computed]:
+        batch = upload(samples, self.windows.clips, self.windows.device)
+        with torch.inference_mode(), describe_batch_on_error(batch):
+            outputs = self.windows.run_network(self.model, batch)
+        if len(samples) == len(self.samples):
+            return [(batch["video"], self.keep(outputs))]
+        results, first = [], 0
+        for call in calls:
+            rows = slice(first, first := first + len(call.samples))
+            own = {name: value[rows] for name, value in outputs.items() if _has_rows(value, len(samples))}
+            results.append((batch["video"][rows], call.keep(own)))
+        return results
+
+
+def _has_rows(value: object, count: int) -> bool:
+    return isinstance(value, Tensor) and value.shape[:1] == (count,)
+
+
+def _is_observed(model: nn.Module) -> bool:
+    """Whether a hook may collect what a layer computes, and would count the windows that pad a batch."""
+    return any(layer._forward_hooks or layer._forward_pre_hooks for layer in model.modules() if layer is not model)
+
+
+def _describe_shapes(value: Any) -> Hashable:
+    if isinstance(value, Mapping):
+        return tuple((name, _describe_shapes(entry)) for name, entry in value.items())
+    return (value.shape, value.dtype) if isinstance(value, Tensor) else None
