@@ -66,20 +66,20 @@ class Widths(NamedTuple):
 
 
 class Tile(NamedTuple):
-    """The times and channels that a program holds at once (ROWS and COLUMNS), and Triton's options for it."""
+    """The times and channels that a program holds at once, its warps, and the tiles that its loops have in flight."""
 
     rows: int
     columns: int
     warps: int = 4
-    stages: int = 1
+    stages: int | None = None
 
 
 TILES = {
-    "prepare_sequences": Tile(32, 64),
+    "prepare_sequences": Tile(32, 64, stages=2),
     "gate_outputs": Tile(16, 64),
     "backpropagate_gate": Tile(16, 64),
-    "sum_over_channels": Tile(32, 64),
-    "backpropagate_projections": Tile(16, 64),
+    "sum_over_channels": Tile(32, 64, stages=2),
+    "backpropagate_projections": Tile(16, 64, stages=3),
     "backpropagate_convolutions": Tile(32, 64),
 }
 
@@ -162,6 +162,12 @@ def load_tile(
 
 
 @jit
+def load_transposed(matrix: tl.tensor, rows: tl.tensor, row_mask: tl.tensor, COLUMNS: tl.constexpr) -> tl.tensor:
+    """Whole rows of a matrix as a tile [COLUMNS, rows]. Triton does not prefetch a tile that is used both ways."""
+    return tl.load(matrix + rows[None, :] * COLUMNS + tl.arange(0, COLUMNS)[:, None], mask=row_mask[None, :], other=0.0)
+
+
+@jit
 def store_tile(
     matrix: tl.tensor,
     stride: tl.tensor,
@@ -183,11 +189,21 @@ def load_row(vector: tl.tensor, stride: tl.constexpr, columns: tl.tensor, width:
 
 
 @jit
+def load_filter(
+    weight: tl.tensor, bias: tl.tensor, columns: tl.tensor, channels: tl.tensor, WIDTH: tl.constexpr
+) -> tl.tuple:
+    """The convolution's WIDTH weights and then its bias, each [1, columns]."""
+    rows = ()
+    for j in tl.static_range(WIDTH):
+        rows = rows + (load_row(weight + j, WIDTH, columns, channels),)
+    return rows + (load_row(bias, 1, columns, channels),)
+
+
+@jit
 def convolve(
     xz: tl.tensor,
     real: tl.tensor,
-    weight: tl.tensor,
-    bias: tl.tensor,
+    conv_filter: tl.tuple,
     sample: tl.tensor,
     times: tl.tensor,
     columns: tl.tensor,
@@ -198,14 +214,14 @@ def convolve(
 ) -> tl.tuple:
     """The causal convolution before silu, zero in the padding, and the WIDTH tiles of x that it has read."""
     x = xz + sample * length * 2 * channels
-    total = load_row(bias, 1, columns, channels)
+    total = conv_filter[WIDTH]
     taps = ()
     for j in tl.static_range(WIDTH):
         earlier = times - (WIDTH - 1 - j)
         positions = to_positions(earlier, length, order)
         exists = is_real(real, sample, positions, length, (earlier >= 0) & (times < length))
         taps = taps + (load_tile(x, 2 * channels, positions, exists, columns, channels),)
-        total += load_row(weight + j, WIDTH, columns, channels) * taps[j].to(tl.float32)
+        total += conv_filter[j] * taps[j].to(tl.float32)
     return tl.where((times < length)[:, None], total, 0.0), taps
 
 
@@ -246,6 +262,7 @@ def prepare_sequences(
     WEIGHTS: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
+    STAGES: tl.constexpr,
 ) -> None:
     """Write `Sequences`, and the low-rank step sizes `low` [S,L,RANK]. A program takes ROWS times of all channels."""
     sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
@@ -261,11 +278,10 @@ def prepare_sequences(
 
     low_tile = tl.zeros([ROWS, RANK], tl.float32)
     BC_tile = tl.zeros([ROWS, WEIGHTS], tl.float32)
-    for start in range(0, padded_channels, COLUMNS):
+    for start in tl.range(0, padded_channels, COLUMNS, num_stages=STAGES):
         columns = start + tl.arange(0, COLUMNS)
-        convolved = convolve(xz, real, conv_weight, conv_bias, sample, times, columns, length, channels, order, WIDTH)[
-            0
-        ]
+        conv_filter = load_filter(conv_weight, conv_bias, columns, channels, WIDTH)
+        convolved = convolve(xz, real, conv_filter, sample, times, columns, length, channels, order, WIDTH)[0]
         u_tile = (convolved * sigmoid(convolved)).to(u.dtype.element_ty)
         store_tile(u, padded_channels, times, stored, columns, padded_channels, u_tile)
         to_low = load_tile(x_weight, channels, ranks, ranks < rank, columns, channels)
@@ -278,7 +294,7 @@ def prepare_sequences(
     store_tile(BC, padded_length, weights, weights < 2 * states, times, padded_length, BC_tile.T)
 
     advances = is_real(real, sample, to_positions(times, length, order), length, (times >= context) & (times < length))
-    for start in range(0, padded_channels, COLUMNS):
+    for start in tl.range(0, padded_channels, COLUMNS, num_stages=STAGES):
         columns = start + tl.arange(0, COLUMNS)
         to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
         delta = add_product(tl.zeros([ROWS, COLUMNS], tl.float32), low_tile, to_delta.T)
@@ -392,6 +408,7 @@ def sum_over_channels(
     WEIGHTS: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
+    STAGES: tl.constexpr,
 ) -> None:
     """Write the gradients of x_proj's outputs: dlow [S,L,RANK] and dBC [S,L,WEIGHTS]."""
     sequence, times, _ = locate_tile(padded_length, 1, ROWS, 1)
@@ -401,7 +418,7 @@ def sum_over_channels(
     dlow_tile = tl.zeros([ROWS, RANK], tl.float32)
     dBC_tile = tl.zeros([WEIGHTS, ROWS], tl.float32)
     blocks = padded_channels // BLOCK
-    for block in range(blocks):
+    for block in tl.range(blocks, num_stages=STAGES):
         columns = block * BLOCK + tl.arange(0, BLOCK)
         to_delta = load_tile(dt_weight, rank, columns, columns < channels, ranks, rank)
         dlow_tile = add_product(
@@ -418,6 +435,7 @@ def backpropagate_projections(
     xz: tl.tensor,
     real: tl.tensor,
     parameters: tl.tensor,
+    u: tl.tensor,
     low: tl.tensor,
     dlow: tl.tensor,
     dBC: tl.tensor,
@@ -443,6 +461,7 @@ def backpropagate_projections(
     WEIGHTS: tl.constexpr,
     ROWS: tl.constexpr,
     COLUMNS: tl.constexpr,
+    STAGES: tl.constexpr,
 ) -> None:
     """Replace du by the gradient of the convolution before silu, and write the gradients of all parameters.
 
@@ -460,6 +479,7 @@ def backpropagate_projections(
         parameters, branch, channels, rank, states, WIDTH
     )
     ranks, weights = tl.arange(0, RANK), tl.arange(0, WEIGHTS)
+    conv_filter = load_filter(conv_weight, conv_bias, columns, channels, WIDTH)
     dtype = low.dtype.element_ty
     to_low = load_tile(x_weight, channels, ranks, ranks < rank, columns, channels).to(dtype)
     to_BC = load_tile(x_weight, channels, rank + weights, weights < 2 * states, columns, channels).to(dtype)
@@ -469,21 +489,18 @@ def backpropagate_projections(
     zero = tl.zeros([ROWS, COLUMNS], tl.float32)
     grad_conv_bias, grad_conv_weight = zero, (zero,) * WIDTH
     stop = tl.minimum((first_segment + span_segments) * segment_length, length)
-    for start in range(first_segment * segment_length, stop, ROWS):
+    for start in tl.range(first_segment * segment_length, stop, ROWS, num_stages=STAGES):
         times = start + tl.arange(0, ROWS)
         rows, exists = sequence * padded_length + times, times < stop
         dlow_tile = load_tile(dlow, RANK, rows, exists, ranks, RANK)
         dBC_tile = load_tile(dBC, WEIGHTS, rows, exists, weights, WEIGHTS)
-        low_tile = load_tile(low, RANK, rows, exists, ranks, RANK)
         ddelta_tile = load_tile(ddelta, padded_channels, rows, exists, columns, channels)
         grad = load_tile(du, padded_channels, rows, exists, columns, channels).to(tl.float32)
-        convolved, taps = convolve(
-            xz, real, conv_weight, conv_bias, sample, times, columns, length, channels, order, WIDTH
-        )
-        u_tile = convolved * sigmoid(convolved)
-        grad_to_low = add_product(grad_to_low, dlow_tile.T, u_tile)
-        grad_to_BC = add_product(grad_to_BC, dBC_tile.T, u_tile)
-        grad_to_delta = add_product(grad_to_delta, low_tile.T, ddelta_tile)
+        convolved, taps = convolve(xz, real, conv_filter, sample, times, columns, length, channels, order, WIDTH)
+        u_tile = load_tile(u, padded_channels, rows, exists, columns, channels)
+        grad_to_low = add_product(grad_to_low, load_transposed(dlow, rows, exists, RANK), u_tile)
+        grad_to_BC = add_product(grad_to_BC, load_transposed(dBC, rows, exists, WEIGHTS), u_tile)
+        grad_to_delta = add_product(grad_to_delta, load_transposed(low, rows, exists, RANK), ddelta_tile)
         grad = add_product(add_product(grad, dlow_tile, to_low), dBC_tile, to_BC) * silu_slope(convolved)
         store_tile(du, padded_channels, rows, exists, columns, channels, grad)
         grad_conv_bias += grad
@@ -572,10 +589,20 @@ def forward(
     first = None if hidden is None else add_channels(hidden.float().mT)
     with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
         _launch_tiles(
-            prepare_sequences, (count, length, 1), xz, real, vector, *sequences, low, layout.context, *sizes, *widths
+            prepare_sequences,
+            (count, length, 1),
+            xz.dtype,
+            xz,
+            real,
+            vector,
+            *sequences,
+            low,
+            layout.context,
+            *sizes,
+            *widths,
         )
         y, entering, leaving = recurrence.forward(sequences, recurrence.choose_segment_length(sequences.u), first)
-        _launch_tiles(gate_outputs, mean.shape, xz, y, mean, gated, *sizes)
+        _launch_tiles(gate_outputs, mean.shape, xz.dtype, xz, y, mean, gated, *sizes)
     last = leaving.new_empty(0) if hidden is None else _copy_state(leaving[:, -1], sizes)
     return [gated, last, vector, low, entering, mean, *sequences]
 
@@ -598,13 +625,19 @@ def backward(
     spans = -(-segments // span_segments)
     by_span = entering.new_empty(sizes.branches, sizes.batch * spans, vector.shape[0] // sizes.branches)
     with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
-        _launch_tiles(backpropagate_gate, (sizes.batch, length, channels), xz, mean, dgated, dxz, dy, *sizes)
+        _launch_tiles(backpropagate_gate, (sizes.batch, length, channels), xz.dtype, xz, mean, dgated, dxz, dy, *sizes)
         grads = recurrence.backward(sequences, segment_length, entering, dy, softplus=True, grad_last=adjoint)
-        _launch_tiles(sum_over_channels, (count, length, 1), vector, grads.dt, grads.BC, dlow, dBC, *sizes, *widths)
-        tensors = (xz, real, vector, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span)
+        _launch_tiles(
+            sum_over_channels, (count, length, 1), xz.dtype, vector, grads.dt, grads.BC, dlow, dBC, *sizes, *widths
+        )
+        tensors = (xz, real, vector, sequences.u, low, dlow, dBC, grads.u, grads.dt, grads.parameters, by_span)
         shape = (count * spans, 1, sizes.channels)
-        _launch_tiles(backpropagate_projections, shape, *tensors, segment_length, span_segments, *sizes, *widths)
-        _launch_tiles(backpropagate_convolutions, mean.shape, grads.u, real, vector, dxz, *sizes, widths.convolution)
+        _launch_tiles(
+            backpropagate_projections, shape, xz.dtype, *tensors, segment_length, span_segments, *sizes, *widths
+        )
+        _launch_tiles(
+            backpropagate_convolutions, mean.shape, xz.dtype, grads.u, real, vector, dxz, *sizes, widths.convolution
+        )
     dhidden = by_span.new_empty(0) if dlast is None else _copy_state(grads.first, sizes)
     return dxz, dhidden, by_span.sum(1).view(-1)
 
@@ -637,9 +670,12 @@ def _copy_state(padded: Tensor, sizes: Sizes) -> Tensor:
     return padded[..., : sizes.channels].mT.clone(memory_format=torch.contiguous_format)
 
 
-def _launch_tiles(kernel: Any, shape: tuple[int, ...], *arguments: Any) -> None:
+def _launch_tiles(kernel: Any, shape: tuple[int, ...], dtype: torch.dtype, *arguments: Any) -> None:
     """Start a program for each tile of a shape [sequences, length, channels], see `locate_tile`."""
     tile = TILES[kernel.__name__]
     sequences, length, channels = shape
     programs = sequences * -(-length // tile.rows) * -(-channels // tile.columns)
-    launch(kernel, programs, *arguments, tile.rows, tile.columns, num_warps=tile.warps, num_stages=tile.stages)
+    constants = [tile.rows, tile.columns]
+    if tile.stages is not None:  # tiles in float32 would need too much shared memory
+        constants.append(tile.stages if dtype.itemsize == 2 else 1)
+    launch(kernel, programs, *arguments, *constants, num_warps=tile.warps, num_stages=1)
