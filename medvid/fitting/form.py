@@ -29,6 +29,7 @@ from medvid.prediction.pipeline import measure_loads, segment_case
 from medvid.prediction.resemblance import summarise, summarise_length
 from medvid.prediction.windows import Windows
 from medvid.system.gpu_errors import explain_gpu_error
+from medvid.system.helpers import measure_readable
 from medvid_core.arrays import Floats
 from medvid_core.cases import UNLABELLED, Case
 from medvid_core.data.readers import read_case_masks
@@ -99,10 +100,9 @@ def summarise_videos(info: ModelInfo, videos: Sequence[Case]) -> PictureSummary:
 
 def record_form(session: Session, videos: Sequence[Case]) -> ScannerForm | None:
     """Return the form of the pictures. A short run looks at few videos, to spend little of its time here."""
-    info, scorer, measured = session.info, session.scorer, []
-    for video in interleave_patients(videos)[: 16 if info.synthetic else MOST_VIDEOS]:  # drawing phantoms is slow
-        with suppress(DataError):  # training has reported it
-            measured.append((video, measure_video(video, spread_frames(video, 3), info.clip_config())))
+    info, scorer = session.info, session.scorer
+    chosen = interleave_patients(videos)[: 16 if info.synthetic else MOST_VIDEOS]  # drawing phantoms is slow
+    measured = measure_readable(lambda video: measure_video(video, spread_frames(video, 3), info.clip_config()), chosen)
     if not measured:
         return None
     form = summarise_form(measured, info.outputs)

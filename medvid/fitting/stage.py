@@ -26,9 +26,12 @@ from medvid.fitting.session import Session
 from medvid.fitting.stage_examples import Random, SegmentedClip, draw_example
 from medvid.fitting.stage_proof import DrawnClip, judge_stage
 from medvid.prediction.adapting.reading import harmonise_all
+from medvid.prediction.batching.sizes import count_filling_windows
+from medvid.system.background import has_safe_readers
+from medvid.system.helpers import map_on_cores
 from medvid.system.progress import Progress
 from medvid_core.cases import UNLABELLED, Case, Sample
-from medvid_core.data.batches import collate, to_device
+from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import list_labelled_frames
 from medvid_core.errors import DataError
 from medvid_core.models.build import describe
@@ -135,14 +138,30 @@ def _segment_clips(
     title = "clips for the temporal stage" if part == "train" else "judging the temporal stage"
     assert output is not None
     single_frames = replace(windows.clips, config=replace(windows.clip, frames=1, overlap=0)).adapt_to(network)
-    for video, frames in session.progress.track(clips, title):
-        with suppress(DataError):  # the other clips are enough
-            samples = [single_frames.read(video, np.array([frame]), np.array([True])) for frame in frames]
-            pixels, mask = (torch.cat([sample[name] for sample in samples]) for name in ("video", "mask"))
-            batches = map(collate, itertools.batched(map(_hide_masks, samples), windows.batch_size, strict=False))
-            outputs = (windows.run_network(network, to_device(batch, windows.device)) for batch in batches)
-            logits = torch.cat([each[output.name][:, 0] for each in outputs])
-            yield DrawnClip(video.group_id, send(pixels, device), logits.to(device, torch.float32), send(mask, device))
+    windows = replace(windows, clips=single_frames)
+    batch_size = max(windows.batch_size, count_filling_windows(windows.clip, windows.device))
+    may_use_threads = windows.has_safe_code and all(has_safe_readers(video) for video, _ in clips)
+    map_clips = map_on_cores if may_use_threads and windows.device.type == "cuda" else map
+    all_samples = map_clips(partial(_read_frames, single_frames), clips)
+    for (video, _), samples in zip(session.progress.track(clips, title), all_samples, strict=True):
+        if not samples:  # the other clips are enough
+            continue
+        chunks = itertools.batched(map(_hide_masks, samples), batch_size, strict=False)
+        computed = [windows.run(network, list(chunk), lambda raw: {output.name: raw[output.name]}) for chunk in chunks]
+        pixels = torch.cat([frames[:, 0] for frames, _ in computed]).to(device)
+        logits = torch.cat([outputs[output.name][:, 0] for _, outputs in computed]).to(device, torch.float32)
+        mask = send(torch.cat([sample["mask"] for sample in samples]), device)
+        yield DrawnClip(video.group_id, pixels, logits, mask)
+
+
+def _read_frames(single_frames: ClipPlan, clip: tuple[Case, range]) -> list[Sample]:
+    """Return a compact sample for each frame of a clip; none if one cannot be read."""
+    video, frames = clip
+    with suppress(DataError):
+        return [
+            load_sample(video, np.array([frame]), np.array([True]), single_frames, compact=True) for frame in frames
+        ]
+    return []
 
 
 def _reduce_clip(stage: TemporalStage, clip: DrawnClip) -> SegmentedClip:

@@ -18,6 +18,7 @@ from scipy import special
 
 from medvid.media.fan import find_crop
 from medvid.media.thinning import thin_videos
+from medvid.system.helpers import measure_readable
 from medvid_core.arrays import Array, Floats
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
@@ -89,15 +90,12 @@ def _read_frames(video: Case, wanted: set[int], fan_crop: str, black_out: bool) 
 
 def summarise(info: ModelInfo, videos: Sequence[Case]) -> PictureSummary:
     """Return the statistics of a model's training videos; those that cannot be read are left out."""
-    found, patients = [], []
     videos = _sample(info, videos)
-    for video in videos:
-        with suppress(DataError):  # training has reported it
-            found.append(statistics_of(video, info.fan_crop, info.black_out))
-            patients.append(video.group_id)
-    if not found:
+    measured = measure_readable(lambda video: statistics_of(video, info.fan_crop, info.black_out), videos)
+    if not measured:
         return PictureSummary()
-    return replace(summary_of(found, patients), frames=_summarise_frames(info, videos[:_VIDEOS_FOR_FRAMES]))
+    summary = summary_of([values for _, values in measured], [video.group_id for video, _ in measured])
+    return replace(summary, frames=_summarise_frames(info, videos[:_VIDEOS_FOR_FRAMES]))
 
 
 def _summarise_frames(info: ModelInfo, videos: Sequence[Case]) -> PictureSummary | None:

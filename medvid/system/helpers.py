@@ -5,11 +5,13 @@ import itertools
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import cv2
 
-from medvid.system.background import Job, Worker, is_helper, make_helper
+from medvid.system.background import Job, Worker, has_safe_readers, is_helper, make_helper
+from medvid_core.data.cases import Case
+from medvid_core.errors import DataError
 
 _MOST_HELPERS = 8
 """More threads would only wait for Python's global lock."""
@@ -62,3 +64,16 @@ def map_on_cores[T, R](function: Callable[[T], R], items: Iterable[T]) -> Iterat
             yield jobs.popleft().result()
     while jobs:
         yield jobs.popleft().result()
+
+
+def measure_readable[T](measure: Callable[[Case], T], videos: Sequence[Case]) -> list[tuple[Case, T]]:
+    """Return each video that can be read with its result, in order. Several are read at once if that is safe."""
+
+    def try_video(video: Case) -> tuple[Case, T] | None:
+        try:
+            return video, measure(video)
+        except DataError:
+            return None
+
+    map_videos = map_on_cores if all(map(has_safe_readers, videos)) else map
+    return [pair for pair in map_videos(try_video, videos) if pair]
