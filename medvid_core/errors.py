@@ -192,33 +192,6 @@ A backslash would escape a closing quote, and PowerShell ends a word that begins
 """
 
 
-NO_ENGINE = "unable to find an engine"
-"""What PyTorch says of a convolution if no workspace of cuDNN fits into the memory, but also if cuDNN is broken."""
-
-
-def is_out_of_memory(error: BaseException) -> bool:
-    """Whether a GPU's memory is full. Apple's GPU, cuBLAS and cuDNN report that with a plain RuntimeError.
-
-    Apple's allocator calls the size of a single tensor invalid if it exceeds the largest buffer.
-    """
-    text = f"{type(error).__name__}: {error}"
-    phrases = ("OutOfMemoryError", "out of memory", "_ALLOC_FAILED", "ALLOCATION_FAILED", "Invalid buffer size")
-    return any(phrase in text for phrase in phrases) or (NO_ENGINE in text and not _is_cudnn_broken())
-
-
-def _is_cudnn_broken() -> bool:
-    """Whether even a tiny convolution finds no engine, although the card has room to load cuDNN's kernels."""
-    import torch
-
-    device = "cuda" if torch.cuda.is_initialized() else "cpu"  # type: ignore[no-untyped-call]
-    try:
-        with torch.no_grad():
-            torch.nn.Conv2d(8, 8, 3, device="meta").to_empty(device=device)(torch.zeros(1, 8, 8, 8, device=device))
-    except RuntimeError as error:
-        return NO_ENGINE in str(error) and (device == "cpu" or torch.cuda.mem_get_info()[0] > 2**29)
-    return False
-
-
 def few(names: Sequence[str], most: int = 5) -> str:
     """Return the first few names as text."""
     return ", ".join(names[:most]) + (", …" if len(names) > most else "")

@@ -7,8 +7,8 @@ import torch
 from medvid.own.changes import get_changes, is_changed
 from medvid.own.probing import copy_module, leave_no_trace
 from medvid.system.devices import choose_backends
+from medvid.system.gpu_errors import explain_gpu_error
 from medvid_core.contract import Outputs
-from medvid_core.errors import is_out_of_memory
 from medvid_core.models.build import describe
 from medvid_core.optional_methods import find_methods
 from medvid_core.tasks import task_of
@@ -32,7 +32,7 @@ def _try_steps(network: Any) -> bool:
             stages = (layer for layer in copy.modules() if hasattr(layer, "mixes_causally") and is_changed(layer))
             return all(stage.mixes_causally() for stage in stages) and _compare_steps(copy)
     except Exception as error:  # a new layer may lack `step`, or refuse a single frame with any kind of error
-        if is_out_of_memory(error):
+        if explain_gpu_error(error):
             raise
         return False
 

@@ -21,13 +21,12 @@ from contextlib import nullcontext
 
 from medvid.fitting.session import Session
 from medvid.formatting import counted
-from medvid.system.gpu_errors import explain_gpu_error
+from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
 from medvid.system.memory import measure_room, peak_bytes
 from medvid.system.speaker import ResumableError
 from medvid.training.buffers import BufferBackup
 from medvid_core.cases import Batch
 from medvid_core.data.batches import select_clips
-from medvid_core.errors import is_out_of_memory
 from medvid_core.io.json import read_json, write_json
 from medvid_core.training.step import freeze_batch_norms
 

@@ -30,6 +30,7 @@ from medvid.system import devices
 from medvid.system.bfloat16 import has_bfloat16
 from medvid.system.clocks import Clock, read_steady_clock
 from medvid.system.devices import create_accelerator
+from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.memory import peak_bytes
 from medvid.system.private import open_private_folder
 from medvid.system.progress import Progress, announce_compiling
@@ -46,7 +47,7 @@ from medvid_core.cases import Batch, Case
 from medvid_core.data.batches import collate, expand_batch, select_clips, to_device
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.training_clips import start_loader
-from medvid_core.errors import DataError, is_out_of_memory
+from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.optional_methods import find_methods
 from medvid_core.runs.record import Run

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from medvid.fitting.session import Session
+from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
 from medvid.training.scaling.strategies import unchanged
 from medvid_core.cases import Batch
-from medvid_core.errors import is_out_of_memory
 from medvid_core.training.trainer import Trainer
 
 _EAGER_CALLS = 2

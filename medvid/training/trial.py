@@ -19,11 +19,11 @@ from medvid.own.probing import copy_module, describe_probabilities, find_leaves,
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.system.devices import cuda_kernels
-from medvid.system.gpu_errors import explain_gpu_error
+from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
 from medvid.training.loss_module import UNTRAINED_PARAMETERS
 from medvid_core.cases import Batch
 from medvid_core.data.batches import collate, to_device
-from medvid_core.errors import ConfigError, MedvidError, few, is_out_of_memory
+from medvid_core.errors import ConfigError, MedvidError, few
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics.base import Metric
 

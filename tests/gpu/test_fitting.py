@@ -27,15 +27,15 @@ def draw_pulsing_disc(seed):
     return SegmentedClip(torch.tensor(pictures).float(), torch.tensor(np.hstack([0 * logits, logits])).float())
 
 
-def learn(kind, device, is_capturable):
-    """Return by how much 24 steps change each weight."""
+def learn(kind, device, is_capturable, steps=24):
+    """Return by how much some steps change each weight."""
     torch.manual_seed(0)
     stage = AttentionStage() if kind == "attention" else build_temporal_stage(VivimConfig(causal=kind == "causal"))
     before = parameters_to_vector(stage.parameters()).detach()
     choose_backends(stage.to(device).eval(), torch.device(device))
     clips = [draw_pulsing_disc(seed) for seed in range(4)]
     with cuda_kernels(tf32=False, cudnn_benchmark=None):
-        fit_stage(stage, clips, 24, np.random.default_rng(0), Progress(enabled=False), is_capturable)
+        fit_stage(stage, clips, steps, np.random.default_rng(0), Progress(enabled=False), is_capturable)
     stage.strength.data.zero_()
     return parameters_to_vector(stage.parameters()).detach().cpu() - before
 

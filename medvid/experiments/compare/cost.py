@@ -33,6 +33,7 @@ from medvid.media.fan import find_crop
 from medvid.prediction.predictor import Predictor
 from medvid.system.devices import create_accelerator
 from medvid.system.environment import describe_device, measure_process_peak_mib
+from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.lifetime import skip_teardown
 from medvid.system.progress import Progress
 from medvid.system.reuse import indexed_once
@@ -40,7 +41,6 @@ from medvid.system.workers import Share
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch, Sample, drop_masks
 from medvid_core.data.loader import ClipPlan
-from medvid_core.errors import is_out_of_memory
 from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun

@@ -18,6 +18,7 @@ from medvid.experiments.train_many import Contender
 from medvid.reports.render.tables import Table, as_markdown
 from medvid.settings.composition import compose
 from medvid.system.environment import describe_device
+from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.hashes import hash_of
 from medvid.system.memory import peak_bytes
 from medvid.system.progress import Progress
@@ -25,7 +26,7 @@ from medvid.training.rehearsal import TrialStep
 from medvid.training.weights import PlanAndWeights
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import ClipKey
-from medvid_core.errors import is_out_of_memory, trouble
+from medvid_core.errors import trouble
 from medvid_core.io.files import write_text
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import write_rows

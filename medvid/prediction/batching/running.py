@@ -11,11 +11,11 @@ from accelerate.utils import recursively_apply
 from torch import Tensor, nn
 
 from medvid.prediction.batching.sizes import BatchLimit, count_filling_windows, round_up_batch
+from medvid.system.gpu_errors import is_out_of_memory
 from medvid_core.contract import describe_batch_on_error
 from medvid_core.data.batches import collate, expand_batch, to_device
 from medvid_core.data.cases import Batch, Sample
 from medvid_core.data.loader import ClipPlan
-from medvid_core.errors import is_out_of_memory
 from medvid_core.inference.cutting import Keep, PlainWindows
 
 Computed = tuple[Tensor, Mapping[str, Tensor]]

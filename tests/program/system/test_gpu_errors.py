@@ -3,8 +3,7 @@
 import pytest
 import torch
 
-from medvid.system.gpu_errors import explain_gpu_error
-from medvid_core.errors import is_out_of_memory
+from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
 
 NO_ENGINE = RuntimeError("GET was unable to find an engine to execute this computation")
 
