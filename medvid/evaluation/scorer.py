@@ -136,7 +136,8 @@ class Scorer(PlainScorer):
         pointed_at = prompts.frames if prompts else ()
         scorer_class = FrameScorer
         if self.device.type == "cuda":
-            scorer_class, together = DeviceFrameScorer, VALUES_AT_ONCE // (4 * classes)  # several threads may score
+            scorer_class = DeviceFrameScorer
+            together = VALUES_AT_ONCE // classes // (4 if is_safe else 1)  # several threads may score at once
         frames = scorer_class(case, self._mask_metrics, classes, self.settings.at, pointed_at, together)
 
         def score(block: FrameBlock) -> Tally:

@@ -115,7 +115,8 @@ def score(device, metrics):
     scorer = Scorer((HEART,), build_metrics(metrics, (HEART,)), clips, predictor.device, EvaluateConfig())
     rows = score_cases(predictor.model, cases, scorer)
     scores = [row[name] for row in rows for name in metrics]
-    return predictor.model.sizes, {"masks": np.stack([row.pixels for row in rows]), "scores": scores}
+    fractions = np.stack([row.pixels / row.pixels.sum() for row in rows])
+    return predictor.model.sizes, {"masks": fractions > 0.01, "scores": [*scores, *fractions.flat]}
 
 
 def write_predictions(device, folder):

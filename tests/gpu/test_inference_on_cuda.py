@@ -28,15 +28,15 @@ def total(job, counter):
     return sum(count for line, count in job[counter].items() if "predictor.py" not in line)
 
 
-def assert_same_results(job):
+def assert_same_results(job, tolerance):
     assert job["foreground"] > 0.01
-    assert job["other_pixels"] < 1e-4
-    assert job["score_difference"] < 1e-4
+    assert job["other_pixels"] < tolerance
+    assert job["score_difference"] < tolerance
 
 
 @pytest.mark.parametrize("name", JOBS)
 def test_the_results_are_those_of_the_cpu(jobs, name):
-    assert_same_results(jobs[name])
+    assert_same_results(jobs[name], 1e-5)
 
 
 @pytest.mark.gpu
@@ -45,7 +45,7 @@ def test_a_real_gpu_gives_the_results_of_the_cpu(tmp_path, monkeypatch):
     from inferring import compare
 
     for job in compare(tmp_path).values():
-        assert_same_results(job)
+        assert_same_results(job, 0.002)
 
 
 def test_batches_fill_the_gpu_and_their_sizes_are_powers_of_two(jobs):

@@ -5,6 +5,8 @@ from collections import deque
 from dataclasses import replace
 from pathlib import Path
 
+import torch
+
 from medvid.cohort.index import index_data
 from medvid.evaluation.pointing import pointing_of
 from medvid.prediction.predictor import Predictor
@@ -53,4 +55,6 @@ class WholeVideo:
             self.preparing_s = time.perf_counter() - began
             deque(videos.predictor.masks(case, windows, self._prompts), maxlen=0)
             videos.predictor.answers(case, windows)
+            if windows.device.type == "cuda":  # masks stay there, so that nothing has waited for the last
+                torch.cuda.synchronize(windows.device)
             release_files()
