@@ -24,6 +24,7 @@ from medvid.evaluation.scorer import without_further_metrics
 from medvid.fitting.session import Session
 from medvid.own.functions import FunctionLoss
 from medvid.own.probing import copy_for_trial, leave_no_trace
+from medvid.prediction.batching.sizes import count_filling_windows
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import RunConfig
 from medvid.system import devices
@@ -342,7 +343,8 @@ def _time_forward(session: Session, clips: ClipPlan, seconds: float) -> float:
     device = session.accelerator.device
     pixels = clips.config.frames * math.prod(clips.config.size)
     most = math.ceil(_TIMED_PIXELS["cpu" if device.type == "cpu" else "gpu"] / pixels)
-    count = min(most, len(session.scorer.windows.group_starts(case.frames)[0]))
+    of_one_case = len(session.scorer.windows.group_starts(case.frames)[0])
+    count = min(most, max(of_one_case, count_filling_windows(clips.config, device)))
     windows = to_device(collate([clips.read(case, *session.scorer.clips.window(case))] * count), device)
     session.network.eval()(windows)
     return _time(lambda: session.network(windows), seconds, device) / count
