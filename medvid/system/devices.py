@@ -59,7 +59,8 @@ def create_accelerator(precision: str = "no") -> Accelerator:
     except torch.distributed.DistError as error:
         why = str(error).partition("\n")[0]
         raise MedvidError(f"The processes could not join: {why}. Look for an error on the other hosts.") from error
-    if alone and accelerator.device.type == "cuda":  # without a number, other threads would take it for the first card
+    if alone and gpu and accelerator.device.type == "cuda":
+        # Without an index, other threads would take the device for the first card.
         PartialState().device = accelerator.state.device = torch.device("cuda", torch.cuda.current_device())
     atexit.unregister(leave_groups)
     atexit.register(leave_groups)

@@ -98,7 +98,8 @@ def assert_same_answers(name, folder):
             assert then.keys() <= now.keys(), found
             if "peak" in now.keys() - then.keys():  # release 0.7.0 gave a lesion's peak as its confidence
                 now["confidence"] = now["peak"]
-            if name == "findings-interrupted":  # release 0.8.0 did not correct probabilities for class weights
+            # Release 0.8.0 did not correct probabilities for class weights.
+            if name == "findings-interrupted" and not any(key.startswith("weighted/") for key in then):
                 now |= {key.replace("weighted/", "p/"): now[key] for key in now if key.startswith("weighted/")}
             steady = [column for column in then if not any(word in column for word in (*OF_THE_MACHINE, *ESTIMATED))]
             other = [key for key in steady if not agree(then, now, key, path)]

@@ -83,9 +83,9 @@ def docs() -> Docs:
 
 @pytest.fixture(scope="session")
 def released(tmp_path_factory) -> Docs:
-    """The manual of release 0.8.0, with the template and the example plugins that it points to."""
+    """The manual of release 0.9.0, with the template and the example plugins that it points to."""
     root = tmp_path_factory.mktemp("released")
-    with tarfile.open(ROOT / "tests/compat/guides/0.8.0.tar.xz") as archive:
+    with tarfile.open(ROOT / "tests/compat/guides/0.9.0.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(root)
     return Docs(root)

@@ -20,6 +20,7 @@ from medvid_core.io.tables import read_rows
 TINY = ["preset=tiny", "train.max_steps=1", "evaluate.overlays=1"]
 SMALL_PHANTOM = ["dataset.cases=5", "dataset.frames=3", "dataset.size=[48,48]"]
 RELEASED_WITH_PYTHON = [
+    "docs/how-to/change-a-model.md",
     "docs/how-to/deploy.md",
     "docs/how-to/predict.md",
     "docs/how-to/preprocess.md",

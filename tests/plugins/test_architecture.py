@@ -223,7 +223,7 @@ def test_an_example_imports_only_promised_names(example):
 
 
 def test_the_examples_of_the_last_release_import_only_promised_names(tmp_path):
-    with tarfile.open(ROOT / "tests/compat/guides/0.8.0.tar.xz") as archive:
+    with tarfile.open(ROOT / "tests/compat/guides/0.9.0.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp_path)
     assert list_unpromised(files(tmp_path)) == set()

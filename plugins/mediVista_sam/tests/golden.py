@@ -121,10 +121,13 @@ def ours(name: str) -> str:
 
 
 def train_rows() -> Iterator[Row]:
-    """Training mode: statistics of the batch, and what becomes of the stored ones."""
+    """Training mode: statistics of the batch, and what becomes of the stored ones.
+
+    These statistics magnify the processor's rounding in float32. In float64, only the original's own is left.
+    """
     data = read("medivista_tiny_full")
-    model = medivista(wiring="released").train()
-    features = model.encode(frames_of_batch(), Clip(2, 3))
+    model = medivista(wiring="released").train().double()
+    features = model.encode(frames_of_batch().double(), Clip(2, 3))
     logits = model.decode(features)
     tolerance = data.about["train_suggested_tolerance"]
     yield compare("train.masks", logits, data.outputs["train.masks"], tolerance["masks_atol"])

@@ -29,7 +29,12 @@ def gpus(monkeypatch):
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda card: (8, 0))
         monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
         monkeypatch.setattr(torch.cuda, "set_device", lambda card: setattr(told, "card", card))
-        monkeypatch.setattr(devices, "Accelerator", lambda cpu, mixed_precision: setattr(told, "cpu", cpu))
+
+        def build_accelerator(cpu, mixed_precision):
+            told.cpu = cpu
+            return SimpleNamespace(device=torch.device("cpu"))
+
+        monkeypatch.setattr(devices, "Accelerator", build_accelerator)
         return told
 
     return pretend
