@@ -33,6 +33,7 @@ from medvid.prediction.studies import unread_clips
 from medvid.prediction.videos import Opened
 from medvid.prediction.windows import Windows
 from medvid.prediction.writing import TABLE, read_mask, write_list, write_masks
+from medvid.remarks import merge_remarks
 from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.assessment import write_assessment
 from medvid.reports.card import Card, make_assessment_card
@@ -55,7 +56,7 @@ from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.models.build import describe
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import Observers, guard_report, registry
-from medvid_core.remarks import Remark, make_remarks, merge_remarks
+from medvid_core.remarks import Remark, make_remarks
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import WriterSpec, resolve

@@ -4,8 +4,8 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 
+from medvid.remarks import merge_remarks
 from medvid_core.errors import DataError, few
-from medvid_core.remarks import merge_remarks
 
 MOST_FAULTS = 20
 """Number of faults that are listed; the rest are counted."""

@@ -1,7 +1,7 @@
 """What medvid tells its user about data, runs and predictions, beside their numbers."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal
 
 from medvid_core.errors import few
@@ -56,15 +56,6 @@ def as_remark(note: Note) -> Remark:
 def make_remarks(kind: Kind, texts: Iterable[str]) -> list[Remark]:
     """Return a remark for each distinct text that is not empty."""
     return [Remark(kind, text) for text in dict.fromkeys(texts) if text]
-
-
-def merge_remarks(notes_by_case: Iterable[tuple[str, Iterable[Note]]]) -> list[Remark]:
-    """Return each distinct remark once, with its cases, given pairs of a case's id and its remarks."""
-    cases: dict[Note, dict[str, None]] = {}
-    for case_id, notes in notes_by_case:
-        for note in notes:
-            cases.setdefault(note, {})[case_id] = None
-    return [replace(as_remark(note), cases=tuple(ids)) for note, ids in cases.items()]
 
 
 def has_code(notes: Iterable[Note], code: str) -> bool:

@@ -239,7 +239,7 @@ def watch_command() -> Iterator[None]:
         if watchdog.signals:  # at its exit, Python waits for threads
             Watchdog().__enter__().take_over(watchdog.signals[0][0], watchdog.patience_s)
     if is_one_of_several():  # only here is it certain that none will fail later, as a script could
-        from medvid_core.runtime.processes import leave_groups
+        from medvid.system.groups import leave_groups
 
         atexit.register(leave_groups, have_all_finished=True)
 

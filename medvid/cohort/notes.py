@@ -4,9 +4,10 @@ import re
 from collections.abc import Iterable
 from dataclasses import replace
 
+from medvid.remarks import merge_remarks
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
-from medvid_core.remarks import Note, Remark, as_remark, merge_remarks
+from medvid_core.remarks import Note, Remark, as_remark
 
 UNANNOTATED = "unannotated"
 """The code of a remark that videos are left out only for lack of annotation. A run that learns from them omits it."""

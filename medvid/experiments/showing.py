@@ -6,11 +6,12 @@ from typing import Any
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.results import Results, Row
 from medvid.formatting import joined, metric_name
+from medvid.remarks import merge_remarks
 from medvid.reports.render.plots import INK, Axes, plot, wrap
 from medvid.reports.render.tables import Table, as_plain_text
 from medvid.reports.result_tables import name_with_arrow
 from medvid.system.progress import Progress
-from medvid_core.remarks import Remark, merge_remarks
+from medvid_core.remarks import Remark
 
 MOST_PLOTS = 6
 """Number of metrics that are drawn; the tables contain all of them."""

@@ -15,11 +15,12 @@ from medvid.media.recorded import read_stress_stage
 from medvid.prediction.agreement import find_biases, warn_of_measurements
 from medvid.prediction.gate import Withheld
 from medvid.prediction.outcome import Prediction
+from medvid.remarks import merge_remarks
 from medvid.reports.card import make_table
 from medvid.system.hashes import hash_of
 from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import write_rows
-from medvid_core.remarks import Remark, make_remarks, merge_remarks
+from medvid_core.remarks import Remark, make_remarks
 
 _FILE = "ventricle.json"
 _COLUMNS = {"ejection_fraction_percent": "ejection fraction, %", "edv_ml": "EDV, ml", "esv_ml": "ESV, ml"}

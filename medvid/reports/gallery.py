@@ -11,6 +11,7 @@ from PIL import Image
 
 from medvid.faults import describe_failures
 from medvid.formatting import counted
+from medvid.remarks import merge_remarks
 from medvid.reports.assessment import CURVES, render_assessment
 from medvid.reports.biplane import write_biplane
 from medvid.reports.card import Card
@@ -27,7 +28,7 @@ from medvid.reports.playback import (
 from medvid.reports.render.draw import data_uri
 from medvid.reports.render.pages import render
 from medvid_core.io.files import write_text
-from medvid_core.remarks import Remark, merge_remarks
+from medvid_core.remarks import Remark
 
 MOST_VIDEO_BYTES = 10**8
 """Of all videos in a single file. The cases that come last on the page keep only their pictures."""

@@ -13,12 +13,13 @@ from torch import nn
 
 from medvid.formatting import counted
 from medvid.system.device_choice import wanted_device
+from medvid.system.groups import leave_groups
 from medvid.system.nvidia import cuda_works, need_no_compiler, unusable_card
 from medvid.system.spinning import spin_only_when_alone
 from medvid.system.workers import limit_threads
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.optional_methods import find_methods
-from medvid_core.runtime.processes import Accelerator, leave_groups
+from medvid_core.runtime.processes import Accelerator
 
 
 def create_accelerator(precision: str = "no") -> Accelerator:

@@ -25,7 +25,6 @@ from medvid_core.arrays import Bools, Integers
 from medvid_core.cases import Batch, Case, Sample
 from medvid_core.data import PREFETCH, sampling
 from medvid_core.data.batches import collate
-from medvid_core.data.handover import collate_in_worker
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
 from medvid_core.data.sampling import ChosenClip, ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
 from medvid_core.errors import DataError, MedvidError, PluginError, UnavailableError, trouble
@@ -174,7 +173,7 @@ def build_loader(dataset: TrainingClips, batches: RankBatches, workers: int, pin
     return DataLoader(
         dataset,
         batch_sampler=batches,
-        collate_fn=collate_in_worker if workers else collate,
+        collate_fn=collate,
         num_workers=workers,
         multiprocessing_context="spawn" if workers else None,
         # together, the workers stay at least one whole step ahead

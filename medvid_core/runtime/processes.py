@@ -18,31 +18,18 @@ from torch import distributed
 PATIENCE = datetime.timedelta(days=7)
 """How long a process waits for another that is still working on its share: long videos take hours."""
 
-_HOST_GROUPS: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+HOST_GROUPS: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
 
 def host_group() -> Any:
     """Return the lasting, patient group of all processes. They must all make the first call together."""
     world = distributed.group.WORLD
-    if world not in _HOST_GROUPS:
+    if world not in HOST_GROUPS:
         # Making a group waits for all processes. The first one has the usual limit, in case one has failed to start.
         first = distributed.new_group(backend="gloo", timeout=distributed.default_pg_timeout)
-        _HOST_GROUPS[world] = distributed.new_group(backend="gloo", timeout=PATIENCE)
+        HOST_GROUPS[world] = distributed.new_group(backend="gloo", timeout=PATIENCE)
         distributed.destroy_process_group(first)
-    return _HOST_GROUPS[world]
-
-
-def leave_groups(have_all_finished: bool = False) -> None:
-    """Leave the groups of processes; gloo's threads, if left running, abort the interpreter at exit.
-
-    Leaving NCCL's group waits for all other processes, so it is left only if they are known to have finished.
-    """
-    if distributed.is_available() and distributed.is_initialized():
-        if have_all_finished or distributed.get_backend() != "nccl":
-            distributed.destroy_process_group()
-        elif distributed.group.WORLD in _HOST_GROUPS:
-            distributed.destroy_process_group(host_group())
-    _HOST_GROUPS.clear()
+    return HOST_GROUPS[world]
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]

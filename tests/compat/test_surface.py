@@ -25,14 +25,14 @@ ROUTES = {
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda path: path.name.removesuffix(".json.xz"))
 def released(request):
-    return json.loads(lzma.decompress(request.param.read_bytes()))
+    return json.loads(lzma.decompress(request.param.read_bytes())) | {"version": request.param.name[: -len(".json.xz")]}
 
 
 def list_unexplained(section, released, now):
-    """Return the losses whose name the upgrade steps since the latest release do not mention."""
+    """Return the losses whose name the upgrade steps since that release do not mention."""
     changes = (ROOT / "CHANGELOG.md").read_text("utf-8")
-    since = changes.partition(f"\n## {RELEASES[-1].name.removesuffix('.json.xz')} ")[0]
-    steps = since.partition("### Upgrading")[2]
+    since = changes.partition(f"\n## {released['version']} ")[0]
+    steps = "".join(notes.partition("### Upgrading")[2] for notes in since.split("\n## "))
     explained = set(re.findall(r"[\w-]+", " ".join(re.findall(r"`[^`]+`", steps))))
     losses = surface.losses(section, released.get(section, {}), now)
     return [loss for loss in losses if find_lost_name(loss) not in explained]

@@ -13,11 +13,11 @@ from medvid.media.augmenting.clips import build_augmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.system import workers
 from medvid.system.workers import Share
+from medvid.training.feeding.handover import pack_for_handover
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data import batches
 from medvid_core.data.batches import collate, expand_batch
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.handover import pack_for_handover
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.specs import ClipSpec
 

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from medvid.system.signals import StopRequest
-from medvid_core.data.handover import pack_for_handover
+from medvid.training.feeding.handover import pack_for_handover
 
 WORDS = ("--model", "unet", "preset=tiny", "dataset.cases=7", "dataset.frames=5", "evaluate.overlays=0")
 MOUNT = "mount -t tmpfs -o size=8m tmpfs /dev/shm"

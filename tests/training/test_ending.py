@@ -16,7 +16,7 @@ from safetensors.torch import load_file
 
 from medvid.cli.main import main
 from medvid.settings import launcher
-from medvid.system import devices, speaker
+from medvid.system import devices, groups, speaker
 from medvid_core.errors import ConfigError, MedvidError
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime import processes
@@ -138,9 +138,11 @@ def test_nccl_is_left_only_if_all_have_finished(monkeypatch, backend, have_all_f
         group=SimpleNamespace(WORLD="world"),
         destroy_process_group=lambda group="all": found.append(group),
     )
-    monkeypatch.setattr(processes, "distributed", distributed)
-    monkeypatch.setattr(processes, "_HOST_GROUPS", {"world": "hosts"})
-    processes.leave_groups(have_all_finished)
+    for module in (processes, groups):
+        monkeypatch.setattr(module, "distributed", distributed)
+    monkeypatch.setattr(processes, "HOST_GROUPS", host_groups := {"world": "hosts"})
+    monkeypatch.setattr(groups, "HOST_GROUPS", host_groups)
+    groups.leave_groups(have_all_finished)
     assert found == left
 
 

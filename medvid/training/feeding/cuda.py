@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from medvid.system.clocks import read_steady_clock
 from medvid.training.feeding.augmenter import BatchAugmenter
 from medvid.training.feeding.deferred import DeferredClips, can_defer
+from medvid.training.feeding.handover import HostFeeder
 from medvid.training.feeding.parcels import PARCEL, Packer, Parcel
 from medvid.training.feeding.processes import make_worker_setup, prepare_workers
 from medvid_core.cases import Batch, Sample
@@ -43,10 +44,10 @@ def prepare_feeder(device: torch.device, workers: int | None) -> None:
 
 def build_feeder(trainer: Trainer) -> BatchFeeder:
     """Return what brings a trainer its batches."""
-    return CudaFeeder(trainer) if uses_cuda_feeder(trainer.accelerator.device) else BatchFeeder(trainer)
+    return CudaFeeder(trainer) if uses_cuda_feeder(trainer.accelerator.device) else HostFeeder(trainer)
 
 
-class CudaFeeder(BatchFeeder):
+class CudaFeeder(HostFeeder):
     """Copies batches to the GPU on a side stream, and augments them there if it can.
 
     Attributes:

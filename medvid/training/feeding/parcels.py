@@ -17,10 +17,10 @@ from torch.utils.data import get_worker_info
 from medvid.media.augmenting.packing import Layout, pack_clips
 from medvid.system.sharing import allocate_shared
 from medvid.training.feeding.deferred import CHANGES
+from medvid.training.feeding.handover import pack_for_handover
 from medvid_core.arrays import Array
 from medvid_core.cases import Sample
 from medvid_core.data.batches import collate
-from medvid_core.data.handover import pack_for_handover
 
 PARCEL = "parcel"
 """The entry of a batch that holds its `Parcel`, in place of ``video`` and ``mask``."""

@@ -11,9 +11,10 @@ from medvid.cohort.notes import UNANNOTATED, UnannotatedError
 from medvid.faults import summarise_failures
 from medvid.formatting import counted
 from medvid.media.frames import SUFFIXES
+from medvid.remarks import merge_remarks
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, few
-from medvid_core.remarks import Note, Remark, has_code, merge_remarks
+from medvid_core.remarks import Note, Remark, has_code
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.frame_order import with_order_notes

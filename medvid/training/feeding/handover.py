@@ -5,9 +5,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils.data import DataLoader
 
 from medvid_core.cases import Batch, Sample
 from medvid_core.data.batches import collate
+from medvid_core.training.feeder import BatchFeeder
 
 _SMALL_BYTES = 2**14
 _NUMPY_TYPES = (torch.bool, torch.uint8, torch.int64, torch.float32, torch.float64)
@@ -46,3 +48,14 @@ def collate_in_worker(samples: Sequence[Sample]) -> Batch:
     """Stack samples into a batch, and prepare it for leaving the worker."""
     batch: Batch = pack_for_handover(collate(samples))
     return batch
+
+
+class HostFeeder(BatchFeeder):
+    """A feeder whose workers hand their batches over even where shared memory is short."""
+
+    def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
+        """Return the loader of the remaining steps."""
+        loader = super().build_loader(workers, pin)
+        if loader.num_workers:
+            loader.collate_fn = collate_in_worker
+        return loader

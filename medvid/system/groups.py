@@ -1,0 +1,18 @@
+"""End the communication between the processes of a run."""
+
+from torch import distributed
+
+from medvid_core.runtime.processes import HOST_GROUPS, host_group
+
+
+def leave_groups(have_all_finished: bool = False) -> None:
+    """Leave the groups of processes; gloo's threads, if left running, abort the interpreter at exit.
+
+    Leaving NCCL's group waits for all other processes, so it is left only if they are known to have finished.
+    """
+    if distributed.is_available() and distributed.is_initialized():
+        if have_all_finished or distributed.get_backend() != "nccl":
+            distributed.destroy_process_group()
+        elif distributed.group.WORLD in HOST_GROUPS:
+            distributed.destroy_process_group(host_group())
+    HOST_GROUPS.clear()
