@@ -6,41 +6,18 @@ Python that ``torch.library.custom_op`` adds, and one autograd function serves a
 
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 
+from medvid_scan.mixer_layout import Layout
 from medvid_scan.orders import Order
 from medvid_scan.scan_op import register_flops, scan_flops
 
 MAX_STATES, MAX_RANK = 32, 64
 """Beyond these, a tile of the projections may not fit a GPU's shared memory."""
-
-
-class Layout(NamedTuple):
-    """What the kernels must know besides the shape of their input.
-
-    Attributes:
-        branches: the number of scan orders K.
-        rank: of the step sizes, R.
-        states: N.
-        width: of the convolutions, W.
-        reversed_bits: bit k says whether branch k has `Order.REVERSED`.
-        interleaved_bits: the same for `Order.INTERLEAVED`.
-        chunks: the number of chunks of an interleaved order.
-        context: the number of leading tokens that are only convolved.
-    """
-
-    branches: int
-    rank: int
-    states: int
-    width: int
-    reversed_bits: int
-    interleaved_bits: int
-    chunks: int
-    context: int
 
 
 def mix(

@@ -19,7 +19,7 @@ from torch import Tensor
 from torch._utils import _flatten_dense_tensors
 
 from medvid_scan import recurrence_triton as recurrence
-from medvid_scan.mixer_op import Layout
+from medvid_scan.mixer_layout import Layout
 from medvid_scan.recurrence_triton import (
     BLOCK,
     Sequences,
