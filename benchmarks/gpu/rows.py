@@ -133,13 +133,17 @@ def measure_training(options: argparse.Namespace) -> Results:
             yield f"{cores} cores", attempt(time_training, options, cores)
 
 
+def can_sample_load() -> bool:
+    return torch.cuda.is_available() and importlib.util.find_spec("pynvml") is not None
+
+
 def measure_busy(options: argparse.Namespace) -> Results:
     """Sample the fraction of time in which a kernel runs, as NVML reports it, throughout a whole command."""
-    if not torch.cuda.is_available() or not importlib.util.find_spec("pynvml"):
+    if not can_sample_load():
         raise MeasurementError("it needs a CUDA GPU, and the package nvidia-ml-py")
     folder = options.out / "busy"
     run, arguments = runs.prepare_run(copy_data(options), folder, options.minutes, options.settings)
-    torch.cuda.utilization()
+    torch.cuda.utilization()  # starts NVML
     started, loads = time.perf_counter(), {}
     with processes.start_python(folder / "medvid.log", *arguments) as process:
         while process.poll() is None:

@@ -1,7 +1,9 @@
 """The arithmetic and the table of ``benchmarks/gpu``; no GPU is needed."""
 
 import importlib
+import itertools
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -73,6 +75,21 @@ def test_a_failed_process_gives_its_last_line_as_the_reason(module_named, tmp_pa
     assert processes.run_python(tmp_path / "log", "-c", "print('{\"steps\": 3}'); print('bye')") == {"steps": 3}
     with pytest.raises(processes.MeasurementError, match="No module named 'no_rival'"):
         processes.run_python(tmp_path / "log", "-c", "import no_rival")
+
+
+@pytest.mark.posix
+def test_the_load_is_the_mean_of_all_samples_during_the_command(module_named, monkeypatch, tmp_path):
+    rows = module_named("gpu.rows")
+    run = SimpleNamespace(record={"results": {"dice": 0.9}}, log=[], path=tmp_path / "run")
+    loads, sampled = itertools.count(), []
+    monkeypatch.setattr(rows, "copy_data", lambda options: tmp_path)
+    monkeypatch.setattr(rows.runs, "prepare_run", lambda *_: (run, ["-c", "import time; time.sleep(0.5)"]))
+    monkeypatch.setattr(rows, "can_sample_load", lambda: True)
+    monkeypatch.setattr(torch.cuda, "utilization", lambda: sampled.append(next(loads)) or sampled[-1])
+    ((name, result),) = rows.measure_busy(SimpleNamespace(out=tmp_path, minutes=5, settings=[]))
+    assert name == "train.minutes=5"
+    assert result["percent"] == pytest.approx(len(sampled) / 2)  # the first sample only starts NVML
+    assert "too few steps" in result["training"]["missing"]
 
 
 def test_the_rival_moves_masks_with_their_frames(module_named):
