@@ -28,6 +28,7 @@ from medvid.fitting.stage_proof import DrawnClip, judge_stage
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.prediction.batching.sizes import count_filling_windows
 from medvid.system.background import has_safe_readers
+from medvid.system.cards import is_experimental_enabled
 from medvid.system.helpers import map_on_cores
 from medvid.system.progress import Progress
 from medvid_core.cases import UNLABELLED, Case, Sample
@@ -200,7 +201,7 @@ def fit_stage(
     stage.revision, stage.is_lesion = torch.ones((), device=device), None
     optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)
     take_step: Callable[..., None] = partial(_take_step, stage, optimizer)
-    if is_capturable and device.type == "cuda":
+    if is_capturable and device.type == "cuda" and is_experimental_enabled():
         take_step = StepReplay(take_step, optimizer)
     for step in progress.track(range(steps), "temporal stage"):
         rate = _LEARNING_RATE * min((step + 1) / _WARM_UP_STEPS, 1 - step / steps)

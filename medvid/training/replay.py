@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from medvid.fitting.session import Session
+from medvid.system.cards import is_experimental_enabled
 from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
 from medvid.training.scaling.strategies import unchanged
@@ -73,7 +74,8 @@ def _may_capture(session: Session, trainer: Trainer) -> bool:
     is_declared = model.capturable and model.change is None and session.composed.loss.capturable
     is_wrapped = trainer.model is not session.network or trainer.loss is not session.loss
     is_alone = session.accelerator.num_processes == 1
-    return is_declared and is_alone and not is_wrapped and session.accelerator.device.type == "cuda"
+    is_possible = is_declared and is_alone and not is_wrapped and session.accelerator.device.type == "cuda"
+    return is_possible and is_experimental_enabled()
 
 
 class _Replay[T]:

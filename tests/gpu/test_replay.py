@@ -36,6 +36,7 @@ COMMANDS = {
 @pytest.fixture
 def train(tmp_path, monkeypatch):
     """Return a function that takes a command's steps, and gives their log and the number of replays."""
+    monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
     for name in ("fit_after_training", "evaluate", "write_report"):
         monkeypatch.setattr(finish, name, lambda *_: None)
     monkeypatch.setattr(loop, "validate", lambda *_: None)

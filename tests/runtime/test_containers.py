@@ -58,6 +58,7 @@ class Hanging:
     def __init__(self, loader) -> None:
         self.batches = iter(loader)
         self.given = 0
+        self.num_workers = 0
 
     def __iter__(self):
         return self

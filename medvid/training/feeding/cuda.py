@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader
 
+from medvid.system.cards import is_experimental_enabled
 from medvid.system.clocks import read_steady_clock
 from medvid.training.feeding.augmenter import BatchAugmenter
 from medvid.training.feeding.deferred import DeferredClips, can_defer
@@ -33,7 +34,7 @@ _SLOT_BYTES_PER_PIXEL = 16
 
 def uses_cuda_feeder(device: torch.device) -> bool:
     """Whether a device is fed by `CudaFeeder`, and not by the loop's plain feeder."""
-    return device.type == "cuda"
+    return device.type == "cuda" and is_experimental_enabled()
 
 
 def prepare_feeder(device: torch.device, workers: int | None) -> None:
