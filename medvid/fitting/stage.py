@@ -194,7 +194,8 @@ def fit_stage(
 ) -> None:
     """Train a `TemporalStage` on its device, with one example in each step.
 
-    The host draws the next example while a GPU computes. If the stage ``is_capturable``, a GPU replays the steps.
+    The host draws the next example while a GPU computes. On the experimental path, it replays the steps of a stage that
+    ``is_capturable``.
     """
     device = stage.strength.device
     nn.init.zeros_(stage.strength)

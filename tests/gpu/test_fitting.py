@@ -42,6 +42,7 @@ def learn(kind, device, is_capturable, steps=24):
 
 @pytest.mark.parametrize("kind", ["mamba", "causal", "attention"])
 def test_replayed_steps_teach_the_stage_what_the_cpu_teaches_it(kind, monkeypatch):
+    monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
     replays, replay = [], Graph.replay
     monkeypatch.setattr(Graph, "replay", lambda graph, inputs: replays.append(replay(graph, inputs)))
     expected = learn(kind, "cpu", is_capturable=False)

@@ -14,7 +14,7 @@ pytestmark = [
 ]
 
 SCRIPT = """
-import json, on_cuda, standin
+import json, os, on_cuda, standin
 from test_fitting import fit_stage, learn
 import test_fitting
 
@@ -25,17 +25,22 @@ def counted_fit(*arguments):
 
 expected = learn("attention", "cpu", is_capturable=False, steps=10)
 test_fitting.fit_stage = counted_fit
+seen = {}
 with standin.cuda():
-    error = (learn("attention", "cuda", is_capturable=True, steps=10) - expected).norm() / expected.norm()
-waits = [line for line in counts.waits if not line.endswith("synchronize")]  # a capture is tried once
-print(json.dumps({"error": float(error), "waits": waits, "convolutions": counts.launches["convolution"]}))
+    for variable in "01":
+        os.environ["MEDVID_EXPERIMENTAL_GPU"] = variable
+        error = (learn("attention", "cuda", is_capturable=True, steps=10) - expected).norm() / expected.norm()
+        seen[variable] = {"error": float(error), "waits": list(counts.waits), "launches": counts.launches}
+print(json.dumps(seen))
 """
 
 
 def test_the_stage_learns_on_the_gpu_without_a_wait(monkeypatch):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     printed = subprocess.check_output([sys.executable, "-c", SCRIPT], cwd=Path(__file__).parent, text=True)
-    seen = json.loads(printed.splitlines()[-1])
-    assert seen["error"] == pytest.approx(0, abs=1e-3)
-    assert seen["waits"] == []
-    assert seen["convolutions"] >= 50
+    plain, experimental = json.loads(printed.splitlines()[-1]).values()
+    for seen in (plain, experimental):
+        assert seen["error"] == pytest.approx(0, abs=1e-3)
+        assert seen["launches"]["convolution"] >= 50
+    assert plain["waits"] == []
+    assert {line.split()[-1] for line in experimental["waits"]} == {"synchronize"}  # only here is a capture tried
