@@ -87,7 +87,7 @@ def run_together(patients: Path, out: Path) -> None:
 
 def simulate_gpu(request: PlanRequest, data: Survey, card: Machine, speed: float) -> tuple[Schedule, float, float]:
     """Plan for a GPU that is ``speed`` times as fast as a core; return the schedule, and its true minutes and GB."""
-    candidates, drafts, spent = list_suitable(request, data, card.device), [], []
+    candidates, drafts, spent = list_suitable(request, data, card.is_experimental), [], []
 
     def choose(machine: Machine) -> tuple[Schedule, Plan]:
         drafts.append(plan_rehearsal(request, candidates, data, machine))
@@ -122,7 +122,7 @@ def list_simulated(patients: Path) -> Iterator[list[str]]:
     request = PlanRequest(draft=draft, given={})
     data = replace(survey(draft), length=20, mean_length=20, labelled=20, lengths=(), size=(512, 624), compressed=True)
     for speed, memory, cores in itertools.product((5, 50, 500), (4, 8, 24), (2, 32)):
-        card = Machine(device="cuda", processes=1, cores=cores, minutes=120, memory_gb=memory)
+        card = Machine(device="cuda", processes=1, cores=cores, minutes=120, memory_gb=memory, is_experimental=True)
         chosen, minutes, gigabytes = simulate_gpu(request, data, card, speed)
         network = chosen.candidate.weights + (", shortened" if "model.coarsest" in chosen.fixed else "")
         batch, size = f"{chosen.accumulate} × {chosen.clips_at_once}", " × ".join(map(str, chosen.size))

@@ -33,7 +33,7 @@ class SpecialCandidate(Candidate):
             It is fetched before the plan is made. With a parameter ``lacking``, that function gets the errors of
             failed downloads, by name.
         lr_minutes: its ``optimizer.lr`` suits so many minutes of one core, or more. Less time gets a higher rate.
-        needs_gpu: whether it is in question only on a GPU, or to go on training a model that was made there.
+        needs_gpu: whether it is in question only on a GPU's experimental paths, or to go on training its own model.
     """
 
     select: str = ""

@@ -19,7 +19,10 @@ START_S = 8.0
 """Seconds of one core for the imports and the report."""
 
 _GPU_START_S = 6.0
-"""Further seconds of one core to start a GPU and its workers, and to prepare the replay of a step."""
+"""Further seconds of one core to start a GPU, and for the first steps of the run."""
+
+_SPAWN_S = 4.0
+"""Seconds of one core to spawn a worker. Only the experimental feeder forks its workers, and so starts all at once."""
 
 MOST_VALIDATIONS = 5
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
@@ -50,8 +53,8 @@ _SCORINGS = 11
 _STAGE_STEP_S = 0.05
 """The seconds in which a core trains the temporal stage for one step. More cores hardly help."""
 
-_CUDA_STAGE_STEP_S = _STAGE_STEP_S / 8
-"""The same beside a CUDA GPU, for which the core only draws the examples."""
+_STAGE_GAINS = {"eager": 2, "replayed": 8}
+"""How many times as fast a CUDA GPU is taken to be at that. If it replays the steps, the core only draws examples."""
 
 _DECODER_FRAME_S = 4e-5
 """The seconds in which a core trains a decoder's Mamba on one frame, or runs its Markov chain there."""
@@ -236,7 +239,9 @@ class Schedule(Workload):
         encoding_s = self._encoder_s / self.encoding_gain * max(0.0, 1 - cached_frames / self.data.mean_length)
         frame_s = (self._costs["forward_s"] + self._costs["reading_s"] + encoding_s) / self.frames
         clip_s = (1 + JUDGING_SHARE) * CLIP_FRAMES * frame_s
-        step_s = (_CUDA_STAGE_STEP_S if self.machine.device == "cuda" else _STAGE_STEP_S) * self.machine.slowness
+        step_s = _STAGE_STEP_S * self.machine.slowness
+        if self.machine.device == "cuda":
+            step_s /= _STAGE_GAINS["replayed" if self.machine.is_experimental else "eager"]
         steps, clips = self._allow("train.temporal_steps", step_s), self._allow("train.temporal_clips", clip_s)
         if isinstance(most := self.fixed.get("train.max_steps"), int) and "train.temporal_steps" not in self.fixed:
             steps = min(steps, most)
@@ -255,12 +260,21 @@ class Schedule(Workload):
         comparing_s = 10 * frame_s * judged * self.data.videos * self.data.mean_length
         return StageBudget(steps or 0, 0, (steps or 0) * step_s + comparing_s)
 
+    @property
+    def _device_start_s(self) -> float:
+        """The seconds of one core to start a GPU and its workers."""
+        machine = self.machine
+        if machine.device == "cpu":
+            return 0.0
+        is_spawning = not (self.frozen or (machine.is_experimental and machine.device == "cuda"))
+        return _GPU_START_S + (_SPAWN_S * self._loaders / machine.processes if is_spawning else 0.0)
+
     @cached_property
     def other_s(self) -> float:
         """Seconds of all but the training steps."""
         machine = self.machine
         alone = min(self.cases_alone, self.test_videos) * self._alone_s
-        start = machine.planning_s + (START_S + _GPU_START_S * (machine.device != "cpu")) * machine.slowness
+        start = machine.planning_s + (START_S + self._device_start_s) * machine.slowness
         robustness = self.variants * self._variant_s + self._fitting_s + self.changed_cases * self._changed_s
         afterwards = alone + robustness + self.stage.seconds + self.decoder.seconds
         return start + self._decoding_s + self.reading_s + afterwards
@@ -294,8 +308,8 @@ class Schedule(Workload):
 
     @property
     def suits_long_runs(self) -> bool:
-        """Whether a GPU learns masks or points from clips that are augmented anew in each epoch."""
-        return self.machine.device != "cpu" and self.data.level == "pixel" and not self.frozen
+        """Whether an experimental plan lets a GPU learn masks or points from freshly augmented clips."""
+        return self.machine.is_experimental and self.data.level == "pixel" and not self.frozen
 
     @property
     def useful_steps(self) -> int:

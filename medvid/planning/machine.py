@@ -9,6 +9,7 @@ import torch
 from accelerate import Accelerator
 
 from medvid.system.bfloat16 import has_bfloat16
+from medvid.system.cards import is_experimental_enabled
 from medvid.system.workers import Share
 
 _LEAST_GAIN = 1.2
@@ -103,7 +104,9 @@ class Machine:
         cores: CPU threads of all processes together.
         minutes: the time budget.
         bf16: whether the devices of all processes compute in bfloat16 without emulating it.
-        fp16: likewise for the float16 of a CUDA GPU.
+        is_experimental: whether it is a GPU on which the experimental paths are taken. Only then may a plan choose
+            what no trial can vouch for: larger networks, longer training, and the following two.
+        fp16: whether the devices of all processes may compute in float16.
         tunes_cudnn: whether the budget repays the search of cuDNN's tuner.
         memory_gb: the memory of one process's device; the smallest, if they differ.
         share: the least that any process may use of its host; None if only ``cores`` is known.
@@ -119,6 +122,7 @@ class Machine:
     cores: int
     minutes: float
     bf16: bool = False
+    is_experimental: bool = False
     fp16: bool = False
     tunes_cudnn: bool = False
     memory_gb: float = math.inf
@@ -170,13 +174,15 @@ class Machine:
         host_memory = share.memory + share.used_memory
         bf16 = has_bfloat16(accelerator.device)
         memory_gb = min(SHARED_GB, host_memory / 1e9)
+        is_experimental = device != "cpu" and is_experimental_enabled()
         fp16 = False
         if accelerator.device.type == "cuda":
             card = torch.cuda.get_device_properties(accelerator.device)
             memory_gb, fp16 = card.total_memory / 1e9, card.major >= _FP16_CAPABILITY
-        own = (torch.get_num_threads(), bf16, fp16, memory_gb, share.cores, host_memory, share.shared_memory)
+        of_device = (bf16, is_experimental, fp16, memory_gb)
+        own = (torch.get_num_threads(), *of_device, share.cores, host_memory, share.shared_memory)
         everyone = [own] if accelerator.num_processes == 1 else accelerator.gather_objects(own)
-        threads, bf16, fp16, memory_gb, *of_host = (min(values) for values in zip(*everyone, strict=True))
+        threads, bf16, is_experimental, fp16, memory_gb, *of_host = map(min, zip(*everyone, strict=True))
         minutes = minutes or MINUTES[device]
         return Machine(
             device=device,
@@ -184,8 +190,9 @@ class Machine:
             cores=threads * accelerator.num_processes,
             minutes=minutes,
             bf16=bf16,
-            fp16=fp16,
-            tunes_cudnn=accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
+            is_experimental=is_experimental,
+            fp16=is_experimental and fp16,
+            tunes_cudnn=is_experimental and accelerator.device.type == "cuda" and minutes >= TUNING_MINUTES,
             memory_gb=memory_gb,
             share=Share(*of_host),
         )

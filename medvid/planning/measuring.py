@@ -147,10 +147,12 @@ def climb(
                 is_cured = machine.half_problem and machine.valid_timings
                 return replace(machine, problem=problem, half_problem=machine.half_problem if is_cured else "")
             machine = replace(machine, half_problem=problem)
+            allowed_s += agree({"spent_s": read_clock()})["spent_s"]  # float32 gets its trials in any case
             continue
         compiling_s += costs.pop("compiling_s", 0.0)
         if math.isinf(costs["clip_gb"]):
             costs["clip_gb"] = machine.memory_gb / schedule.clips_at_once
+            costs.pop("training_s", None)  # even if the lack has passed, so that these timings are not stored
         network, batch = _identify(schedule)
         measured = {name: round_coarsely(cost) for name, cost in sorted(costs.items())}
         timing = Timing(
@@ -232,7 +234,8 @@ def _find_file(request: PlanRequest, machine: Machine, device: torch.device) -> 
     draft, card = request.draft, torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
     hardware = platform.node(), card, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
+    route = (machine.is_experimental,) if machine.device != "cpu" else ()  # replayed steps take other times
     timed = [draft.model, *(registry().get(ModelSpec, name) for name in request.relatives)]
     models = [(model.name, model.candidates, identify_code(model)) for model in timed]
-    key = repr((hardware, torch.__version__, medvid_core.__version__, settings, models))
+    key = repr((hardware, *route, torch.__version__, medvid_core.__version__, settings, models))
     return find_root(draft.config.cache) / "timings" / f"{hash_of(key)[:32]}.json"

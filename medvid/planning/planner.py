@@ -43,9 +43,8 @@ def assess(request: PlanRequest, time_step: Timer) -> tuple[Sequence[Candidate],
     data = survey(request.draft, request.tested, request.folds)
     machine = Machine.of(accelerator, train.minutes)
     surveying_s = request.indexing_s + time.monotonic() - began
-    candidates = list_suitable(
-        request, data, machine.device
-    )  # this may call the network, and no plan pays for compiling
+    # This may call the network, and no plan pays for compiling.
+    candidates = list_suitable(request, data, machine.is_experimental)
     require_method_files(request, candidates)
     if not _explain_estimates(request, machine):
         Progress(enabled=accelerator.is_main_process).say("timing   a few steps on this machine")

@@ -20,8 +20,11 @@ _RECIPE = Candidate(summary="the model's own recipe", refine="medvid.own.cost:de
 """The only candidate of a model that lists none."""
 
 
-def list_suitable(request: PlanRequest, data: Survey, device: str = "cpu") -> Sequence[Candidate]:
-    """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen."""
+def list_suitable(request: PlanRequest, data: Survey, for_gpu: bool = False) -> Sequence[Candidate]:
+    """Return the candidates for these tasks that go with the weights and the architecture which the user has chosen.
+
+    Only ``for_gpu`` does it include those that need one.
+    """
     model, theirs, given = request.draft.model, request.draft.weights, request.given
     if request.draft.method:
         return list_method_candidates(request)
@@ -31,7 +34,7 @@ def list_suitable(request: PlanRequest, data: Survey, device: str = "cpu") -> Se
         raise ConfigError(f"{model.name} has no plan for {' with '.join(sorted(tasks))}. Set preset=full or small.")
     able = [resolve(each.refine)(each, request.draft, data.outputs) if each.refine else each for each in able]
     trained = _get_trained_settings(request)
-    if device == "cpu" and not trained:
+    if not (for_gpu or trained):
         able = [each for each in able if not (isinstance(each, SpecialCandidate) and each.needs_gpu)] or able
     demand = Demand(
         data=data,

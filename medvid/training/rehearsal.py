@@ -270,7 +270,8 @@ def rehearse(composed: ResolvedConfig, cases: Sequence[Case], seconds: float) ->
     except RuntimeError as error:
         if not is_out_of_memory(error):
             raise
-        costs["clip_gb"] = math.inf
+        if "training_s" not in costs:  # if only scoring has failed, the run will divide its batches
+            costs["clip_gb"] = math.inf
     finally:
         lockstep.leave()
         gc.collect()  # the next network needs the memory
@@ -333,7 +334,8 @@ def _time_scoring(session: Session, clips: ClipPlan) -> Iterator[tuple[str, floa
 def _cut_short(case: Case) -> Case:
     frames = min(case.frames, _SCORED_FRAMES)
     labelled = case.labelled and tuple(frame for frame in case.labelled if frame < frames)
-    return replace(case, frames=frames, labelled=labelled, times_s=case.times_s[:frames])
+    targets = {name: values[:frames] for name, values in case.frame_targets.items()}
+    return replace(case, frames=frames, labelled=labelled, frame_targets=targets, times_s=case.times_s[:frames])
 
 
 @torch.no_grad()

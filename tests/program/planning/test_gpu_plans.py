@@ -47,8 +47,11 @@ class Card:
     megapixels_per_s: float = 400
     overhead_s: float = 0.002
     bf16: bool = True
+    is_experimental: bool = True
     fp16_speed: float = 1.0
     fails_in: tuple[str, ...] = ()
+    failing_s: float = 0.0
+    clock_s: float = 0.0
     rehearsed: list[tuple[str, str]] = field(default_factory=list)
 
     def time_step(self, plan):
@@ -62,6 +65,7 @@ class Card:
         settings = read_settings(plan)
         self.rehearsed.append((plan.weights, settings.get("train.precision", "no")))
         if self.rehearsed[-1][1] in self.fails_in:
+            self.clock_s += self.failing_s
             raise RuntimeError("the loss is nan")
         return {
             **{"training_s": self.time_step(plan) / settings["train.batch_size"], "overhead_s": self.overhead_s},
@@ -72,10 +76,13 @@ class Card:
         dataset = "echo-phantom" if data.level == "pixel" else "motion-phantom"
         draft = compose(plugins.registry(), model, dataset, words, plan=Plan())
         request = PlanRequest(draft=draft, given=UserLayers(words, None).plain())
-        machine = Machine(device="cuda", processes=1, cores=8, minutes=minutes, bf16=self.bf16, fp16=True)
-        candidates = list_suitable(request, data, "cuda")
+        machine = Machine(device="cuda", processes=1, cores=8, minutes=minutes, bf16=self.bf16)
+        machine = replace(machine, is_experimental=self.is_experimental, fp16=self.is_experimental)
+        candidates = list_suitable(request, data, self.is_experimental)
         choose = partial(plan_rehearsal, request, candidates, data)
-        return make_plan(request, candidates, data, measuring.climb(self.rehearse, machine, choose, lambda: 0.0))
+        return make_plan(
+            request, candidates, data, measuring.climb(self.rehearse, machine, choose, lambda: self.clock_s)
+        )
 
 
 @pytest.mark.parametrize(
@@ -122,6 +129,7 @@ def test_few_patients_and_labels_of_videos_are_not_trained_on_for_hours():
         (Card(bf16=False, fp16_speed=0.2), "no"),
         (Card(bf16=False, fails_in=("fp16",)), "no"),
         (Card(fails_in=("bf16",)), "no"),
+        (Card(fails_in=("bf16",), failing_s=30), "no"),  # the time for trials is over
     ],
 )
 def test_half_precision_is_taken_unless_it_fails_or_is_slower(card, precision):
@@ -175,6 +183,7 @@ def test_the_network_that_stands_in_for_lacking_weights_is_timed(monkeypatch, tm
     ("minutes", "given", "tunes"), [(2, {}, False), (None, {}, True), (None, {"train.max_steps": 9}, False)]
 )
 def test_only_a_long_run_pays_for_the_tuner(monkeypatch, minutes, given, tunes):
+    monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
     properties = type("Properties", (), {"total_memory": 8e9, "major": 8})
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
@@ -182,6 +191,18 @@ def test_only_a_long_run_pays_for_the_tuner(monkeypatch, minutes, given, tunes):
     request = PlanRequest(draft=compose(plugins.registry(), "unet", "echo-phantom", plan=Plan()), given=given)
     plan = make_plan(request, list_suitable(request, HEARTS), HEARTS, machine)
     assert read_settings(plan).get("train.cudnn_benchmark", False) == tunes
+
+
+def test_by_default_a_gpu_gets_only_what_its_trials_vouch_for(monkeypatch):
+    monkeypatch.delenv("MEDVID_EXPERIMENTAL_GPU", raising=False)
+    properties = type("Properties", (), {"total_memory": 8e9, "major": 7})
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: properties)
+    monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: False)
+    machine = Machine.of(type("Accelerator", (), {"device": torch.device("cuda"), "num_processes": 1}), None)
+    assert (machine.is_experimental, machine.precision, machine.tunes_cudnn) == (False, "no", False)
+    plan = Card(is_experimental=False).plan(120, model="vivim", data=replace(HEARTS, has_lesions=True))
+    assert (read_settings(plan)["train.trainable"], read_settings(plan)["train.epochs"]) == ("convnext", 150)
+    assert read_settings(Card(20, 0.002, is_experimental=False).plan(3))["train.batch_size"] == 8
 
 
 THIN = Detail(ceilings={scale: 0.3 + 0.7 * scale for scale in SCALES}, thickness=0.02)
@@ -206,4 +227,4 @@ def test_a_gpu_trains_what_a_cpu_freezes_or_shortens(model, data, expected):
     assert expected in plan.choices[0].reason
     weights = next(weights for weights in request.draft.model.card.weights if weights.name == plan.weights)
     assert compose(plugins.registry(), model, dataset, (), None, weights, plan).config.train.epochs
-    assert not any(expected in candidate.summary for candidate in list_suitable(request, data, "cpu"))
+    assert not any(expected in candidate.summary for candidate in list_suitable(request, data))

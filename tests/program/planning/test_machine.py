@@ -16,6 +16,7 @@ def test_the_limit_of_a_container_counts_however_much_of_it_is_free(monkeypatch)
 
 
 def test_the_weakest_card_and_the_weakest_host_decide(monkeypatch):
+    monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
     told = []
 
     def describe(memory, bf16, cores):

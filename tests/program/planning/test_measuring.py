@@ -167,8 +167,9 @@ def test_damaged_timings_and_those_of_another_network_are_measured_again(stand_i
     assert plan().timings["expected"]["step_s"] == first.timings["expected"]["step_s"]
 
 
-def test_full_memory_is_not_remembered(stand_in, tmp_path):
-    assert stand_in[0](costs={"clip_gb": math.inf}).timings
+@pytest.mark.parametrize("after_it_has_passed", [{}, {"training_s": 0.1}])
+def test_full_memory_is_not_remembered(stand_in, tmp_path, after_it_has_passed):
+    assert stand_in[0](costs={"clip_gb": math.inf, **after_it_has_passed}).timings
     assert not (tmp_path / "cache" / "timings").exists()
 
 
@@ -228,6 +229,11 @@ def test_a_rehearsal_reports_full_memory(monkeypatch):
 
     monkeypatch.setattr(rehearsal.TrialStep, "compute_gradients", fail)
     assert rehearse_tiny("unet", "dataset.cases=6")()["clip_gb"] == math.inf
+
+
+def test_a_lack_of_memory_in_scoring_does_not_divide_the_batch_of_training(monkeypatch):
+    monkeypatch.setattr(rehearsal, "_time_forward", Mock(side_effect=torch.OutOfMemoryError("CUDA out of memory")))
+    assert rehearse_tiny("unet", "dataset.cases=6")()["clip_gb"] < 1
 
 
 @pytest.mark.parametrize("text", ["FIND was unable to find an engine to execute this", "Invalid buffer size: 9.00 GiB"])

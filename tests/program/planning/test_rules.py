@@ -54,7 +54,7 @@ READ_ALL = ("train.max_train_cases=0", "train.max_val_cases=0", "train.max_clips
 
 
 def plan_for(request, data, machine):
-    return make_plan(request, list_suitable(request, data, machine.device), data, machine)
+    return make_plan(request, list_suitable(request, data, machine.is_experimental), data, machine)
 
 
 def planned(data, *words, model="vivim", machine=LAPTOP, lacking=(), **more):
@@ -949,7 +949,7 @@ LESIONS = replace(MASKS, outputs=(NODULE,), has_lesions=True)
 @pytest.mark.parametrize("machine", [LAPTOP, SERVER])
 def test_only_lesions_get_the_convnext(machine):
     plan, config = planned(LESIONS, machine=machine)
-    assert (plan.weights, config.train.trainable) == ("convnext-tiny", "convnext" if machine is LAPTOP else "all")
+    assert (plan.weights, config.train.trainable) == ("convnext-tiny", "convnext")
     assert planned(MASKS, machine=machine)[0].weights.startswith("resnet")
 
 
