@@ -1,15 +1,17 @@
 """Compare masks with their annotation on the GPU that has predicted them."""
 
 import functools
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.prediction.batching.masks import decide_classes
-from medvid_core.arrays import Integers
-from medvid_core.evaluation.masks import FrameScorer
+from medvid.prediction.batching.masks import compute_within_memory, decide_classes
+from medvid_core.arrays import Array, Integers
+from medvid_core.evaluation.masks import FrameScorer, Tally
+from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.metrics.base import ScoredFrames
 from medvid_core.runtime.transfers import PendingCopy, send
 
@@ -75,3 +77,9 @@ class DeviceFrameScorer(FrameScorer):
     """Scores the blocks of a case on their GPU."""
 
     frames_class = FramesOnDevice
+
+    def _score_part(self, block: MaskBlock, annotation: Array) -> Tally:
+        score = super()._score_part
+        return compute_within_memory(
+            lambda maps: score(replace(block, probabilities=maps), annotation), block.probabilities
+        )

@@ -6,7 +6,9 @@
 import json
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import accelerate  # noqa: F401  (libraries ask the driver when they are imported, if they believe in a GPU)
 import cv2
@@ -132,6 +134,22 @@ def write_predictions(device, folder):
     return predictor.model.sizes, {"masks": np.stack(masks), "scores": [len(folders)]}
 
 
+def with_full_memory(job, device):
+    """Do a job on a GPU that has no room to decide the classes of any pixels."""
+    refusals = []
+
+    def argmax(maps, axis):
+        if maps.is_cuda:
+            refusals.append(maps.shape)
+            raise torch.OutOfMemoryError("CUDA out of memory")
+        return torch.argmax(maps, axis)
+
+    with mock.patch.object(torch.Tensor, "argmax", argmax):
+        result = job(device)
+    assert bool(refusals) == (device == "cuda")
+    return result
+
+
 def compare(folder):
     """Return for each job the sizes of its batches on CUDA, its differences from the CPU, and the counts."""
     long = draw(0, LONG)[0]
@@ -145,6 +163,7 @@ def compare(folder):
         "test": lambda device: score(device, ["dice", "hd95", "s-measure"]),
         "folder": lambda device: write_predictions(device, folder),
     }
+    jobs |= {f"{name} without memory": partial(with_full_memory, jobs[name]) for name in ("adapted", "test")}
     results = {}
     for name, job in jobs.items():
         _, expected = job("cpu")

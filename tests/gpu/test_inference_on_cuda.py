@@ -34,7 +34,7 @@ def assert_same_results(job, tolerance):
     assert job["score_difference"] < tolerance
 
 
-@pytest.mark.parametrize("name", JOBS)
+@pytest.mark.parametrize("name", [*JOBS, "adapted without memory", "test without memory"])
 def test_the_results_are_those_of_the_cpu(jobs, name):
     assert_same_results(jobs[name], 1e-5)
 

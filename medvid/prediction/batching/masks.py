@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor
 
+from medvid.system.gpu_errors import is_out_of_memory
 from medvid_core.arrays import Array, Integers
 from medvid_core.data.geometry import to_source
 from medvid_core.inference.mask_block import MaskBlock
@@ -18,6 +19,16 @@ Pixels = tuple[Array, Array, Array]
 """The frame, the row and the column of each of N pixels."""
 
 
+def compute_within_memory[T](function: Callable[[Tensor], T], maps: Tensor) -> T:
+    """Return the result of a function for maps on a GPU. If its memory runs out, the host computes that one result."""
+    try:
+        return function(maps)
+    except RuntimeError as error:
+        if not is_out_of_memory(error):
+            raise
+    return function(maps.cpu())
+
+
 def decide_classes(maps: Tensor) -> Tensor:
     """Return the class of each pixel, uint8 [n,H,W], of probabilities [n,K,H,W]; see `likeliest`."""
     return (maps[:, 0] > 0.5 if maps.shape[1] == 1 else maps.argmax(1)).to(torch.uint8)
@@ -25,6 +36,10 @@ def decide_classes(maps: Tensor) -> Tensor:
 
 def begin_reducing(maps: Tensor) -> Callable[[], Iterator[tuple[Array, Array]]]:
     """Queue for probabilities [n,K,h,w] what `reduce_maps` does for each frame. The returned function waits for it."""
+    return compute_within_memory(_begin_reducing, maps)
+
+
+def _begin_reducing(maps: Tensor) -> Callable[[], Iterator[tuple[Array, Array]]]:
     is_finite = maps.sum((1, 2, 3), keepdim=True).isfinite()
     maps = torch.where(is_finite, maps, 0.5)
     classes = decide_classes(maps)
@@ -52,8 +67,12 @@ def enlarge_masks(block: MaskBlock) -> Iterator[tuple[Array, Integers]]:
     """Yield the classes of a few frames at a time in source pixels, uint8 [n,H,W], and the pixels of each, [n,K]."""
     channels = block.probabilities.shape[1]
     count = max(1, VALUES_AT_ONCE // (channels * math.prod(block.source_size)))
-    for maps in torch.split(block.probabilities, count):
+
+    def enlarge(maps: Tensor) -> tuple[Array, Integers]:
         classes = decide_classes(to_source(maps, block.affine, block.source_size))
         pixels = torch.stack([(classes == label).sum((1, 2)) for label in range(max(2, channels))], 1)
         copies = PendingCopy(classes), PendingCopy(pixels)
-        yield copies[0].read().numpy(), copies[1].read().numpy().copy()
+        return copies[0].read().numpy(), copies[1].read().numpy().copy()
+
+    for maps in torch.split(block.probabilities, count):
+        yield compute_within_memory(enlarge, maps)
