@@ -4,6 +4,7 @@
 """
 
 import json
+import os
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -85,32 +86,37 @@ def load_batches(dataset, device, workers):
     return [batch for _ in range(STEPS) for batch in feeder.load_next_step()], feeder
 
 
+def compare_with_cpu(dataset, workers):
+    """Return the GPU's batches; and who has augmented them, and how far they are from the CPU's."""
+    batches, feeder = load_batches(dataset, "cuda:0", workers)
+    video_errors, mask_errors = [], []
+    for batch, wanted in zip(batches, load_batches(dataset, "cpu", 0)[0], strict=True):
+        assert batch.keys() == wanted.keys()
+        for key in batch.keys() - {"video", "mask"}:
+            if isinstance(wanted[key], list):
+                assert batch[key] == wanted[key]
+            else:
+                _assert_same_on_gpu(batch[key], wanted[key])
+        assert (batch["video"].dtype, batch["mask"].dtype) == (torch.float32, torch.int64)
+        video_errors.append(float((batch["video"].cpu() - wanted["video"]).abs().max()))
+        mask_errors.append(float((batch["mask"].cpu() != wanted["mask"]).float().mean()))
+    return batches, {
+        "feeder": type(feeder).__name__,
+        "on_device": getattr(feeder, "augmenter", None) is not None,
+        "video_levels": max(video_errors) * 255 * max(dataset.clips.spec.std),
+        "mask_fraction": max(mask_errors),
+        "failed": sorted({case for batch in batches for case, problem in _list_problems(batch) if problem}),
+    }
+
+
 def compare_all(folder):
-    """Return for each route who augments, and how far its batches are from the CPU's and from the first route's."""
+    """Return the comparison of each route, and whether its videos equal those of the first."""
     results, first_batches = {}, None
     for name, (config, workers) in ROUTES.items():
-        dataset = build_dataset(folder, config)
-        batches, feeder = load_batches(dataset, "cuda:0", workers)
+        batches, results[name] = compare_with_cpu(build_dataset(folder, config), workers)
         first_batches = first_batches or batches
-        video_errors, mask_errors = [], []
-        for batch, wanted in zip(batches, load_batches(dataset, "cpu", 0)[0], strict=True):
-            assert batch.keys() == wanted.keys()
-            for key in batch.keys() - {"video", "mask"}:
-                if isinstance(wanted[key], list):
-                    assert batch[key] == wanted[key]
-                else:
-                    _assert_same_on_gpu(batch[key], wanted[key])
-            assert (batch["video"].dtype, batch["mask"].dtype) == (torch.float32, torch.int64)
-            video_errors.append(float((batch["video"].cpu() - wanted["video"]).abs().max()))
-            mask_errors.append(float((batch["mask"].cpu() != wanted["mask"]).float().mean()))
         pairs = zip(batches, first_batches, strict=True)
-        results[name] = {
-            "on_device": feeder.augmenter is not None,
-            "video_levels": max(video_errors) * 255 * max(dataset.clips.spec.std),
-            "mask_fraction": max(mask_errors),
-            "as_first": all(torch.equal(one["video"], other["video"]) for one, other in pairs),
-            "failed": sorted({case for batch in batches for case, problem in _list_problems(batch) if problem}),
-        }
+        results[name]["as_first"] = all(torch.equal(one["video"], other["video"]) for one, other in pairs)
     return results
 
 
@@ -134,6 +140,9 @@ if __name__ == "__main__":
 
     folder = Path(sys.argv[1])
     with standin.cuda():
+        os.environ.pop("MEDVID_EXPERIMENTAL_GPU", None)
+        by_default = compare_with_cpu(build_dataset(folder, CHANGES), 0)[1]
+        os.environ["MEDVID_EXPERIMENTAL_GPU"] = "1"
         with standin.counting() as counts:
             load_batches(build_dataset(folder, CHANGES), "cuda:0", 0)
-        print(json.dumps({"waits": counts.waits, "routes": compare_all(folder)}), flush=True)
+        print(json.dumps({"default": by_default, "waits": counts.waits, "routes": compare_all(folder)}), flush=True)

@@ -30,10 +30,12 @@ def test_batches_on_the_standin_equal_those_of_the_cpu(tmp_path):
     done = subprocess.run([sys.executable, SCRIPT, tmp_path], env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     seen = json.loads(done.stdout.splitlines()[-1])
+    assert [seen["default"][key] for key in ("feeder", "video_levels", "mask_fraction")] == ["HostFeeder", 0, 0]
     assert seen["waits"] == {}
     assert_routes_agree(seen["routes"])
 
 
 @pytest.mark.gpu
-def test_batches_on_a_real_gpu_equal_those_of_the_cpu(tmp_path):
+def test_batches_on_a_real_gpu_equal_those_of_the_cpu(tmp_path, monkeypatch):
+    monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
     assert_routes_agree(runpy.run_path(str(SCRIPT))["compare_all"](tmp_path))

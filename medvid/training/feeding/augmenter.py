@@ -77,7 +77,7 @@ class BatchAugmenter:
         if self._pool is not None:
             try:
                 return _Replay(parameters, self._capture(run).replay)
-            except torch.OutOfMemoryError:  # unlike an ordinary call, a capture cannot take back cached memory
+            except RuntimeError:  # such as a lack of memory: unlike the call above, a capture cannot free cached blocks
                 self._pool = None
         return _Replay(parameters, run)
 

@@ -39,6 +39,10 @@ def look(shared, pipe):
         pipe.send((isinstance(shared, list), len(shared), [shared[place] for place in PLACES]))
 
 
+def send_back(shared, pipe):
+    pipe.send((isinstance(shared, list), list(shared)))
+
+
 @pytest.mark.parametrize(
     "method", [each for each in ("spawn", "fork") if each in multiprocessing.get_all_start_methods()]
 )
@@ -58,6 +62,24 @@ def test_another_process_reads_the_same_cases_from_shared_memory(method):
     assert (is_list, length, found) == (method == "fork", len(own), [own[place] for place in PLACES])
     assert found[0].times_s.header_fps == 25.0
     assert type(found[0].notes[0]) is Remark
+
+
+def test_a_short_list_does_not_fill_the_pipe_of_a_new_process(monkeypatch):
+    """Otherwise each worker would have to import PyTorch before the next one could start."""
+    own, context, sizes = cases(FEWEST - 1), multiprocessing.get_context("spawn"), []
+
+    def dump(value, file):
+        file.write(pickled := ForkingPickler.dumps(value))
+        sizes.append(len(pickled))
+
+    monkeypatch.setattr("multiprocessing.reduction.dump", dump)
+    ours, theirs = context.Pipe()
+    process = context.Process(target=send_back, args=(SharedList(own), theirs))
+    process.start()
+    theirs.close()
+    assert ours.recv() == (True, own)
+    process.join()
+    assert max(sizes) < 2**14 < len(pickle.dumps(own))
 
 
 def test_anywhere_else_it_is_a_list():
