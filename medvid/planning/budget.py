@@ -22,7 +22,7 @@ _GPU_START_S = 6.0
 """Further seconds of one core to start a GPU, and for the first steps of the run."""
 
 _SPAWN_S = 4.0
-"""Seconds of one core to spawn a worker. Only the experimental feeder forks its workers, and so starts all at once."""
+"""Seconds of one core to spawn a worker. All start together, each on its core. The experimental feeder forks them."""
 
 MOST_VALIDATIONS = 5
 MOST_EPOCHS = {"pixel": 150, "frame": 60, "clip": 60}
@@ -267,7 +267,7 @@ class Schedule(Workload):
         if machine.device == "cpu":
             return 0.0
         is_spawning = not (self.frozen or (machine.is_experimental and machine.device == "cuda"))
-        return _GPU_START_S + (_SPAWN_S * self._loaders / machine.processes if is_spawning else 0.0)
+        return _GPU_START_S + (_SPAWN_S if is_spawning else 0.0)
 
     @cached_property
     def other_s(self) -> float:
