@@ -11,8 +11,9 @@ The rows are:
   prediction  frames a second of Predictor, beside rivals/plain_prediction.py
   mamba       Mamba layers, beside mamba-ssm with causal-conv1d
 
-Results are kept in --out as JSON, with profiles and logs, so that rows of separate calls make one table. Nothing else
-may use the card meanwhile. It needs Linux.
+It measures the experimental paths (MEDVID_EXPERIMENTAL_GPU=1), or with --plain the default ones. Each kind has its own
+table. Results are kept in --out as JSON, with profiles and logs, so that rows of separate calls make one table.
+Nothing else may use the card meanwhile. It needs Linux.
 """
 
 import argparse
@@ -29,6 +30,7 @@ from benchmarks.gpu.processes import MeasurementError
 from benchmarks.gpu.report import format_report
 from benchmarks.gpu.rows import ROWS, SYSTEMS
 from benchmarks.measuring import say
+from medvid.system.cards import is_experimental_enabled
 
 PACKAGES = ("medvid-core", "torch", "triton", "nnunetv2", "mamba-ssm", "causal-conv1d")
 WHOLE_ROW = "all"
@@ -41,7 +43,8 @@ def describe_machine() -> str:
         installed = next(iter(importlib.metadata.distributions(name=package)), None)
         if installed:
             versions.append(f"{package} {installed.version}")
-    return f"{card}, {len(os.sched_getaffinity(0))} cores; {', '.join(versions)}."
+    paths = "with" if is_experimental_enabled() else "without"
+    return f"{card}, {len(os.sched_getaffinity(0))} cores, {paths} the experimental paths; {', '.join(versions)}."
 
 
 def read_results(file: Path) -> dict[str, dict]:
@@ -77,6 +80,7 @@ def parse_options() -> argparse.Namespace:
     add("--out", type=absolute, required=True)
     add("--camus", type=absolute, help="what benchmarks/camus_ends.py has written")
     add("--rows", nargs="*", choices=ROWS, default=list(ROWS), help="measure only these; with none, print the table")
+    add("--plain", action="store_true", help="do not set MEDVID_EXPERIMENTAL_GPU=1")
     add("--seconds", type=float, default=4, help="the length of a timing of steps or predictions (default: 4)")
     add("--minutes", type=float, default=5, help="busy, training: the run's budget (default: 5)")
     add("--cores", type=int, nargs="+", default=[16, 4], help="training: numbers of cores (default: 16 4)")
@@ -93,6 +97,8 @@ def parse_options() -> argparse.Namespace:
 
 def main() -> None:
     options = parse_options()
+    os.environ["MEDVID_EXPERIMENTAL_GPU"] = "0" if options.plain else "1"
+    options.out /= "plain" if options.plain else "experimental"
     options.out.mkdir(parents=True, exist_ok=True)
     for row in ROWS:
         if row in options.rows:

@@ -1,7 +1,6 @@
-"""Run commands on this machine's real GPU."""
+"""Choose the plain or the experimental paths, and run commands on this machine's real GPU."""
 
 import contextlib
-import functools
 import io
 import re
 import shlex
@@ -17,14 +16,18 @@ def enough_steps():
     return f"train.max_steps={STEPS_UNTIL_REPLAY + 3}"
 
 
-@pytest.fixture(scope="session")
-def on_card(medvid):
-    """Return a function that runs a command in a folder, only once, and returns what it printed.
+@pytest.fixture(scope="module", params=["plain", "experimental"])
+def route(request):
+    """The environment of a test that runs once on the default paths, and once on the experimental ones."""
+    return {"MEDVID_EXPERIMENTAL_GPU": "1" if request.param == "experimental" else "0"}
 
-    A test asks for all the commands that it needs, so that any process of ``pytest -n`` can run it.
-    """
 
-    @functools.cache
+@pytest.fixture
+def on_card(medvid, route, monkeypatch):
+    """Return a function that runs a command in a folder, and returns what it printed."""
+    for name, value in route.items():
+        monkeypatch.setenv(name, value)
+
     def run(folder, command):
         output = io.StringIO()
         try:

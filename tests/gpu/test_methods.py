@@ -99,10 +99,10 @@ def list_commands(name):
     }
 
 
-def run_on_standin(folder, commands):
+def run_on_standin(folder, commands, **variables):
     """Run named commands in one process, and return what `on_cuda.run` saw of each."""
     write_inputs(folder)
-    environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "XDG_CACHE_HOME": str(folder / "cache")}
+    environment = {**os.environ, **variables, "CUDA_VISIBLE_DEVICES": "", "XDG_CACHE_HOME": str(folder / "cache")}
     script = [sys.executable, Path(__file__).with_name("untrained_parts.py"), *commands.values()]
     done = subprocess.run(script, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -110,7 +110,7 @@ def run_on_standin(folder, commands):
 
 
 @pytest.fixture(scope="module")
-def run_model(tmp_path_factory):
+def run_model(tmp_path_factory, route):
     """Train and predict with all methods and rows of a model, once. Return their folder and what was seen."""
 
     @functools.cache
@@ -119,7 +119,7 @@ def run_model(tmp_path_factory):
         for name in filter(lambda name: name.startswith(model), RUNS):
             commands |= list_commands(name)
         folder = tmp_path_factory.mktemp(model)
-        return folder, run_on_standin(folder, commands)
+        return folder, run_on_standin(folder, commands, **route)
 
     return run
 

@@ -59,8 +59,8 @@ def write_clip(path):
         file.mux(stream.encode())
 
 
-def on_standin(folder, *words):
-    environment = {**os.environ, "CUDA_VISIBLE_DEVICES": "", "XDG_CACHE_HOME": str(folder / "cache")}
+def on_standin(folder, *words, **variables):
+    environment = {**os.environ, **variables, "CUDA_VISIBLE_DEVICES": "", "XDG_CACHE_HOME": str(folder / "cache")}
     environment["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")])
     done = subprocess.run(
         [sys.executable, *words], cwd=folder, env=environment, capture_output=True, text=True, check=False
@@ -70,13 +70,13 @@ def on_standin(folder, *words):
 
 
 @pytest.fixture(scope="module")
-def folder(tmp_path_factory):
+def folder(tmp_path_factory, route):
     folder = tmp_path_factory.mktemp("standin")
     write_clip(folder / "clip.mp4")
     return folder
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def card_folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("card")
     write_clip(folder / "clip.mp4")
@@ -84,9 +84,9 @@ def card_folder(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def seen(folder):
+def seen(folder, route):
     commands = [f"{command} --out {name}" for name, command in COMMANDS.items()]
-    return dict(zip(COMMANDS, on_standin(folder, "-m", "on_cuda", *commands), strict=True))
+    return dict(zip(COMMANDS, on_standin(folder, "-m", "on_cuda", *commands, **route), strict=True))
 
 
 @pytest.mark.gpu

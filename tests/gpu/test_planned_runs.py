@@ -128,12 +128,16 @@ def write_inputs(folder):
     return commands
 
 
-@pytest.fixture(scope="module")
-def on_standin(tmp_path_factory):
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param("0", id="plain"), pytest.param("1", id="experimental", marks=pytest.mark.exhaustive)],
+)
+def on_standin(request, tmp_path_factory):
     """Train and predict in one process. Return the folder, and what `on_cuda.run` saw of each command."""
     folder = tmp_path_factory.mktemp("standin")
     commands = write_inputs(folder)
     environment = {**os.environ, "XDG_CACHE_HOME": str(folder / "cache"), "CUDA_VISIBLE_DEVICES": ""}
+    environment["MEDVID_EXPERIMENTAL_GPU"] = request.param
     script = [sys.executable, Path(__file__).with_name("on_cuda.py"), *commands.values()]
     done = subprocess.run(script, cwd=folder, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

@@ -35,7 +35,7 @@ def write_patient(folder, number):
         Image.fromarray(mask.astype(np.uint8)).save(folder / f"masks/v{number}/{frame}.png")
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def folder(tmp_path_factory):
     folder = tmp_path_factory.mktemp("card")
     for number in range(PATIENTS):
