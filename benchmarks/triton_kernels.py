@@ -16,10 +16,11 @@ from unittest import mock
 
 import torch
 import triton
+from torch.utils._python_dispatch import TorchDispatchMode
 from triton.backends.compiler import GPUTarget
 from triton.runtime.jit import JITFunction
 
-from medvid_scan import mamba, recurrence_triton
+from medvid_scan import mamba, scan_op, scan_triton
 from medvid_scan.backends import Choice
 
 
@@ -59,6 +60,16 @@ class Driver:
         return GPUTarget("cuda", self.sm, 32)
 
 
+class Launching(TorchDispatchMode):
+    """Launches the scan's backward pass, which tensors without data skip."""
+
+    def __torch_dispatch__(self, op: Any, types: Any, given: Any = (), named: Any = None) -> Any:
+        found = op(*given, **(named or {}))
+        if op is torch.ops.medvid.selective_scan_backward.default:
+            scan_triton.backward(*given[:3], scan_op.Scan(*given[3:-1]), scan_op.Gradients(*found))
+        return found
+
+
 def usage(case: str) -> dict[str, int]:
     """Compile the gradient kernel for ``SM:LAYER:DTYPE``, and return what its machine code uses."""
     sm, layer, dtype = case.split(":")
@@ -66,7 +77,7 @@ def usage(case: str) -> dict[str, int]:
 
     def launcher(kernel: Any, grid: tuple[int, ...]) -> Callable[..., None]:
         def launch(*given: Any, **options: Any) -> None:
-            if kernel is recurrence_triton.compute_gradients:
+            if kernel is scan_triton.gradients:
                 compiled.append(kernel.run(*given, grid=grid, warmup=True, **options))
 
         return launch
@@ -75,8 +86,9 @@ def usage(case: str) -> dict[str, int]:
     torch.set_default_dtype(getattr(torch, dtype))
     with (
         mock.patch.object(JITFunction, "__getitem__", launcher),
-        mock.patch("medvid_scan.mamba.choose_backend", return_value=Choice("triton", "")),
+        mock.patch("medvid_scan.scan.choose_backend", return_value=Choice("triton", "")),
         torch.device("meta"),
+        Launching(),
     ):
         y = LAYERS[layer]()
         y.backward(torch.empty_like(y))

@@ -3,6 +3,7 @@
 Each layer is timed as users call it, and replayed as a CUDA graph, which leaves only the time of its kernels. The rival
 uses the same parameters. It has a fused function and separate ones, and the better of the two counts. For three scan
 orders it is called once for each. The last line of the output is JSON. The exit status is 1 if the results differ.
+Our layers use their fused kernels if MEDVID_EXPERIMENTAL_GPU=1 is set.
 """
 
 import argparse
@@ -19,6 +20,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from medvid_scan import MambaMixer, ScanMixer, SpatioTemporalMixer
+from medvid_scan.backends import is_fusing_enabled
 from medvid_scan.orders import Order
 
 
@@ -174,6 +176,7 @@ def main() -> int:
     if not torch.cuda.is_available():
         parser.error("this needs a GPU that PyTorch can use")
     rival = describe_rival()
+    print(f"Our kernels: {'fused' if is_fusing_enabled() else 'separate'}")
     print(f"{torch.cuda.get_device_name()}, PyTorch {torch.__version__}; rival: {rival or 'not installed'}\n")
     print("| layer | ms as called | rival | ms of kernels | rival | MiB | rival | relative difference |")
     print("| --- " + "| ---: " * 7 + "|")

@@ -294,8 +294,10 @@ def _scan(operation, name, args):
         return value.float() if isinstance(value, Tensor) and value.is_floating_point() else value
 
     found = operation(*map(wide, args))
-    if name == "selective_scan":
-        return (found[0].to(args[0].dtype), *found[1:])
+    if name == "causal_conv":
+        return found.to(args[0].dtype)
+    if name in ("causal_conv_backward", "selective_scan"):
+        return (found[0].to(args[name != "selective_scan"].dtype), *found[1:])
     return [grad if given is None else grad.to(given.dtype) for grad, given in zip(found, args[3:], strict=False)]
 
 

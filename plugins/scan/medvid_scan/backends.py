@@ -100,6 +100,11 @@ def interpreted() -> bool:
     return os.environ.get("TRITON_INTERPRET") == "1"
 
 
+def is_fusing_enabled() -> bool:
+    """Whether ``MEDVID_EXPERIMENTAL_GPU=1`` asks for the mixers' fused kernels, which have not run on a real GPU."""
+    return os.environ.get("MEDVID_EXPERIMENTAL_GPU") == "1"
+
+
 @functools.cache
 def absence(name: str) -> str | None:
     """Why a backend cannot be used on this machine, or None if it can."""
@@ -204,3 +209,4 @@ def kernels_compiled() -> bool:
 # what torch.compiler.assume_constant_result does, without importing the compiler, which takes seconds
 choose_backend._dynamo_marked_constant = True  # type: ignore[attr-defined]
 has_cpu_kernels._dynamo_marked_constant = True  # type: ignore[attr-defined]
+is_fusing_enabled._dynamo_marked_constant = True  # type: ignore[attr-defined]

@@ -11,7 +11,7 @@ from torch import Tensor
 from medvid_scan.backends import choose_backend, refuse_tangents
 from medvid_scan.scan_op import register_flops
 
-MODULES = {"cpu": "medvid_scan.conv_cpu"}
+MODULES = {"cpu": "medvid_scan.conv_cpu", "triton": "medvid_scan.conv_triton"}
 
 
 def causal_conv1d(x: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -59,7 +59,8 @@ def grouped_causal_conv(
     name = choose_backend(backend, x.device, x.dtype).name
     if name in MODULES:
         refuse_tangents(x, weight, bias)
-        return cast(Tensor, _conv(x.float(), weight.float(), bias.float(), order, name)).to(x.dtype)
+        compute = torch.float32 if name == "cpu" else x.dtype
+        return cast(Tensor, _conv(x.to(compute), weight.float(), bias.float(), order, name)).to(x.dtype)
     groups = weight.shape[0]
     visited = x[:, None].expand(-1, groups, -1, -1)
     if order is not None:

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from medvid_scan import conv
-from medvid_scan.backends import BACKENDS, absence, interpreted, misfit
+from medvid_scan.backends import BACKENDS, absence, interpreted, is_fusing_enabled, misfit
 from medvid_scan.depthwise import depthwise_conv
 from medvid_scan.mamba import SpatioTemporalMixer
 from medvid_scan.scan import grouped_scan
@@ -272,7 +272,7 @@ def _compare(backend: str, device: str, dtype: torch.dtype) -> tuple[float, str]
     if backend == "cpu" and dtype == torch.float32:  # the only type that our kernel computes in
         wanted = _depthwise(torch.float64)
         found.append(worst_error(_depthwise(torch.float32), wanted, "of the depth-wise convolution"))
-    if backend == "triton":  # mixers have kernels of their own
+    if backend == "triton" and is_fusing_enabled():  # mixers then have kernels of their own
         wanted = _mix("reference", "cpu", torch.float64, dtype)
         error, where = worst_error(_mix(backend, device, dtype, dtype), wanted, "of a mixer")
         found.append((error / MIXER_ROUNDINGS, where))

@@ -9,7 +9,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_scan.backends import BACKENDS, Choice, choose_backend, kernels_compiled
+from medvid_scan.backends import BACKENDS, Choice, choose_backend, is_fusing_enabled, kernels_compiled
 from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.errors import ScanError
 from medvid_scan.mixer_op import MAX_RANK, MAX_STATES, mix
@@ -190,7 +190,9 @@ class ScanMixer(nn.Module):
 
     def _is_fused(self, xz: Tensor) -> bool:
         """Whether `mix` takes over. Exports, ``torch.func`` and subclasses of tensors need the separate operators."""
-        if choose_backend(self.scan_backend, xz.device, xz.dtype).name != "triton" or torch.compiler.is_exporting():
+        if not is_fusing_enabled() or torch.compiler.is_exporting():
+            return False
+        if choose_backend(self.scan_backend, xz.device, xz.dtype).name != "triton":
             return False
         fits = self.d_state <= MAX_STATES and self.dt_rank <= MAX_RANK
         return fits and type(xz) is Tensor and not torch._C._are_functorch_transforms_active()

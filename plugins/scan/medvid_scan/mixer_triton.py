@@ -626,7 +626,7 @@ def backward(
     by_span = entering.new_empty(sizes.branches, sizes.batch * spans, vector.shape[0] // sizes.branches)
     with torch.cuda.device_of(xz):  # type: ignore[no-untyped-call]
         _launch_tiles(backpropagate_gate, (sizes.batch, length, channels), xz.dtype, xz, mean, dgated, dxz, dy, *sizes)
-        grads = recurrence.backward(sequences, segment_length, entering, dy, softplus=True, grad_last=adjoint)
+        grads = recurrence.backward(sequences, segment_length, entering, dy, grad_last=adjoint)
         _launch_tiles(
             sum_over_channels, (count, length, 1), xz.dtype, vector, grads.dt, grads.BC, dlow, dBC, *sizes, *widths
         )

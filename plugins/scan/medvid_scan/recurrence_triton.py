@@ -1,10 +1,10 @@
 # Kernels build up tuples in loops; Triton does not support starred expressions.
 # ruff: noqa: RUF005
 # mypy: disable-error-code="assignment,misc"
-"""The recurrence of the selective scan as Triton kernels, forward and backward, computed in float32.
+"""The recurrence of the fused mixers as Triton kernels, forward and backward, computed in float32.
 
 The kernels take S sequences in visiting order, padded with zeros (`pad_length`, `pad_channels`), so they need no masks:
-a step of zero leaves a state as it is. `mixer_triton` and `scan_triton` write their inputs in this layout.
+a step of zero leaves a state as it is. `mixer_triton` writes their inputs in this layout.
 
 **Tiles.** A program is one warp, and a thread owns `PER_LANE` channels. It holds a few successive times in registers,
 as a tuple of tensors [LANES, PER_LANE], and loops over the states. The recurrence and the sums over states are then
@@ -71,7 +71,7 @@ LOG1P = tl.constexpr(
 SEGMENT_LENGTHS = (128, 64, 32, 16)
 PROGRAMS = 3000
 """Programs that keep a large GPU busy. Segments are shortened until there are as many."""
-OPTIONS: dict[str, dict[str, Any]] = {name: {"num_warps": 1} for name in ("ends", "out", "adj", "grad")}
+OPTIONS: dict[str, Any] = {"num_warps": 1}
 
 _ANY_VALUE = ["batch", "states", "segment_length", "segments"]
 """Arguments whose values must not make Triton compile a kernel again."""
@@ -100,7 +100,7 @@ class PartialGradients(NamedTuple):
 
     Attributes:
         u: [S,L,E].
-        dt: [S,L,E].
+        dt: of the argument of softplus that gave dt, [S,L,E].
         parameters: for each segment the rows of A, then D, then a bias of dt: [S,segments,N+2,E] float32.
         BC: for each block of channels, [S,E/BLOCK,2N,L] float32.
         first: of the initial state, [S,N,E] float32.
@@ -364,7 +364,6 @@ def compute_gradients(
     length: tl.tensor,
     segment_length: tl.tensor,
     segments: tl.tensor,
-    SOFTPLUS: tl.constexpr,
 ) -> None:
     """Write `PartialGradients`, from the `adjoints` that enter the segments at their ends.
 
@@ -434,9 +433,7 @@ def compute_gradients(
         inputs = load_rows(u + row * channels + columns, channels, CHECKPOINT)  # again, to spare registers
         skip = tl.load(D + group * channels + columns)
         for s in tl.static_range(CHECKPOINT):
-            grad_step = grad_drives[s] * inputs[s] + grad_steps[s]
-            if SOFTPLUS:
-                grad_step *= softplus_slope(steps[s])
+            grad_step = (grad_drives[s] * inputs[s] + grad_steps[s]) * softplus_slope(steps[s])
             tl.store(ddt + (row + s) * channels + columns, grad_step)
             tl.store(du + (row + s) * channels + columns, grad_drives[s] * steps[s] + skip * grads[s])
             grad_skip += grads[s] * inputs[s]
@@ -502,10 +499,10 @@ def forward(sequences: Sequences, segment_length: int, first: Tensor | None = No
         None,
         None,
         *sizes,
-        **OPTIONS["ends"],
+        **OPTIONS,
     )
     _link(sequences.A, durations, entering, first, backwards=False)
-    launch(sweep_segments, programs, *sequences, entering, leaving, None, y, None, None, None, *sizes, **OPTIONS["out"])
+    launch(sweep_segments, programs, *sequences, entering, leaving, None, y, None, None, None, *sizes, **OPTIONS)
     return y, entering, leaving
 
 
@@ -514,9 +511,7 @@ def backward(
     segment_length: int,
     entering: Tensor,
     dy: Tensor,
-    softplus: bool,
     grad_last: Tensor | None = None,
-    y: Tensor | None = None,
 ) -> PartialGradients:
     """Return the gradients of the inputs.
 
@@ -525,9 +520,7 @@ def backward(
         segment_length: as given to `forward`.
         entering: as returned by `forward`.
         dy: the gradient of the outputs, which that of u overwrites.
-        softplus: whether dt came from softplus, whose argument then gets the gradient.
         grad_last: the gradient of the last state [S,N,E]; None is zero.
-        y: is filled with the outputs of `forward`.
     """
     programs, sizes = _plan_launch(sequences, segment_length)
     _, channels, states, length, _, segments = sizes
@@ -545,19 +538,17 @@ def backward(
         entering,
         dparameters,
         durations,
-        y,
+        None,
         dy,
         adjoints,
         checkpoints,
         *sizes,
-        **OPTIONS["adj"],
+        **OPTIONS,
     )
     _link(sequences.A, durations, adjoints, grad_last, backwards=True)
     dBC = entering.new_empty(count, channels // BLOCK.value, 2 * states, length)
     grads = (dy, torch.empty_like(sequences.dt), dparameters, dBC)
-    launch(
-        compute_gradients, programs, *sequences, dy, adjoints, checkpoints, *grads, *sizes, softplus, **OPTIONS["grad"]
-    )
+    launch(compute_gradients, programs, *sequences, dy, adjoints, checkpoints, *grads, *sizes, **OPTIONS)
     return PartialGradients(*grads, first=adjoints[:, 0])
 
 
@@ -574,4 +565,4 @@ def _link(A: Tensor, durations: Tensor, values: Tensor, first: Tensor | None, ba
     count, segments, states, channels = values.shape
     programs = count * states * channels // BLOCK.value
     sizes = (count // A.shape[0], channels, states, segments)
-    launch(link_segments, programs, A, durations, values, first, *sizes, int(backwards), num_warps=1)
+    launch(link_segments, programs, A, durations, values, first, *sizes, int(backwards), **OPTIONS)

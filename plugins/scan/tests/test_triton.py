@@ -29,9 +29,11 @@ from medvid_scan import (
     mixer_triton,
     recurrence_triton,
     scan_op,
+    scan_triton,
     selective_scan,
 )
 from medvid_scan.backends import interpreted
+from medvid_scan.conv import grouped_causal_conv
 from medvid_scan.mixer_op import MAX_RANK, mix
 from medvid_scan.scan import grouped_scan
 
@@ -44,6 +46,11 @@ OPTIONAL = {"D": "GR", "z": "BGRL", "delta_bias": "GR", "initial_state": "BGRN"}
 def device(request: pytest.FixtureRequest) -> str:
     """Without a GPU, `test_in_the_interpreter` runs the tests that use this."""
     return request.param
+
+
+@pytest.fixture(autouse=True)
+def fusing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MEDVID_EXPERIMENTAL_GPU", "1")
 
 
 def problem(
@@ -102,7 +109,7 @@ def test_agrees_with_the_definition_along_orders(device: str) -> None:
     assert_agrees(problem(groups=2), shuffled(2, 70))
 
 
-@pytest.mark.parametrize("sizes", [(2, 1, 1, 1, 1), (1, 1, 9, 1, 65), (1, 2, 67, 1, 3), (1, 1, 1, 3, 64)])
+@pytest.mark.parametrize("sizes", [(2, 1, 1, 1, 1), (1, 1, 9, 1, 65), (1, 2, 17, 1, 3), (1, 1, 1, 3, 64)])
 def test_awkward_sizes(device: str, sizes: tuple[int, ...]) -> None:
     assert_agrees(problem(*sizes))
 
@@ -110,6 +117,13 @@ def test_awkward_sizes(device: str, sizes: tuple[int, ...]) -> None:
 @pytest.mark.parametrize("absent", [tuple(OPTIONAL), ("z",), ("initial_state", "D")])
 def test_optional_inputs(device: str, absent: tuple[str, ...]) -> None:
     assert_agrees(problem(length=9, without=absent), softplus="delta_bias" not in absent)
+
+
+def test_a_program_may_take_several_blocks(device: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    inputs = problem(channels=17, states=1, length=5)
+    alone = run(inputs)
+    monkeypatch.setattr(scan_triton, "PROGRAMS", 1)
+    assert_close(run(inputs), alone, 1e-6)
 
 
 @pytest.mark.parametrize("shape", ["channels last, backwards", "neither"])
@@ -204,7 +218,7 @@ def test_growing_states(device: str) -> None:
 
 @pytest.mark.exhaustive
 @pytest.mark.slow
-@pytest.mark.parametrize("sizes", [(1, 2, 20, 16, 80), (1, 1, 9, 64, 66), (1, 1, 1, 1, 1100)])
+@pytest.mark.parametrize("sizes", [(1, 2, 20, 16, 80), (1, 1, 9, 64, 66), (1, 1, 1, 1, 4200)])
 def test_larger(device: str, sizes: tuple[int, ...]) -> None:
     assert_agrees(problem(*sizes), shuffled(sizes[1], sizes[-1]))
 
@@ -213,8 +227,8 @@ def test_larger(device: str, sizes: tuple[int, ...]) -> None:
 @pytest.mark.slow
 def test_more_elements_than_int32_counts(device: str) -> None:
     """A tensor of more than 2^31 elements: its last batch entry alone gives the same."""
-    if torch.cuda.mem_get_info()[0] < 70 * 2**30:
-        pytest.skip("needs 70 GiB on the GPU")
+    if torch.cuda.mem_get_info()[0] < 24 * 2**30:
+        pytest.skip("needs 24 GiB on the GPU")
     length = 2**20
     u = torch.rand(3, 1, 1024, length, device=device, dtype=torch.bfloat16)
     weights = torch.rand(3, 1, 1, length, device=device, dtype=torch.bfloat16)
@@ -223,6 +237,44 @@ def test_more_elements_than_int32_counts(device: str) -> None:
     alone, end = grouped_scan(u[2:], u[2:], A, weights[2:], weights[2:], backend="triton")
     assert torch.equal(y[2:], alone)
     assert torch.equal(last[2:], end)
+
+
+@pytest.mark.parametrize("along", ["order", "time"])
+@pytest.mark.parametrize("sizes", [(2, 2, 5, 35, 4), (1, 1, 66, 3, 1), (1, 2, 1, 1, 8)])
+def test_convolution(device: str, sizes: tuple[int, ...], along: str) -> None:
+    batch, groups, channels, length, width = sizes
+    random = torch.Generator().manual_seed(0)
+    shapes = [
+        (batch, length, channels),
+        (groups, channels, width),
+        (groups, channels),
+        (batch, groups, channels, length),
+    ]
+    x, weight, bias, downstream = (torch.randn(*s, generator=random, dtype=torch.float64) for s in shapes)
+    inputs = [x.transpose(1, 2) if along == "order" else x.transpose(1, 2).contiguous(), weight, bias]
+    order = shuffled(groups, length) if along == "order" else None
+
+    def outcome(backend: str, place: str, dtype: torch.dtype) -> list[Tensor]:
+        leaves = [t.to(place, dtype).requires_grad_() for t in inputs]
+        y = grouped_causal_conv(*leaves, None if order is None else order.to(place), backend)
+        return [y.detach(), *torch.autograd.grad((y * downstream.to(y)).sum(), leaves)]
+
+    wanted = outcome("reference", "cpu", torch.float64)
+    got = outcome("triton", device, torch.float32)
+    again = outcome("triton", device, torch.float32)
+    for a, b, c in zip(got, wanted, again, strict=True):
+        assert a.shape == b.shape
+        assert (a.cpu() - b).abs().max() <= 1e-5 * (1 + b.abs().max())
+        assert torch.equal(a, c)
+
+
+def test_convolution_of_half_precision(device: str) -> None:
+    x = torch.randn(1, 3, 9).bfloat16()
+    weight, bias = torch.randn(2, 3, 4), torch.randn(2, 3)
+    y = grouped_causal_conv(x.to(device), weight.to(device), bias.to(device), backend="triton")
+    wanted = grouped_causal_conv(x.double(), weight.double(), bias.double(), backend="reference")
+    assert y.dtype == torch.bfloat16
+    assert (y.cpu() - wanted).abs().max() <= 8e-3 * (1 + wanted.abs().max())
 
 
 # -- Mixers ----------------------------------------------------------------------------------------------------------
@@ -271,6 +323,17 @@ def test_any_division_of_a_mixer_s_work(
 def test_mixer_of_unusual_sizes(device: str) -> None:
     mixer = MambaMixer(3, d_state=17, d_conv=2, expand=1, dt_rank=33)
     assert_mixer_agrees(mixer, lambda mixer, x: mixer(x), 1, 5)
+
+
+@pytest.mark.parametrize("is_enabled", [False, True])
+def test_mixers_are_fused_only_on_request(device: str, monkeypatch: pytest.MonkeyPatch, is_enabled: bool) -> None:
+    if not is_enabled:
+        monkeypatch.delenv("MEDVID_EXPERIMENTAL_GPU")
+    with FlopCounterMode(display=False) as counter:
+        assert_mixer_agrees(SpatioTemporalMixer(3, d_state=1), lambda mixer, x: mixer(x, 3), 1, 6)
+    operators = counter.get_flop_counts()["Global"]
+    assert (torch.ops.medvid.mixer_scan in operators) == is_enabled
+    assert (torch.ops.medvid.selective_scan in operators) != is_enabled
 
 
 def test_a_mixer_too_large_to_fuse(device: str) -> None:
@@ -411,7 +474,7 @@ def specialised(kernel: Any, given: tuple[Any, ...], options: dict[str, Any]) ->
 
 
 def launches(monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, full: bool) -> list[Any]:
-    """Every launch of a scan and of a mixer, forward and backward, with or without all optional inputs."""
+    """Every launch of a scan, a convolution and a mixer, forward and backward, with or without all optional inputs."""
     log: list[Any] = []
 
     def record(kernel: Any, grid: tuple[int, ...]) -> Callable[..., None]:
@@ -423,6 +486,9 @@ def launches(monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, full: bool) ->
     given = (leaves.get(name) for name in AXES | OPTIONAL)
     y, last, _ = scan_op.scan(*given, shuffled(3, 80) if full else None, full, "triton", True)
     (y.sum() + last.sum() if full else y.sum()).backward()
+    x = torch.zeros(1, 80, 40, dtype=dtype, requires_grad=True).mT
+    conv_inputs = (x, torch.zeros(3, 40, 4), torch.zeros(3, 40), shuffled(3, 80) if full else None)
+    torch.ops.medvid.causal_conv(*conv_inputs, "triton").sum().backward()
 
     mixer = SpatioTemporalMixer(20)
     optional = (torch.ones(1, 80, dtype=torch.bool), torch.zeros(3, 40, 16)) if full else ()
@@ -438,7 +504,7 @@ def compile_all(monkeypatch: pytest.MonkeyPatch, target: tuple[Any, ...], dtype:
     if target[0] == "hip":  # as with PyTorch's build for ROCm
         monkeypatch.setattr(mixer_triton, "PRECISION", triton.language.constexpr("ieee"))
     log = launches(monkeypatch, dtype, full)
-    assert len({kernel for kernel, *_ in log}) == 11
+    assert len({kernel for kernel, *_ in log}) == 18
     for kernel, given, options in log:
         source, left = specialised(kernel, given, options)
         compiled = triton.compile(source, target=GPUTarget(*target), options=left)
