@@ -329,8 +329,10 @@ def test_mixer_of_unusual_sizes(device: str) -> None:
 def test_mixers_are_fused_only_on_request(device: str, monkeypatch: pytest.MonkeyPatch, is_enabled: bool) -> None:
     if not is_enabled:
         monkeypatch.delenv("MEDVID_EXPERIMENTAL_GPU")
+    mixer = SpatioTemporalMixer(3, d_state=1)
+    assert_mixer_agrees(mixer, lambda mixer, x: mixer(x, 3), 1, 6)
     with FlopCounterMode(display=False) as counter:
-        assert_mixer_agrees(SpatioTemporalMixer(3, d_state=1), lambda mixer, x: mixer(x, 3), 1, 6)
+        mixer(torch.randn(1, 6, 3, device=device), 3)
     operators = counter.get_flop_counts()["Global"]
     assert (torch.ops.medvid.mixer_scan in operators) == is_enabled
     assert (torch.ops.medvid.selective_scan in operators) != is_enabled
