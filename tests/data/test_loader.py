@@ -217,7 +217,7 @@ def test_an_error_in_a_worker_is_as_clean_as_one_without(tmp_path):
     plan = RankBatches(5, len(clips([case]).items), 2, 1, 0, 1, 0, 4)
     for workers in (0, 1):
         with pytest.raises(DataError) as info:
-            _take(iter(build_loader(clips([case]), plan, workers, False)), 1, torch.device("cpu"))
+            _take(iter(build_loader(clips([case]), plan, workers, False)), 1)
         texts.append(str(info.value))
     assert texts[0] == texts[1]
     assert texts[0].startswith(f"The image {bad} cannot be read (")
