@@ -34,7 +34,7 @@ import warnings
 
 import lazy_loader
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 THREAD_SAFE = True  # its readers and metrics may run beside the network
 
 try:

@@ -184,7 +184,7 @@ def write_plugin(name: str, folder: Path, base: str = "") -> Path:
             raise ConfigError(f"An installed model is called {short!r}. Choose another name, such as {short}-2.")
         offered = registry.find("model", derive(base, name=short, change="medvid_pulse.change:change").base)
         words["unet"] = registry.name_of("model", offered.spec)
-        words["medvid-standard>=0.9"] = f"{offered.distribution}>={offered.version.partition('+')[0]}"
+        words["medvid-standard>=0.10"] = f"{offered.distribution}>={offered.version.partition('+')[0]}"
         sources = {path: sources[path] for path in ("pyproject.toml", "medvid_pulse/__init__.py")} | _list_files(
             DERIVED
         )

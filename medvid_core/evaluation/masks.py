@@ -63,7 +63,7 @@ class FrameScorer:
         together: the pixels of the frames that a metric gets together; a larger frame comes alone.
     """
 
-    frames_class = ScoredFrames
+    frames_class: type[ScoredFrames] = ScoredFrames
 
     def __init__(
         self, case: Case, metrics: Sequence[Metric], classes: int, at: str, pointed_at: Collection[int], together: int

@@ -90,7 +90,7 @@ def list_labels(masks: Array) -> list[int]:
 
 
 def _draw_label(labels: Sequence[int], random: Random) -> int:
-    return labels[random.integers(len(labels))] if labels else _NO_LABEL
+    return labels[int(random.integers(len(labels)))] if labels else _NO_LABEL
 
 
 def _locate_structure(pixels: Pixels, label: Values, ops: Operations) -> tuple[_Axis, _Axis]:

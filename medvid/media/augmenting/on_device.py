@@ -87,9 +87,9 @@ def measure_distance(is_outside: Tensor) -> Tensor:
     for _ in range(2):
         # Read with rows that are one shorter, each row begins one pixel later: diagonals become columns.
         padded = F.pad(distance.flip(-1), (0, height), value=_FAR).flatten(-2)
-        sheared = padded[..., :-height].unflatten(-1, (height, -1))
+        sheared = torch.unflatten(padded[..., :-height], -1, (height, -1))
         spread = _spread_down_columns(sheared, _DIAGONAL).flatten(-2)
-        distance = F.pad(spread, (0, height)).unflatten(-1, (height, -1))[..., :width]
+        distance = torch.unflatten(F.pad(spread, (0, height)), -1, (height, -1))[..., :width]
     return distance
 
 

@@ -120,4 +120,6 @@ def map_planes(function: Callable[[Array], Array], images: Array) -> Array:
 
 def _repeat_for_frames(parameters: Array, frames: Array) -> list[Array]:
     """Return the parameter of each frame, from those of a clip [1,1 or T,1,…]."""
-    return list(parameters[0, :, 0]) * (frames.shape[1] // parameters.shape[1])
+    of_frames: list[Array] = list(parameters[0, :, 0])
+    repeats: int = frames.shape[1] // parameters.shape[1]
+    return of_frames * repeats

@@ -132,7 +132,7 @@ def test_the_card_holds_the_recorded_numbers_and_invents_nothing(capsys):
         "not a medical device",
     ):
         assert words in text
-    assert "`medvid-cnn-mamba>=0.9.0`" in text
+    assert "`medvid-cnn-mamba>=0.10.0`" in text
     assert licence() == "unknown"
     assert "no intended use is stated" in capsys.readouterr().out
     run("push run stated --license MIT --data-license 'internal use' --intended-use 'Teaching only.'")

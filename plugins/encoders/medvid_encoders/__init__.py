@@ -9,5 +9,5 @@
 
 import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 THREAD_SAFE = True  # its readers and metrics may run beside the network

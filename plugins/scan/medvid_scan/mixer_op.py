@@ -57,7 +57,7 @@ def mix(
     )
     if real is not None:
         real = real.expand(xz.shape[:2]).contiguous()
-    gated, last = _MixerScan.apply(xz.contiguous(), real, hidden, [*layout], *parameters)  # type: ignore[no-untyped-call]
+    gated, last = _MixerScan.apply(xz.contiguous(), real, hidden, [*layout], *parameters)
     return gated, last
 
 

@@ -43,5 +43,5 @@ Most additions can be a plugin of their own. To add one to this package, edit th
 
 import medvid_core  # noqa: F401  (it sets the environment that PyTorch reads)
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 THREAD_SAFE = True  # its readers and metrics may run beside the network
