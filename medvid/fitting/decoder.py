@@ -5,7 +5,6 @@ as the patient's anatomy. For brief actions, a network for motion adds its score
 usually dropped. Without validation patients, a trained network gets a fixed weight, and Mamba is left out.
 """
 
-import copy
 import statistics
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -26,6 +25,7 @@ from medvid.fitting.patients import Gain, divide_patients
 from medvid.fitting.probe import LEAST_TO_OVERRULE
 from medvid.fitting.session import Session
 from medvid.formatting import counted
+from medvid.own.copying import copy_module
 from medvid_core.arrays import Floats
 from medvid_core.errors import DataError
 
@@ -182,7 +182,7 @@ def _leave_patients_out(
 ) -> Iterator[_Trial]:
     for patients in divide_patients((each.patient for each in recordings), _FOLDS):
         if others := [each for each in training if each.patient not in patients]:
-            without = copy.deepcopy(decoder)
+            without = copy_module(decoder)
             _fit_probes_and_chain(without, others)
             yield from (_Trial(each, without) for each in recordings if each.patient in patients)
 
@@ -254,10 +254,10 @@ def _add_memory(decoder: Decoder, blend: Blend, trials: Sequence[_Trial], steps:
 
     judges = []
     for patients in divide_patients((each.recording.patient for each in trials), 2):
-        student = copy.deepcopy(decoder)
+        student = copy_module(decoder)
         train(student, [each for each in trials if each.recording.patient not in patients])
         own = [each for each in trials if each.recording.patient in patients]
-        copies = {original: copy.deepcopy(original) for original in {each.decoder for each in own}}
+        copies = {original: copy_module(original) for original in {each.decoder for each in own}}
         for each in copies.values():
             each.memory = student.memory
         judges += [replace(each, decoder=copies[each.decoder]) for each in own]

@@ -4,7 +4,6 @@ No label is a target, so the stage learns the same from one mask a video as from
 follows from the network's weights and the seed: a run on a CPU that is stopped here resumes bit for bit.
 """
 
-import copy
 import itertools
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -25,6 +24,7 @@ from medvid.fitting.replay import StepReplay
 from medvid.fitting.session import Session
 from medvid.fitting.stage_examples import Random, SegmentedClip, draw_example
 from medvid.fitting.stage_proof import DrawnClip, judge_stage
+from medvid.own.copying import copy_module
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.prediction.batching.sizes import count_filling_windows
 from medvid.system.background import has_safe_readers
@@ -55,7 +55,7 @@ def fit_temporal_stage(stage: TemporalStage, session: Session) -> None:
     if not steps or not any(weight.requires_grad for weight in stage.parameters()):
         return
     device = session.accelerator.device
-    fitted = copy.deepcopy(stage).to(device if device.type == "cuda" else "cpu").float()  # other GPUs have no graphs
+    fitted = copy_module(stage).to(device if device.type == "cuda" else "cpu").float()  # other GPUs have no graphs
     if session.run.main:
         session.note(f"the temporal stage {_fit_and_judge(fitted, session, steps)}")
     before = nn.utils.parameters_to_vector(stage.parameters())

@@ -12,10 +12,11 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own.conventions import list_arguments, unwrap_partial
+from medvid.own.copying import copy_module
 from medvid.own.loss_forms import LossForm, LossProbe, takes_all_heads
 from medvid.own.metric_forms import MetricCall
 from medvid.own.network import AUXILIARY, refuse_lazy_layers
-from medvid.own.probing import copy_for_trial, copy_module
+from medvid.own.probing import copy_for_trial
 from medvid.own.specs import get_object, set_direction
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError, PluginError

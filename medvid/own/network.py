@@ -14,8 +14,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid.own.copying import copy_module
 from medvid.own.layers import MAIN_KEYS, FrameByFrame, unpack_result
-from medvid.own.probing import copy_module, quote_error
+from medvid.own.probing import quote_error
 from medvid.own.specs import get_object
 from medvid.settings.parsing import quoted_setting
 from medvid_core.contract import Outputs, handmade, require

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from medvid.own.copying import copy_module
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -22,20 +23,6 @@ def leave_no_trace() -> Iterator[None]:
         stack.callback(random.setstate, random.getstate())
         stack.callback(np.random.set_state, np.random.get_state())
         yield
-
-
-def copy_module[T](module: T) -> T:
-    """Return a copy of a module, also if it keeps computed weights as ``weight_norm`` does; a function as it is."""
-    if not isinstance(module, nn.Module):
-        return module
-    values = (value for layer in module.modules() for value in vars(layer).values())
-    made = {id(each): each.detach().clone() for each in values if torch.is_tensor(each) and not each.is_leaf}
-    for buffer in filter(nn.parameter.is_lazy, module.buffers()):  # PyTorch cannot copy these
-        made[id(buffer)] = nn.UninitializedBuffer(device=buffer.device, dtype=buffer.dtype)  # type: ignore[call-arg]
-    copied = copy.deepcopy(module, made)
-    for weight in (each for each in copied.parameters() if not each.is_leaf):  # TorchScript ties them to the originals
-        weight.detach_().requires_grad_()
-    return copied
 
 
 def copy_for_trial[T](function: T) -> T:

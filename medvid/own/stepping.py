@@ -5,7 +5,8 @@ from typing import Any
 import torch
 
 from medvid.own.changes import get_changes, is_changed
-from medvid.own.probing import copy_module, leave_no_trace
+from medvid.own.copying import copy_module
+from medvid.own.probing import leave_no_trace
 from medvid.system.devices import choose_backends
 from medvid.system.gpu_errors import explain_gpu_error
 from medvid_core.contract import Outputs

@@ -20,6 +20,7 @@ from medvid.faults import report_failed
 from medvid.hub.published import warn_if_unfinished
 from medvid.media.formats import format_notes
 from medvid.media.held import hold_frames
+from medvid.own.copying import copy_module
 from medvid.own.models import adapt, bring_trained
 from medvid.own.network import Network, set_to_evaluation
 from medvid.own.stepping import has_exact_steps
@@ -169,7 +170,7 @@ class Predictor:
                 raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
             for member in list_members(model):
                 has_exact_steps(member)  # the copy keeps the answer, which rounding would spoil
-            model = copy.deepcopy(model)
+            model = copy_module(model)
             loaded = loaded and replace(loaded, model=model)
             enable_bfloat16(model, processes.device)
         model.to(processes.device).eval()

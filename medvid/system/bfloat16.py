@@ -37,8 +37,12 @@ def enable_bfloat16(network: nn.Module, device: torch.device) -> None:
     for layer in network.children():
         if sum(weight.numel() for weight in layer.parameters()) < _LEAST_WEIGHTS:
             continue
+        if "forward" in vars(layer):  # a patched method stays
+            enable_bfloat16(layer, device)
+            continue
         if isinstance(layer, nn.Linear | nn.Conv2d | nn.Conv3d):  # a copy saves converting its weights in every call
-            converted = copy.deepcopy(layer).to(device, torch.bfloat16)
+            has_hooks = bool(layer._forward_pre_hooks)  # they may set the weights, as pruning does
+            converted = layer if has_hooks else copy.deepcopy(layer).to(device, torch.bfloat16)
             layer.forward = partial(_forward_in_bfloat16, converted, device.type)  # type: ignore[method-assign]
         elif type(layer).__module__.startswith(_LIBRARIES):
             layer.forward = partial(_forward_in_bfloat16, layer, device.type)

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from medvid.own.probing import copy_module
+from medvid.own.copying import copy_module
 from medvid.system.background import thread_safe
 from medvid_core.arrays import Array, Floats
 from medvid_core.cases import UNLABELLED, Case

@@ -1,6 +1,5 @@
 """Build the network, and the session that joins it with the cohort."""
 
-import copy
 import dataclasses
 from dataclasses import dataclass
 from typing import Any
@@ -16,6 +15,7 @@ from medvid.fitting.session import Session
 from medvid.media.fan import check_fans
 from medvid.media.thinning import thin_videos
 from medvid.own.changes import refuse_idle_change
+from medvid.own.copying import copy_module
 from medvid.own.functions import FunctionLoss
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.adapting.reading import harmonise_all
@@ -106,7 +106,7 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
         begun=begun,
         base=base_of(start, model, begun),
         backend=devices.choose_backends(model, accelerator.device, config.train.precision),
-        average=copy.deepcopy(model).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
+        average=copy_module(model).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
         optimizer=build_optimizer(config.optimizer, model, loss_module, is_selection=is_selection, optional=optional),
         loss=loss,
         loss_module=loss_module,

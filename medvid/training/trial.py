@@ -14,8 +14,9 @@ from torch import Tensor, nn
 from medvid.fitting.layers.temporal_stage.stage import MARGIN
 from medvid.fitting.session import Session
 from medvid.own.changes import get_changes, is_changed
+from medvid.own.copying import copy_module
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
-from medvid.own.probing import copy_module, describe_probabilities, find_leaves, leave_no_trace, quote_error
+from medvid.own.probing import describe_probabilities, find_leaves, leave_no_trace, quote_error
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.system.devices import cuda_kernels

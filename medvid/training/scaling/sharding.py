@@ -16,6 +16,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from torch.utils._pytree import tree_map_only
 
 from medvid.fitting.session import Session
+from medvid.own.copying import copy_module
 from medvid.training.scaling.strategies import DataParallel, find_blocks
 from medvid_core.errors import ConfigError, few
 from medvid_core.training.trainer import Trainer
@@ -147,4 +148,4 @@ def _copy_with(network: nn.Module, tensors: Mapping[str, Tensor]) -> nn.Module:
     replaced: dict[int, Any] = {id(old): tensors[name] for name, old in network.named_buffers() if name in tensors}
     for name, old in network.named_parameters():
         replaced[id(old)] = nn.Parameter(tensors[name].detach(), old.requires_grad)
-    return copy.deepcopy(network, replaced)
+    return copy_module(network, replaced)

@@ -1,6 +1,5 @@
 """Explain the prediction of a trained model for a video: where and when it sees the evidence."""
 
-import copy
 import math
 import os
 from collections.abc import Mapping, Sequence
@@ -15,6 +14,7 @@ import torch.nn.functional as F
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from medvid.own.copying import copy_module
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.cautions import note_adapted, unlike_training
 from medvid.prediction.gate import Withheld
@@ -194,8 +194,7 @@ def _list_notes(case: Case, found: Explanation) -> list[str]:
 
 def _one_model(model_or_run: nn.Module | Path | str) -> Predictor:
     """Load a private copy of the model, which may be hooked and needs no gradients of its parameters."""
-    own = copy.deepcopy(model_or_run) if isinstance(model_or_run, nn.Module) else model_or_run
-    predictor = Predictor.load(own, progress=True)
+    predictor = Predictor.load(copy_module(model_or_run), progress=True)
     if predictor.is_ensemble:
         remedy = f"Name one run: {quoted(predictor.stored.runs[0])}" if predictor.loaded else "Choose one of them"
         raise ConfigError(f"One model is explained, not the mean of several. {remedy}.")
