@@ -2,7 +2,7 @@
 
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -242,11 +242,24 @@ def separate_patients(splits: Splits, config: SplitConfig, held_out: Sequence[Ca
         separated[part] = [case for case, group in zip(splits[part], groups, strict=True) if group not in taken]
         taken.update(groups)
     if splits["train"] and not separated["train"]:
+        _refuse_shared_recording(splits["train"], {"test": [*splits["test"], *held_out], "validation": splits["val"]})
         raise DataError(
             f"The patients of all {len(splits['train'])} training cases are also validated or tested on. Give each "
             "patient one part, or keep the split as it is (split.keep_shared=true), which makes the result optimistic."
         )
     return separated
+
+
+def _refuse_shared_recording(training: Sequence[Case], other_splits: Mapping[str, Sequence[Case]]) -> None:
+    """Raise a `DataError` that names a training case whose recording is also in another split, if there is one."""
+    by_recording = {case.recording: case for case in training if case.recording}
+    for split, cases in other_splits.items():
+        for case in cases:
+            if twin := by_recording.get(case.recording):
+                raise DataError(
+                    f"The training case {twin.case_id!r} and the {split} case {case.case_id!r} are the same recording, "
+                    "and no training case has a patient of its own. List each recording in only one split."
+                )
 
 
 def groups_of(cases: Sequence[Case], config: SplitConfig) -> list[str]:

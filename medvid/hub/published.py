@@ -66,7 +66,7 @@ class Found:
             _ask(self.listed, self.path, agreed)
         path = self.path
         if not path.is_file():
-            _download_once(self.listed, path)
+            path = _download_once(self.listed, path)
         if has_wrong_checksum(path, self.listed):
             raise CheckpointError(
                 f"{path} is not the published file of {self.listed.name}: its checksum is wrong. Delete it and "
@@ -77,8 +77,11 @@ class Found:
         return path
 
 
-def _download_once(weights: Weights, path: Path) -> None:
-    """Download weights to a path, unless another process does so meanwhile, as all those of a job try to."""
+def _download_once(weights: Weights, path: Path) -> Path:
+    """Download weights to a path, unless another process does so meanwhile, as all those of a job try to.
+
+    If nothing can be stored there, as in a container's image, return the file in the Hub's cache if it has one.
+    """
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with ExitStack() as held:
@@ -87,10 +90,13 @@ def _download_once(weights: Weights, path: Path) -> None:
             if not path.is_file():
                 download(weights, path)
     except OSError as error:
+        if cached := find_in_hub_cache(weights):
+            return cached
         raise CheckpointError(
             f"{weights.name} cannot be stored in {path.parent}: {error.strerror or error}. Set TORCH_HOME to a folder "
             "that you can write to."
         ) from error
+    return path
 
 
 def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) -> Found:

@@ -4,7 +4,6 @@ import csv
 import dataclasses
 import functools
 import math
-import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -99,7 +98,7 @@ class RunData:
         of_cases = self.values(name)
         if not of_cases:
             return stored
-        mean = statistics.fmean(of_cases)
+        mean = sum(of_cases) / len(of_cases)  # NaN for infinities of both signs, where fmean would raise
         value = stored if stored.is_defined else dataclasses.replace(stored, value=mean)
         is_yes_or_no = set(of_cases) <= {0.0, 1.0}
         if len(of_cases) < 2 or is_yes_or_no or not math.isclose(mean, value.value, rel_tol=1e-6, abs_tol=1e-9):
@@ -111,9 +110,18 @@ class RunData:
         for row in self.scored:
             of_patients.setdefault(_name_patient(row), []).append(row.get(name, math.nan))
         interval = cut(mean_interval(of_patients), bounds_of(of_cases, self.higher_is_better(name)))
-        if metric_of(name) in SHARES:
+        if self._is_proportion(name):
             interval = bound_share(interval, interval.groups)
         return dataclasses.replace(value, low=interval.low, high=interval.high) if interval.groups >= 3 else value
+
+    def _is_proportion(self, column: str) -> bool:
+        """Whether a column is a metric of proportions, perhaps for one output or class, and not a count behind it."""
+        metric = metric_of(column)
+        proportions = {metric}
+        for output in self.outputs:
+            for prefix in (metric, f"{metric}/{output.name}"):
+                proportions |= {prefix, *(f"{prefix}/{name}" for name in output.classes)}
+        return metric in SHARES and column in proportions
 
     @property
     def metrics(self) -> dict[str, bool]:

@@ -252,7 +252,7 @@ def find_wilson_ends(share: float, count: int) -> tuple[float, float]:
 
 def bound_share(interval: Interval, patients: int) -> Interval:
     """Give Wilson's interval to a share in which all score alike. ``patients`` are those who count for the share."""
-    if not patients or interval.groups < 2 or math.isnan(interval.value) or not math.isnan(interval.low):
+    if not patients or interval.groups < 2 or not 0 <= interval.value <= 1 or not math.isnan(interval.low):
         return interval
     low, high = find_wilson_ends(interval.value, patients)
     return replace(interval, low=low, high=high, groups=patients, method="Wilson's interval over patients")

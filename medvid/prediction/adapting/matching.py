@@ -138,12 +138,14 @@ class Match:
         if self.look.is_blank:
             return ()
         is_sector = self.form.sector_deg is not None
+        is_scaled = self._size != self.info.size or bool((self._zoom_out != 1).any())
+        has_other_spacing = is_scaled and bool((self._field_ratio != 1).any())
         steps = {
             "cut to its ultrasound sector" if is_sector else "cut to its picture": self._reframes,
             "made grey": self.form.is_grey and not self.look.is_grey,
             "matched in brightness": bool(self._tone),
             "cropped": bool((self._zoom_out < 1).any()),
-            "matched in scale": self._size != self.info.size or bool((self._zoom_out != 1).any()),
+            "matched in pixel spacing" if has_other_spacing else "matched in scale": is_scaled,
         }
         return (*(step for step, is_taken in steps.items() if is_taken), *_describe_rotation(self._rotation))
 

@@ -1,6 +1,7 @@
 """Train, val and test: whole patients, every class where that can be, what the data set fixes is obeyed."""
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
@@ -105,6 +106,11 @@ def test_validation_cases_are_taken_from_training_where_the_data_set_fixes_none(
             [case("a", "p", "train"), case("v", split="val"), case("b", "p", "test")],
             "The patients of all 1 training cases are also validated or tested on. Give each patient one part, or keep "
             "the split as it is (split.keep_shared=true), which makes the result optimistic.",
+        ),
+        (
+            [replace(case(name, "p", split), recording="r") for name, split in (("a", "train"), ("b", "test"))],
+            "The training case 'a' and the test case 'b' are the same recording, and no training case has a patient of "
+            "its own. List each recording in only one split.",
         ),
         ([case("a", split="test")], "There is no training case: every case is in val or test."),
     ],

@@ -161,6 +161,17 @@ def test_a_failure_says_what_why_and_what_to_do(mirror, monkeypatch, fault, said
     assert not found().present
 
 
+def test_a_file_in_the_hubs_cache_is_used_there_if_nothing_can_be_stored(mirror, monkeypatch, tmp_path):
+    found().fetch()
+    mirror.asked.clear()
+    (tmp_path / "no folder").touch()
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path / "no folder"))
+    path = found().fetch()
+    assert path.is_relative_to(tmp_path / "hub")
+    assert path.read_bytes() == CONTENT
+    assert not mirror.asked
+
+
 def test_a_folder_that_cannot_be_made_is_named(mirror, monkeypatch, tmp_path):
     (tmp_path / "torch").touch()
     with pytest.raises(CheckpointError, match=r"theirs cannot be stored in .*Set TORCH_HOME"):
