@@ -6,26 +6,27 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from torch import nn
+from torch.optim.swa_utils import AveragedModel
 
 from medvid.hub.published import choose_model_file, warn_if_unfinished
 from medvid.own.code import hash_code
 from medvid.own.derivation import get_change
-from medvid.own.network import Network, OwnNetwork, make_trial_batch, set_to_evaluation
-from medvid.own.probing import describe_probabilities
+from medvid.own.network import Network, OwnNetwork, describe_unclear_heads, make_trial_batch, set_to_evaluation
+from medvid.own.probing import describe_foreign_parameters, describe_probabilities
 from medvid.own.specs import DISTRIBUTION, bring, choose_name, is_own
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.models import build
-from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import normalise, registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec
 
-descriptions: WeakKeyDictionary[nn.Module, ModelInfo] = WeakKeyDictionary()
-"""The clips that `medvid.clips` last made for a plain module, and so those that it is trained on."""
+CLIPS_INFO = "_medvid_info"
+"""The attribute in which a plain module, and each copy of it, keeps the `ModelInfo` of the clips it is trained on."""
+
+_WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel, AveragedModel)
 
 
 def bring_model(model: Network | str | None, name: str = "") -> AbstractContextManager[str | None]:
@@ -86,16 +87,38 @@ def read_model_name(path: Path) -> str:
 
 
 def adapt(model: nn.Module) -> nn.Module:
-    """Return a model with the weights of a plain module for which clips were made, and anything else as it is."""
-    if not isinstance(model, nn.Module) or (info := descriptions.get(model)) is None:
+    """Return a model with the weights of a plain module for which clips were made, and anything else unwrapped."""
+    if not isinstance(model, nn.Module):
+        return model
+    model = _unwrap(model)
+    if (info := vars(model).get(CLIPS_INFO)) is None:
         return model
     with bring("model", info.name, lambda: model):
         adapted = build.build_model(info)
     with suppress(KeyError), set_to_evaluation(adapted):  # a blank batch may lack an entry that the network reads
+        adapted.training = True  # it then lists all heads, while the layers stay in evaluation mode
         outputs = adapted(make_trial_batch(adapted, info.trained_clip, info.frames))
-        if problem := describe_probabilities(info.outputs, outputs):
+        problems = (
+            describe_probabilities(info.outputs, outputs),
+            describe_foreign_parameters(adapted, outputs),
+            describe_unclear_heads(adapted, outputs),
+        )
+        for problem in filter(None, problems):
             warnings.warn(problem, stacklevel=3)  # a refusal would cost the weights that the user's loop has trained
+    adapted.training = model.training
     return adapted
+
+
+def _unwrap(model: nn.Module) -> nn.Module:
+    """Take off PyTorch's wrappers, down to the first module that has a description."""
+    while CLIPS_INFO not in vars(model) and not hasattr(model, "medvid"):
+        if isinstance(model, _WRAPPERS):
+            model = model.module
+        elif inner := model._modules.keys() & {"_orig_mod", "_checkpoint_wrapped_module"}:
+            model = model.get_submodule(inner.pop())
+        else:
+            break
+    return model
 
 
 def save_model(
@@ -103,7 +126,8 @@ def save_model(
 ) -> None:
     """Write weights and description to one safetensors file that `load_model` reads, without what ``base`` holds.
 
-    The model is one that medvid has built, or a module of your own for which `clips` has made the clips.
+    The model is one that medvid has built, or a module of your own for which `clips` has made the clips. It may
+    be wrapped by ``torch.compile``, ``DataParallel``, ``DistributedDataParallel`` or ``AveragedModel``.
     """
     build.save_model(adapt(model), path, extra, base)
 

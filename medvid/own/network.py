@@ -1,6 +1,7 @@
 """Make a plain PyTorch network keep medvid's contract: it gets padded videos, and its outputs get their names.
 
-With one output, the network's result may also hold ``out`` or ``logits``, or be a list that begins with the answer.
+With one output, the network's result may also hold ``out`` or ``logits``, or be a list that begins with the answer;
+that of MONAI's UNet++ ends with it.
 Logits of masks at an exact fraction of the frame's size are enlarged bilinearly. Two channels for a single structure
 are read as background and structure.
 """
@@ -8,15 +9,17 @@ are read as background and structure.
 import itertools
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from typing import Any, Self
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from medvid.formatting import counted
 from medvid.own.copying import copy_module
-from medvid.own.layers import MAIN_KEYS, FrameByFrame, unpack_result
-from medvid.own.probing import quote_error
+from medvid.own.layers import MAIN_KEYS, AsVolume, FrameByFrame, unpack_result
+from medvid.own.probing import find_leaves, quote_error
 from medvid.own.specs import get_object
 from medvid.settings.parsing import quoted_setting
 from medvid_core.contract import Outputs, handmade, require
@@ -35,9 +38,12 @@ MULTIPLES = (1, 2, 4, 8, 16, 32, 64)
 AUXILIARY = "auxiliary"
 """The entry of the outputs that lists, in training, what a network has returned beside its answer."""
 
-_ADVICE = (
+_LAST_HEAD_FIRST = "last_head_first"
+"""The buffer by which weights say that they were trained with the last head as the answer. Up to 0.9.0, none were."""
+
+_WRAPPER_ADVICE = (
     "It must take a video [B,T,C,H,W]. Wrap a network for pictures in medvid.FrameByFrame, and one for [B,C,T,H,W] in "
-    "medvid.AsVolume. If it needs one size or length, set clip.size or clip.frames."
+    "medvid.AsVolume. "
 )
 _WANTED = "a tensor, a result that holds `out` or `logits`, or a dict with a tensor for each output"
 
@@ -52,6 +58,10 @@ class OwnNetwork(nn.Module):
         self.takes_batch = list(read_signature(network.forward).parameters)[:1] == ["batch"]
         self.single_structures = {output.name for output in outputs if len(output.classes) == 1}
         self.fixed_layers = _find_fixed_layers(network)
+        self.reverses_heads = _lists_answer_last(network)
+        if self.reverses_heads:
+            self.register_buffer(_LAST_HEAD_FIRST, torch.tensor(1))
+            self.register_load_state_dict_pre_hook(_read_order_of_heads)  # type: ignore[no-untyped-call]
 
     def train(self, mode: bool = True) -> Self:
         """Set the mode of all layers but those that the user has frozen and set to ``eval()``."""
@@ -74,7 +84,7 @@ class OwnNetwork(nn.Module):
                 f"Your network returned one tensor, but the data offer {', '.join(self.tasks)}. Return a dict with "
                 f"these keys, or choose one with the setting {quoted_setting('outputs', [name])}."
             )
-        answer, *others = heads
+        answer, *others = reversed(heads) if self.reverses_heads and isinstance(returned, list) else heads
         outputs: dict[str, Any] = {name: self._fit(name, answer, video, batch)}
         if not self.training:
             return outputs
@@ -111,6 +121,36 @@ class _StagedNetwork(OwnNetwork):
 
     def after_step(self, step: int) -> None:
         find_methods(self.network).report_step(step)
+
+
+def _lists_answer_last(network: nn.Module) -> bool:
+    """Whether a network is MONAI's UNet++ with deep supervision, which lists its heads from the shallowest on."""
+    inner = network.network if isinstance(network, FrameByFrame | AsVolume) else network
+    is_unet_plus_plus = getattr(inner.forward, "__module__", "") == "monai.networks.nets.basic_unetplusplus"
+    return is_unet_plus_plus and bool(inner.deep_supervision)
+
+
+def _read_order_of_heads(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    """Answer with the head that the weights being loaded were trained for."""
+    network.reverses_heads = bool(state.setdefault(prefix + _LAST_HEAD_FIRST, torch.tensor(0)))
+
+
+def describe_unclear_heads(network: nn.Module, outputs: Mapping[str, Any]) -> str:
+    """Ask which head is the answer, if a later one of a list is computed by more layers than the first; else empty.
+
+    The ``outputs`` are those of training mode, with their graph.
+    """
+    if not isinstance(network, OwnNetwork) or AUXILIARY not in outputs or outputs.keys() & MAIN_KEYS:
+        return ""
+    answer = outputs[next(iter(network.tasks))]
+    heads = [head for head in outputs[AUXILIARY] if head.shape == answer.shape]
+    if all(len(find_leaves(head)) <= len(find_leaves(answer)) for head in heads):
+        return ""
+    return (
+        "Your network returns several heads, and a later one is computed by more of its layers than the first, so "
+        "medvid cannot tell which is the answer. Return a dict that has the answer under 'out', such as "
+        "{'out': heads[-1], 'aux': heads[0]}. For a library's network, a forward hook can return that dict."
+    )
 
 
 def _find_fixed_layers(network: nn.Module) -> set[str]:
@@ -200,13 +240,39 @@ def refuse_lazy_layers(module: nn.Module, kind: str) -> None:
 
 
 @contextmanager
-def set_to_evaluation(network: nn.Module) -> Iterator[None]:
-    """Put a network into evaluation mode; afterwards, each layer has its own mode again."""
+def set_to_evaluation(network: nn.Module, keeps_dropout: bool = False) -> Iterator[None]:
+    """Put a network into evaluation mode, or see `set_to_prediction`; afterwards, each layer has its own mode again."""
     with ExitStack() as stack:
         for module in network.modules():
             stack.callback(setattr, module, "training", module.training)
-        network.eval()
+        if keeps_dropout:
+            set_to_prediction(network)
+        else:
+            network.eval()
         yield
+
+
+def find_active_dropout(network: nn.Module) -> list[nn.Module]:
+    """Return the layers that a user has switched on, one by one, in a network that is in evaluation mode.
+
+    These are the layers without weights or statistics, and those of attention and recurrence, which hold their dropout.
+    """
+    if network.training:
+        return []
+    layers = [layer for parent in network.modules() if not parent.training for layer in parent.children()]
+    return [
+        layer
+        for layer in layers
+        if layer.training and (isinstance(layer, nn.MultiheadAttention | nn.RNNBase) or not layer.state_dict())
+    ]
+
+
+def set_to_prediction(network: nn.Module) -> None:
+    """Put a network into evaluation mode, except for the layers of `find_active_dropout`."""
+    dropout = find_active_dropout(network)
+    network.eval()
+    for layer in dropout:
+        layer.train()
 
 
 def make_trial_batch(network: nn.Module, clip: ClipSpec, frames: int) -> Any:
@@ -223,6 +289,22 @@ def _choose_padding(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> No
     """
     if network.takes_batch:  # it may read any entry of a real batch, and these could not be padded
         return
+    if not (failures := _try_paddings(network, outputs, clip)):
+        return
+    if wrong := next((error for error in failures if isinstance(error, MedvidError)), None):
+        raise ConfigError(str(wrong))
+    if cause := _describe_other_type(network) or _describe_other_channels(network, outputs, clip):
+        raise ConfigError(cause) from failures[0]
+    shape, cause = [1, clip.frames, clip.channels, *clip.size], quote_error(failures[0])
+    advice = "" if isinstance(network.network, FrameByFrame | AsVolume) else _WRAPPER_ADVICE
+    raise ConfigError(
+        f"Your network fails on {shape}, with any padding: {cause}. {advice}If it needs one size or length, set "
+        "clip.size or clip.frames."
+    ) from failures[0]
+
+
+def _try_paddings(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> list[Exception]:
+    """Leave the network with the least padding that works. If none does, return the error of each."""
     lengths = (1,) if isinstance(network.network, FrameByFrame) else sorted({*MULTIPLES[:-1], clip.frames})
     sides = {(-clip.size[0] % each, -clip.size[1] % each): each for each in reversed(MULTIPLES)}
     failures: list[Exception] = []
@@ -235,8 +317,33 @@ def _choose_padding(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> No
         except Exception as error:  # libraries refuse a shape with any kind of error
             failures.append(error.with_traceback(None) if failures else error)  # a traceback holds the activations
         else:
-            return
-    if wrong := next((error for error in failures if isinstance(error, MedvidError)), None):
-        raise ConfigError(str(wrong))
-    shape, cause = [1, clip.frames, clip.channels, *clip.size], quote_error(failures[0])
-    raise ConfigError(f"Your network fails on {shape}, with any padding: {cause}. {_ADVICE}") from failures[0]
+            return []
+    return failures
+
+
+def _describe_other_type(network: nn.Module) -> str:
+    """Say what to change if a network has weights that are not float32; empty if it has none."""
+    types = {weight.dtype for weight in network.parameters() if weight.is_floating_point()} - {torch.float32}
+    if not types:
+        return ""
+    names = " and ".join(sorted(str(dtype).removeprefix("torch.") for dtype in types))
+    return (
+        f"Your network has weights in {names}, but medvid gives it a video in float32. Pass network.float(). To "
+        "train in mixed precision, set train.precision=bf16."
+    )
+
+
+def _describe_other_channels(network: OwnNetwork, outputs: Outputs, clip: ClipSpec) -> str:
+    """Say what to change if a network runs on grey frames, or on what its first convolution takes; else empty."""
+    convolutions = (layer for layer in network.modules() if isinstance(layer, nn.Conv2d | nn.Conv3d))
+    for channels in sorted({1, next((layer.in_channels for layer in convolutions), 1)} - {0, clip.channels}):
+        other = replace(clip, channels=channels, mean=(0.0,) * channels, std=(1.0,) * channels)
+        failures = _try_paddings(network, outputs, other)
+        if not failures or any(isinstance(error, MedvidError) for error in failures):  # only its result is wrong
+            axis = 1 if isinstance(network.network, FrameByFrame | AsVolume) else 2
+            grey = f", or begin its forward with `x = x.mean({axis}, keepdim=True)`" if channels == 1 else ""
+            return (
+                f"Your network takes {counted(channels, 'channel')}, but medvid gives it {clip.channels} (RGB), also "
+                f"for grey videos. Build it with in_channels={clip.channels}{grey}."
+            )
+    return ""

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from medvid.own.copying import copy_module
+from medvid_core.errors import few
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -62,6 +63,21 @@ def describe_probabilities(specs: Sequence[OutputSpec], outputs: Mapping[str, Te
                 "nn.Identity() in place of the last nn.Sigmoid() or nn.Softmax()."
             )
     return ""
+
+
+def describe_foreign_parameters(network: nn.Module, outputs: Mapping[str, object]) -> str:
+    """Say what to change if a network's outputs come from parameters that it does not hold; empty if they do not."""
+    leaves = {leaf for output in outputs.values() if isinstance(output, Tensor) for leaf in find_leaves(output)}
+    foreign = [leaf for leaf in leaves - set(network.parameters()) if isinstance(leaf, nn.Parameter)]
+    if not foreign:
+        return ""
+    shapes = few(sorted({str(list(weight.shape)) for weight in foreign}))
+    return (
+        f"Your network computes with parameters (of shape {shapes}) that medvid's copy of it does not hold, so they "
+        "would be neither trained nor saved. Assign each layer to the network, use nn.ModuleList in place of a list, "
+        "and let `forward` call self.layer, not a global variable or a closure. If they are meant to stay as they "
+        "are, call .requires_grad_(False) on them."
+    )
 
 
 def quote_error(error: Exception) -> str:

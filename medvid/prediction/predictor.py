@@ -2,8 +2,9 @@
 
 import copy
 import os
+import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -22,7 +23,7 @@ from medvid.media.formats import format_notes
 from medvid.media.held import hold_frames
 from medvid.own.copying import copy_module
 from medvid.own.models import adapt, bring_trained
-from medvid.own.network import Network, set_to_evaluation
+from medvid.own.network import Network, set_to_evaluation, set_to_prediction
 from medvid.own.stepping import has_exact_steps
 from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.adaptation import Adaptation
@@ -97,12 +98,28 @@ class TakenMasks(NamedTuple):
     read: Callable[[int], Array]
 
 
+@contextmanager
+def _predict_in_evaluation(model: nn.Module) -> Iterator[None]:
+    """Set the mode of a model whose owner may have gone on training it, and say so if that switches dropout off."""
+    dropout = [layer for layer in model.modules() if isinstance(layer, nn.modules.dropout._DropoutNd)]
+    active = [layer for layer in dropout if layer.training and layer.p > 0]
+    with set_to_evaluation(model, keeps_dropout=True):
+        if not all(layer.training for layer in active):
+            warnings.warn(
+                "The model, or a block of it, is in training mode, so it predicts in evaluation mode, without dropout. "
+                "For Monte Carlo dropout, call model.eval(), and then .train() on each dropout layer.",
+                stacklevel=5,
+            )
+        yield
+
+
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Predictor:
     """A trained model that is ready to answer. Get one from `load`, and call it with the frames of a video.
 
     Attributes:
-        model: on its device and in evaluation mode; for a cross-validation, a list of the models of its folds.
+        model: on its device and in evaluation mode; for a cross-validation, a list of the models of its folds. Dropout
+            layers on which you call ``train()`` stay on.
         accelerator: the processes that share the videos, and the device of this one.
         progress: shows lines and bars.
         scan: ``backend`` and ``reason`` of the model's scans; None if it has none.
@@ -173,7 +190,7 @@ class Predictor:
             model = copy_module(model)
             loaded = loaded and replace(loaded, model=model)
             enable_bfloat16(model, processes.device)
-        model.to(processes.device).eval()
+        set_to_prediction(model.to(processes.device))
         return cls(
             model=model,
             accelerator=processes,
@@ -220,7 +237,8 @@ class Predictor:
             if self.accelerator.num_processes == 1
             else replace(self, accelerator=create_local_accelerator(self.device))
         )
-        with set_to_evaluation(self.model), ExitStack() as stack:  # its owner may have gone on training it
+        with ExitStack() as stack:
+            stack.enter_context(_predict_in_evaluation(self.model))
             folder = stack.enter_context(open_private_folder(cache))
             stack.callback(release_files)
             given = (

@@ -27,7 +27,7 @@ from medvid.evaluation.mapping.match import match
 from medvid.hub.published import choose_model_file
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.media.thinning import thin_videos
-from medvid.own.models import bring_model, descriptions
+from medvid.own.models import CLIPS_INFO, bring_model
 from medvid.own.network import Network
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.runs.weights import as_weights
@@ -157,8 +157,8 @@ def open_clips(data: str | None, model: _Model | Network, split: str, words: lis
     with bring_model(model) as name:
         clips = _open_clips(data, str(name), split, words, augment)
     clips._network = model
-    if isinstance(model, nn.Module) and (split == "train" or model not in descriptions):
-        descriptions[model] = clips.info
+    if isinstance(model, nn.Module) and (split == "train" or CLIPS_INFO not in vars(model)):
+        vars(model)[CLIPS_INFO] = clips.info
     return clips
 
 

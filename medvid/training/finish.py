@@ -37,8 +37,9 @@ from medvid.system.progress import Progress
 from medvid.training.epoch import have_targets
 from medvid.training.followed_method import record_epochs
 from medvid.training.pretrained import find_unchanged_parts
+from medvid.training.trial import find_fault_of_model_file
 from medvid_core.cases import Batch, Case
-from medvid_core.errors import MedvidError, quoted
+from medvid_core.errors import ConfigError, MedvidError, quoted
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.inference.running import Answers
 from medvid_core.io import checkpoint
@@ -115,6 +116,7 @@ def fit_after_training(trained: Session, strategy: Strategy, cache: OutputCache)
     fit_parts(session, cache)
     _check_positions(session, cases)
     _save_model(session)
+    _check_model_file(session)
     _describe_best(session)
     return Fitted(session, cases, is_sampled, cache)
 
@@ -191,6 +193,18 @@ def _load_best(session: Session, strategy: Strategy) -> nn.Module:
 def _save_model(session: Session) -> None:
     if session.run.main:
         write_model(session.network, session.run.stored.model_file, None, session.base)
+
+
+def _check_model_file(session: Session) -> None:
+    """Refuse to score a network that its file does not give back, and remove that file."""
+    with session.stop.waiting():
+        fault = find_fault_of_model_file(session) if session.run.main else ""
+        fault = session.accelerator.gather_objects(fault)[0]
+    if fault:
+        if session.run.main:
+            session.run.stored.model_file.unlink()
+        best = session.run.directory / StoredRun.BEST
+        raise ConfigError(f"{fault} Then train again. This run is not scored; its weights are in {best}.")
 
 
 def _describe_best(session: Session) -> None:

@@ -10,6 +10,7 @@ from torch import nn
 
 from medvid.fitting.session import Session
 from medvid.own.changes import get_changes, is_changed
+from medvid.own.network import OwnNetwork
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.runs.cautions import answers_for
@@ -193,6 +194,7 @@ def _renew_other_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> di
 def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
     """Load a state dict into the user's network, whatever wrappers either of them has."""
     state = read_state(weights)
+    model = model.network if isinstance(model, OwnNetwork) else model
     ours = {bare: key for key, bare in _strip_wrappers(model.state_dict()).items()}
     renamed = {ours.get(bare, key): state[key] for key, bare in _strip_wrappers(state).items()}
     hint = "To take a part of them, call load_state_dict on that part in the function that builds your network."

@@ -1,4 +1,7 @@
-"""Try the user's network, loss and metrics on one real batch before a run begins. Only copies are touched."""
+"""Try the user's network, loss and metrics on one real batch before a run begins, and its model file after it.
+
+Only copies are touched.
+"""
 
 import copy
 import itertools
@@ -16,17 +19,27 @@ from medvid.fitting.session import Session
 from medvid.own.changes import get_changes, is_changed
 from medvid.own.copying import copy_module
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
-from medvid.own.probing import describe_probabilities, find_leaves, leave_no_trace, quote_error
+from medvid.own.network import describe_unclear_heads
+from medvid.own.probing import (
+    describe_foreign_parameters,
+    describe_probabilities,
+    find_leaves,
+    leave_no_trace,
+    quote_error,
+)
+from medvid.own.reloading import compare_networks, describe_unsaved_state
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
-from medvid.system.devices import cuda_kernels
+from medvid.system.devices import choose_backends, cuda_kernels
 from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
+from medvid.system.packages import PACKAGES
 from medvid.training.loss_module import UNTRAINED_PARAMETERS
 from medvid_core.cases import Batch
 from medvid_core.data.batches import collate, to_device
-from medvid_core.errors import ConfigError, MedvidError, few
+from medvid_core.errors import CheckpointError, ConfigError, MedvidError, PluginError, few
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics.base import Metric
+from medvid_core.models.build import build_model, load_model
 
 _BATCHES_TO_TRY = 10
 """How many batches are searched for one that has a label."""
@@ -89,15 +102,60 @@ def _try_step(session: Session, most_clips: int) -> list[str]:
         outputs = convert_to_fp32(network.train()(batch))
     if is_own(session.info.name) and (problem := problem or describe_probabilities(session.info.outputs, outputs)):
         raise ConfigError(problem)
+    if problem := describe_foreign_parameters(network, outputs) or describe_unclear_heads(network, outputs):
+        raise ConfigError(problem)
     if not session.batches.last_step or not _has_labels(session, batch):
         return []
     with _explain_failure("The loss fails on a training batch"):
         notes = _try_loss(session, network, outputs, batch)
+    if is_own(session.info.name):
+        _try_rebuilding(session, network, batch)
     idle = [name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None]
     late = tuple(f"{name}." for name in find_abilities(network).late_layers)
     if unreached := [name for name in idle if name in get_changes(network).new and not name.startswith(late)]:
         notes.append(f"the loss does not reach the new {few(unreached)} on a trial batch. Does the network call them?")
     return [*notes, *_describe_layers(network, idle)] if is_own(session.info.name) else notes
+
+
+def _try_rebuilding(session: Session, network: nn.Module, batch: Batch) -> None:
+    """Refuse a network now whose model file would fail `find_fault_of_model_file` after training."""
+    rebuilt = build_model(session.info).to(session.accelerator.device)
+    with _explain_failure("Your network, when it is built again, cannot take its own weights"):
+        rebuilt.load_state_dict(network.state_dict())
+    choose_backends(rebuilt, session.accelerator.device, session.config.train.precision)
+    with _explain_failure("The network fails in evaluation mode"):
+        is_same = compare_networks(network, rebuilt, batch)
+    if is_same is False:
+        raise ConfigError(
+            "Your network could not be saved: built again and given the same weights, it computes something else. "
+            + describe_unsaved_state(network, rebuilt)
+        )
+
+
+def find_fault_of_model_file(session: Session) -> str:
+    """Load the run's model file, and say how it differs from the session's network; empty if it does not.
+
+    The networks of medvid's own packages are left to their tests.
+    """
+    if session.info.name.partition("/")[0] in PACKAGES:
+        return ""
+    device = session.accelerator.device
+    with leave_no_trace():
+        try:
+            loaded = load_model(session.run.stored.model_file).to(device)
+            choose_backends(loaded, device, session.config.train.precision)
+            is_same = compare_networks(session.network, loaded, _load_labelled_batch(session, 1))
+        except (CheckpointError, PluginError) as error:
+            return f"The trained network cannot be loaded from its file: {error}"
+        except Exception as error:  # such as a lack of memory, which says nothing about the file
+            session.note(f"the model file could not be compared with the trained network: {quote_error(error)}")
+            return ""
+    if is_same is None:
+        session.note("the network answers differently in each call, so its model file could not be checked")
+    if is_same is not False:
+        return ""
+    advice = describe_unsaved_state(session.network, loaded)
+    return f"Loaded from its file, the network computes something else than the one that was trained. {advice}"
 
 
 def _load_labelled_batch(session: Session, most_clips: int) -> Batch:

@@ -1,0 +1,74 @@
+"""Check that a network which is built again, and given the weights of another, computes what that one does."""
+
+import copy
+import random
+from collections.abc import Iterator
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from medvid.own.network import set_to_evaluation
+from medvid.own.probing import leave_no_trace
+from medvid_core.data.cases import Batch
+from medvid_core.errors import few
+from medvid_core.models.build import describe
+
+_TOLERANCE = 1e-3
+"""As a fraction of the largest output. The kernels of a GPU need not add in the same order twice."""
+
+
+def compare_networks(network: nn.Module, rebuilt: nn.Module, batch: Batch) -> bool | None:
+    """Whether two models give the same outputs for a batch; None if the first does not even repeat its own."""
+    expected = _compute_outputs(network, batch)
+    if _are_close(expected, _compute_outputs(rebuilt, batch)):
+        return True
+    return False if _are_close(expected, _compute_outputs(network, batch)) else None
+
+
+def _compute_outputs(network: nn.Module, batch: Batch) -> dict[str, Tensor]:
+    """Return a model's outputs in evaluation mode, with random numbers that are the same in every call."""
+    with leave_no_trace(), set_to_evaluation(network), torch.no_grad():
+        random.seed(0)
+        np.random.seed(0)
+        torch.default_generator.manual_seed(0)
+        if batch["video"].is_cuda:
+            torch.cuda.manual_seed(0)
+        outputs = network(copy.deepcopy(batch))
+    return {output.name: outputs[output.name].float() for output in describe(network).outputs}
+
+
+def _are_close(expected: dict[str, Tensor], actual: dict[str, Tensor]) -> bool:
+    """Whether two results of `_compute_outputs` differ only by rounding."""
+    for name, output in expected.items():
+        scale = output.nan_to_num(0, 0, 0).abs().max().item()
+        if not torch.allclose(actual[name], output, rtol=0, atol=_TOLERANCE * scale + 1e-6, equal_nan=True):
+            return False
+    return True
+
+
+def describe_unsaved_state(network: nn.Module, rebuilt: nn.Module) -> str:
+    """Return sentences on why two networks with the same weights compute different things, and on what to change."""
+    names = list(_list_differences(network, rebuilt))
+    differences = f"They differ in {few(names)}. " if names else ""
+    return (
+        f"{differences}A model file holds only the state_dict. Keep each tensor or number that is drawn at random, "
+        "or that changes in training, with self.register_buffer(NAME, TENSOR), and each layer in an attribute or an "
+        "nn.ModuleList."
+    )
+
+
+def _list_differences(network: nn.Module, rebuilt: nn.Module) -> Iterator[str]:
+    """Yield the names of the numbers and tensors that differ."""
+    others = dict(rebuilt.named_modules())
+    for path, layer in network.named_modules():
+        other = others.get(path)
+        for name, value in {**vars(layer), **layer._buffers}.items():
+            if name not in ("training", "_is_accelerate_prepared") and _differs(value, getattr(other, name, None)):
+                yield f"{path}.{name}".lstrip(".")
+
+
+def _differs(value: object, other: object) -> bool:
+    if isinstance(value, Tensor):
+        return not isinstance(other, Tensor) or not torch.equal(value.cpu(), other.cpu())
+    return isinstance(value, int | float | str) and (type(value) is not type(other) or value != other)
