@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from medvid import run as runs
+from medvid.evaluation.staleness import Inputs, check_result
 from medvid.own.components import Function, bring_components
 from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
 from medvid.settings.launcher import refuse_sharding
-from medvid.settings.parsing import GivenSettings, to_words
+from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.settings.wording import in_python
 from medvid.system.console import open_console
 from medvid.system.device_scope import on_device
@@ -98,10 +99,20 @@ def train(
         bring_components(loss, metrics, callbacks) as chosen,
     ):
         # A stopped run has its names already, and needs only the objects.
+        if resume and chosen:
+            _check_components(options["resume"], chosen)
         options = {"model": None if resume and not isinstance(model, str) else name, **options}
         words = [*to_words(settings), *(() if resume else chosen)]
         request = TrainingRequest(settings=words, **options)
         return run_as_command("train", lambda: runs.train(request), options, words, device, verbose)
+
+
+def _check_components(run: Path, chosen: Sequence[str]) -> None:
+    """Refuse to resume a run with a loss or metrics, given as settings, that it was not begun with."""
+    given = parse_overrides(chosen)
+    settings = {"loss.name": given["loss"]} if "loss" in given else {}
+    advice = "A resumed run keeps its loss and its metrics. Give those that it began with, or start a new run."
+    check_result(run, Inputs(settings=settings, metrics=given.get("metrics", ()), is_resumed=True, advice=advice))
 
 
 def evaluate(

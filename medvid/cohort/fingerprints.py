@@ -5,20 +5,26 @@ The JSON that is hashed is written by hand, a column at a time: for a million ca
 
 import functools
 import hashlib
+import itertools
 import struct
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
+from dataclasses import replace
 from json.encoder import encode_basestring_ascii as quote
 from typing import Any
 
 import numpy as np
 
-from medvid.cohort.contents import Content
+from medvid.cohort.contents import MOST_MASKS, Content
 from medvid.cohort.identity import is_keyed, restore_listed_groups
 from medvid.cohort.parts import Data
+from medvid.cohort.recordings import CaseFiles
 from medvid.media.files import FileVersion
 from medvid.system.hashes import hash_of_texts, text_of, texts_of
 from medvid_core.data.cases import Case, Index, Source, drop_masks
 from medvid_core.specs import OutputSpec
+
+ANNOTATION_KINDS = ("labels", "masks", "spacings, frame rates, views or studies")
+"""What `fingerprint_annotations` hashes, in its order. Runs store these hashes, so their values must never change."""
 
 _AT_ONCE = 100
 _FLOAT64 = struct.Struct("d").pack
@@ -48,6 +54,52 @@ def fingerprint_test(data: Data, outputs: Sequence[OutputSpec]) -> str:
     masks = [content.digest for content in Content.of_each(cases, outputs)]
     part = Index(cases=tuple(map(drop_masks, cases)), outputs=())
     return hash_of_texts([fingerprint(part), recordings(part), *masks]) if cases else ""
+
+
+def fingerprint_annotations(index: Index, outputs: Sequence[OutputSpec]) -> dict[str, str]:
+    """Return, by case id, a short hash of each of the `ANNOTATION_KINDS`, separated by commas.
+
+    Only what these outputs are learnt from counts. Masks count by their pixels; their hash is empty if one is damaged.
+    """
+    unused = {output.name for output in index.outputs} - {output.name for output in outputs}
+    blocks = itertools.batched(index.cases, _AT_ONCE, strict=False)
+    labels = (text for block in blocks for text in _list_labels(block, unused))
+    hashes = {}
+    studies: dict[str, str] = {}
+    for case, label_text, content in zip(index.cases, labels, Content.of_each(index.cases, outputs), strict=True):
+        spacing = [float(size) for size in case.spacing or ()]
+        study = studies.setdefault(case.study_id, case.case_id) if case.study_id else ""  # its id may depend on the key
+        details = f"{spacing} {float(case.stated_timing[0] or 0)} {case.view} {study}"
+        hashes[case.case_id] = f"{_hash_briefly(label_text)},{_hash_masks(case, content)},{_hash_briefly(details)}"
+    return hashes
+
+
+def _list_labels(cases: Sequence[Case], unused: Set[str]) -> Iterator[str]:
+    """Yield a text with all labels of each case, except those of the unused outputs."""
+
+    def select[T](labels: Mapping[str, T]) -> Mapping[str, T]:
+        return {name: value for name, value in labels.items() if name not in unused} if unused else labels
+
+    columns = (
+        _members([select(case.targets) for case in cases], _arrays),
+        _members([select(case.frame_targets) for case in cases], _arrays),
+        _members([select(case.history) for case in cases], _arrays),
+        _members([select(case.points) for case in cases], texts_of),
+    )
+    return map(";".join, zip(*columns, strict=True))
+
+
+def _hash_masks(case: Case, content: Content) -> str:
+    if content.problem or not content.digest:
+        return ""
+    text = f"{content.digest} {text_of(case.labelled)}"
+    if content.annotated > MOST_MASKS:  # the digest covers only some of them
+        text += CaseFiles(replace(case, streams={"mask": case.streams["mask"]})).describe()["contents"]
+    return _hash_briefly(text)
+
+
+def _hash_briefly(text: str) -> str:
+    return hashlib.blake2b(text.encode(), digest_size=6).hexdigest()
 
 
 def _known(cases: Sequence[Case], patients: Mapping[str, str]) -> Iterator[str]:

@@ -201,7 +201,7 @@ def open_data(
 
     # 1. Find the classes in each case, so that the split can balance them. A resumed run has its split already.
     scanned = _choose_outputs_to_scan(index, outputs, random_split)
-    contents = {} if recorded else _scan_unknown_contents(index.cases, scanned, config.data_root)
+    contents = {} if recorded else scan_unknown_contents(index.cases, scanned, config.data_root)
     if predicts_masks:
         index = replace(index, skipped={**index.skipped, **find_damaged_masks(contents)})
 
@@ -363,9 +363,7 @@ def scan_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[
     return contents
 
 
-def _scan_unknown_contents(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None
-) -> dict[str, Content]:
+def scan_unknown_contents(cases: Sequence[Case], outputs: Sequence[OutputSpec], root: str | None) -> dict[str, Content]:
     """Call `scan_contents`, without reading masks that an earlier command has read and that have not changed."""
     readers = {case.streams["mask"].reader: case.streams["mask"] for case in cases if "mask" in case.streams}
     may_change = any(map(has_foreign_reader, readers.values()))  # its author may correct it between two commands

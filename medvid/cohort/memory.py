@@ -69,8 +69,17 @@ class Memory:
     key: str | None = None
 
     @classmethod
-    def json_of(cls, cases: Sequence[Case], clips: Mapping[str, int], synthetic: bool = False) -> Iterator[str]:
-        """Yield the JSON of a new memory in pieces, as there may be millions of cases. ``clips`` is by case id."""
+    def json_of(
+        cls,
+        cases: Sequence[Case],
+        clips: Mapping[str, int],
+        synthetic: bool = False,
+        annotations: Mapping[str, str] | None = None,
+    ) -> Iterator[str]:
+        """Yield the JSON of a new memory in pieces, as there may be millions of cases. ``clips`` is by case id.
+
+        The hashes of `fingerprint_annotations` are stored beside the memory, so that no other run inherits them.
+        """
         memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
         separator = ""
         numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
@@ -89,7 +98,8 @@ class Memory:
                     f'"aliases": "{aliases}", "sketch": "{keep_probes(case.sketch)}"}}'
                 )
                 separator = ", "
-        yield f'}}, "key": {json.dumps(memory.key)}}}'
+        beside = f', "annotations": {json.dumps(annotations)}' if annotations else ""
+        yield f'}}, "key": {json.dumps(memory.key)}{beside}}}'
 
     def _hide_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
         """Map each alias of some cases to how it is remembered."""

@@ -5,24 +5,19 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import index_data, open_data
-from medvid.experiments.continuing import (
-    check_same_data,
-    check_same_files,
-    check_same_settings,
-    compose_for_resuming,
-    restore_original_defaults,
-)
+from medvid.evaluation.staleness import CurrentData, check_result, check_video_files
+from medvid.experiments.continuing import compose_for_resuming, list_inputs, restore_original_defaults
+from medvid.formatting import counted
 from medvid.run import train_settled
 from medvid.runs.records import require_resumable
 from medvid.settings.composition import compose
 from medvid.settings.origins import DEFAULT
-from medvid.settings.parsing import as_word, parse_overrides, quoted_setting, read_config_file
+from medvid.settings.parsing import as_word, parse_overrides, quoted_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.setup import check_data
 from medvid.training.weights import PlanAndWeights
-from medvid_core.errors import ConfigError, DataError, StoppedError
+from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
@@ -46,8 +41,12 @@ class Contender:
         return bool(registry().get(ModelSpec, self.model).base)
 
 
-def train_or_resume(directory: Path, composed: ResolvedConfig, settled: PlanAndWeights, name: str, say: Say) -> None:
+def train_or_resume(
+    directory: Path, composed: ResolvedConfig, settled: PlanAndWeights, name: str, say: Say, scores_hold: bool = True
+) -> None:
     """Train a run, resume it if it was stopped, or keep it if it has finished. Lines of progress give its ``name``.
+
+    Unless its ``scores_hold`` (see `check_result`), a finished run is scored again.
 
     Raises:
         StoppedError: the user, or a scheduler, stopped it.
@@ -56,14 +55,24 @@ def train_or_resume(directory: Path, composed: ResolvedConfig, settled: PlanAndW
         if not StoredRun(directory).is_run:
             say(f"training run {name}")
             train_settled(composed, PlanAndWeights(settled.weights, settled.source), out=directory)
-        elif StoredRun(directory).finished:
+        elif StoredRun(directory).finished and scores_hold:
             say(f"kept     run {name}: {directory}")
         else:
-            say(f"resuming run {name}")
+            is_finished = StoredRun(directory).finished
+            say(f"scoring  run {name} again, as a metric has changed" if is_finished else f"resuming run {name}")
             train_settled(compose_for_resuming(directory, composed), PlanAndWeights(), resume=directory)
     except StoppedError as error:
         advice = "Resume with the same command: what is finished is kept."
         raise StoppedError(f"Stopped in {directory}. {advice}") from error
+
+
+def say_reused(scores_hold: Mapping[Path, bool], say: Say) -> None:
+    """Say how many runs of a series are not trained again, given `check_result` of each."""
+    finished = [directory for directory in scores_hold if StoredRun(directory).is_run and StoredRun(directory).finished]
+    if finished:
+        stale = sum(not scores_hold[directory] for directory in finished)
+        scored_again = f", and scoring {stale} of them again" if stale else ""
+        say(f"reusing  {len(finished)} of {counted(len(scores_hold), 'run')}, trained earlier{scored_again}")
 
 
 def train_rows(
@@ -97,13 +106,15 @@ def train_rows(
     configs = [restore_original_defaults(of_row, say) for of_row in asked]
     check_rows(rows, configs, check_model)
     runs = [(row, *run) for row, of_row in zip(rows, configs, strict=True) for run in of_row.items()]
-    for _, directory, composed in runs:
-        _check_moved_data(directory, composed)
-    check_same_files(out, index_data(runs[0][2]).cases)
+    scores_hold = {}
+    for row, of_row in zip(rows, configs, strict=True):
+        scores_hold |= _check_stored_runs(row, of_row)
+    check_video_files(out, index_data(runs[0][2]).cases)
+    say_reused(scores_hold, say)
     runs.sort(key=lambda run: not run[0].is_derived)
     for number, (row, directory, composed) in enumerate(runs, 1):
         name = f"{number} of {len(runs)}, {row.name} with seed {composed.config.seed}"
-        train_or_resume(directory, composed, row.settled, name, say)
+        train_or_resume(directory, composed, row.settled, name, say, scores_hold[directory])
     return {row.name: list(of_row) for row, of_row in zip(rows, configs, strict=True)}
 
 
@@ -120,14 +131,12 @@ def check_rows(
     configs: Sequence[Mapping[Path, ResolvedConfig]],
     check_model: Callable[[ModelInfo], object],
 ) -> None:
-    """Refuse rows that cannot be trained, compared or continued. ``configs`` has the runs of each row, by folder."""
+    """Refuse rows that cannot be trained or compared. ``configs`` has the runs of each row, by folder."""
     outputs = {}
     for row, of_row in zip(rows, configs, strict=True):
         info = check_data(next(iter(of_row.values())))
         check_model(info)
         outputs[row.name] = info.outputs
-        for directory, composed in of_row.items():
-            check_same_settings(directory, composed, row.settled.begun_from())
     _check_same_outputs(outputs)
 
 
@@ -148,23 +157,21 @@ def compose_row(row: Contender, first: ResolvedConfig, *further: str) -> Resolve
     return replace(composed, origins=composed.origins | defaults)
 
 
-def _check_moved_data(directory: Path, composed: ResolvedConfig) -> None:
-    """Raise a `DataError` if a run has read its data or their split elsewhere, and they are not the same here."""
-    run = StoredRun(directory)
-    if not run.is_run:
-        return
-    stored = read_config_file(run / run.CONFIG)
-    if all(stored.get(key) == composed.settings[key] for key in ("dataset.root", "split.file")):
-        return
-    data = open_data(composed)
-    check_same_data(directory, fingerprint(data.index), data.index.cases)
-    skipped = run.record["dataset"].get("skipped") or {}
-    for part, names in run.splits.items():
-        if set(names) != {case.case_id for case in data.splits.get(part, ())} - set(skipped):
-            raise DataError(
-                f"{directory} was trained on another division of the data: its {part} part was different. Restore "
-                "the division, or choose another --out."
-            )
+def _check_stored_runs(row: Contender, configs: Mapping[Path, ResolvedConfig]) -> dict[Path, bool]:
+    """Return `check_result` of each run of a row. Its seeds share their data and their split."""
+    begun = next((run for run in map(StoredRun, configs) if run.is_run), None)
+    if begun is None:
+        return dict.fromkeys(configs, True)
+    first = replace(configs[begun.path], weights_file=row.settled.weights)
+    index = index_data(first)
+    unusable = begun.record.get("dataset", {}).get("skipped", {})  # they were left out before the split was made
+    data = open_data(first, replace(index, skipped={**unusable, **index.skipped}))
+    current = CurrentData(data.index, first.outputs(data.index.outputs))
+    splits = {split: {case.case_id for case in cases} for split, cases in data.splits.items()}
+    return {
+        directory: check_result(directory, list_inputs(directory, composed, row.settled, current, splits))
+        for directory, composed in configs.items()
+    }
 
 
 def _check_same_outputs(outputs: Mapping[str, Sequence[OutputSpec]]) -> None:

@@ -47,6 +47,8 @@ def load_cohort(start: Start) -> Cohort:
     index = index_data(composed)
     check_processes_have_same_data(start.accelerator, index.cases)
     data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
+    if start.past is not None:
+        start.past.check_unchanged(composed, data.index)
     info = _describe_model(start, data)
     omitted = start.past.omitted if start.past and parts else choose_omitted(data.splits, composed.config, info.outputs)
     omitted -= {case.case_id for case in data.splits["test"]}  # a run of 0.8.0 may have omitted some

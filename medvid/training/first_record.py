@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 
 from medvid.cohort.drawn import count_masks
-from medvid.cohort.fingerprints import fingerprint, fingerprint_test, recordings
+from medvid.cohort.fingerprints import fingerprint, fingerprint_annotations, fingerprint_test, recordings
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import key_fingerprint, write_paths
 from medvid.cohort.unlabelled import count_patients
@@ -119,8 +119,7 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
             **({"shared": shared} if shared else {}),
             "fingerprint": data.fingerprint or fingerprint(data.index),
             "recordings": recordings(data.index),
-            "test_fingerprint": run.record.get("dataset", {}).get("test_fingerprint")
-            or fingerprint_test(data, session.info.outputs),
+            "test_fingerprint": fingerprint_test(data, session.info.outputs),
             **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
             **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
         },
@@ -169,10 +168,12 @@ def _list_identities(session: Session) -> Iterator[str]:
     splits = session.data.splits
     clips = Counter(splits["train"][item.case].case_id for item in session.items)
     cases = [case for part in splits.values() for case in part]
+    hashes = fingerprint_annotations(session.data.index, session.composed.outputs(session.data.index.outputs))
+    annotations = {case.case_id: hashes[case.case_id] for case in cases if case.case_id in hashes}
     if session.data.unlabelled:
         trained = {case.case_id for case in splits["train"]}
         cases += [case for case in session.data.unlabelled if case.case_id not in trained]
-    yield from Memory.json_of(cases, clips, session.data.index.synthetic)
+    yield from Memory.json_of(cases, clips, session.data.index.synthetic, annotations)
 
 
 def _record_what_is_fitted(session: Session, start: Start) -> list[Note]:

@@ -1,8 +1,8 @@
 """Resume a run on its own cases, in its own order, whatever has happened to the data since.
 
 `ResumeState.read` reads what the run recorded. The set-up then calls its methods in the order of `restore_index`,
-`restore_model_info`, `restore_unlabelled`, `restore_data` and `check_items`. Each restores what it can, and refuses
-what it cannot.
+`check_unchanged`, `restore_model_info`, `restore_unlabelled`, `restore_data` and `check_items`. Each restores what it
+can, and refuses what it cannot.
 """
 
 import dataclasses
@@ -13,23 +13,24 @@ from pathlib import Path
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import restore_listed_groups
+from medvid.cohort.index import scan_unknown_contents
 from medvid.cohort.memory import SYNTHETIC, Memory
 from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import key_fingerprint
-from medvid.own.specs import identify_code
+from medvid.evaluation.staleness import READER_CHANGED, CurrentData, Inputs, check_result
 from medvid.runs.records import read_identities, read_omitted, read_unlabelled, require_resumable
+from medvid.settings.resolved import ResolvedConfig
 from medvid.system.sharing import collector_paused
 from medvid_core.data.cases import Array, Case, Index, Source
 from medvid_core.data.sampling import ClipItem
-from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.errors import DataError, few
 from medvid_core.io import checkpoint
 from medvid_core.models.info import OF_ANSWERS, ModelInfo, outputs_from, read_record
 from medvid_core.models.training_videos import VideoForm
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
+from medvid_core.tasks import masks_of
 from medvid_core.training.checkpoint import suggest_weights_option
-
-_READER_CHANGED = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
 
 
 @dataclass(frozen=True)
@@ -79,28 +80,22 @@ class ResumeState:
             has_finished=record.get("status") == "done",
         )
 
-    def restore_model_info(self, info: ModelInfo) -> ModelInfo:
-        """Return the model as described when the run began: numbers stay standardised over the same training cases.
+    def check_unchanged(self, composed: ResolvedConfig, index: Index) -> None:
+        """Refuse, as `check_result` does, data and code other than those that the run has learnt with."""
+        outputs = composed.outputs(index.outputs)
+        if masks_of(outputs) is not None:
+            scan_unknown_contents(index.cases, outputs, composed.config.data_root)  # the processes share this work
+        advice = advise_new_run(self.directory)
+        data = CurrentData(index, outputs)
+        check_result(self.directory, Inputs(composed=composed, data=data, is_resumed=True, advice=advice))
 
-        Raises:
-            DataError: the classes of the data have changed. ConfigError: the code of a derived model has.
-        """
+    def restore_model_info(self, info: ModelInfo) -> ModelInfo:
+        """Return the model as described when the run began: numbers stay standardised over the same training cases."""
         record = StoredRun(self.directory).training_record
-        if info.spec.base and record.get("model", {}).get("code") not in (None, identify_code(info.spec)):
-            raise ConfigError(
-                f"The change of {info.spec.name} has been edited since {self.directory} began. Restore its code, or "
-                "start a new run."
-            )
         recorded = record.get("dataset") or {}
         if "outputs" not in recorded:
             return info
         outputs = outputs_from(recorded["outputs"])
-        for mine, now in zip(outputs, info.outputs, strict=False):
-            if (mine.name, mine.task, mine.classes) != (now.name, now.task, now.classes):
-                raise DataError(
-                    f"{self.directory} predicts {mine.name} ({', '.join(mine.classes)}), but the data now hold "
-                    f"{now.name} ({', '.join(now.classes)}). Restore the data, or start a new run. {_READER_CHANGED}"
-                )
         if record.get("inherits") and (header := checkpoint.peek(self.directory / StoredRun.BEST)):
             return ModelInfo.from_header(header)  # it holds what the weights have brought
         weights = record.get("weights") or {}
@@ -148,8 +143,7 @@ class ResumeState:
         Nothing is learnt from a placeholder, and the order of all other clips stays the same.
 
         Raises:
-            DataError: recordings have changed since the run began; or a case is missing, and its number of clips is
-                unknown.
+            DataError: all cases are missing; or one is, and its number of clips is unknown.
         """
         if not self.parts:
             return data, []
@@ -164,13 +158,8 @@ class ResumeState:
                     f"{len(gone)} case(s) of {self.directory} are gone: {few(gone)}. {advise_new_run(self.directory)}"
                 )
             return data, []
-        changed = self.memory.changed(case for case in available.values() if case.case_id not in self.damaged)
-        if changed or not available:
-            what = f"hold other recordings: {few(changed)}" if changed else "are gone"
-            raise DataError(
-                f"{len(changed or gone)} of the {len(gone) + len(available)} cases of {self.directory} {what}. "
-                f"{advise_new_run(self.directory)}"
-            )
+        if not available:
+            raise DataError(f"All {len(gone)} cases of {self.directory} are gone. {advise_new_run(self.directory)}")
         notes = []
         if self._has_other_key and any(case.study_uid for case in available.values()):
             notes.append("the pseudonym key has changed since the run began: it keeps its cases and their parts")
@@ -226,7 +215,7 @@ class ResumeState:
         if other := [name for name, each in remembered.items() if each.clips != found[name]]:
             raise DataError(
                 f"The annotation of {len(other)} case(s) of {self.directory} has changed, and so would their "
-                f"clips: {few(other)}. {advise_new_run(self.directory)} {_READER_CHANGED}"
+                f"clips: {few(other)}. {advise_new_run(self.directory)} {READER_CHANGED}"
             )
 
 
@@ -234,7 +223,7 @@ def advise_new_run(directory: Path) -> str:
     """Return what to do with a run that cannot be resumed."""
     weights_option = suggest_weights_option(directory)
     hint = f" ({weights_option} takes over what was learnt)" if weights_option else ""
-    return f"Restore the data, or start a new run{hint}."
+    return f"Undo the change, or start a new run{hint}."
 
 
 def _make_placeholder(name: str, group: str) -> Case:

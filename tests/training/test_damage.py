@@ -186,7 +186,7 @@ def test_a_frame_damaged_during_a_cross_validation_costs_its_case(medvid, refuse
     medvid(*words)
     assert [json.loads((tmp_path / f"fold{number}" / "run.json").read_text("utf-8")) for number in range(3)] == records
     Image.fromarray(np.zeros((36, 40), np.uint8)).save(root / "Train" / "d" / "004.jpg")
-    assert "was trained on other recordings of d. Restore them, or remove this run" in refused(*words)
+    assert "was trained on other recordings of d. Choose another --out, or remove this run" in refused(*words)
 
 
 def test_where_nothing_can_be_read_the_run_stops(refused, damaged, tmp_path):
@@ -204,7 +204,7 @@ def test_data_of_others_under_the_same_names_do_not_resume_a_run(medvid, refused
     root.rename(tmp_path / "first")
     vtus(seed=1)
     assert refused("train", "--resume", run) == (
-        f"4 of the 4 cases of {run} hold other recordings: a, b, c, d. Restore the data, or start a new run (--weights "
+        f"{run} was trained on other recordings of a, b, c, d. Undo the change, or start a new run (--weights "
         f"{run / 'model.safetensors'} takes over what was learnt)."
     )
 

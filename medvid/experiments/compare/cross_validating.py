@@ -5,7 +5,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from medvid.experiments.continuing import check_same_files, restore_original_defaults
+from medvid.evaluation.staleness import check_result, check_video_files
+from medvid.experiments.continuing import list_inputs, restore_original_defaults
 from medvid.experiments.cv.cv import check_split, train_and_pool
 from medvid.experiments.cv.folds import agree_on_folds
 from medvid.experiments.cv.grid import Point
@@ -51,8 +52,12 @@ def cross_validate_rows(
         {folder / "fold0": search.compose_with("split.fold=0") for folder, search in of_row.items()}
         for of_row in searches
     ]
-    check_rows(rows, [restore_original_defaults(asked, lambda line: None) for asked in first_folds], check_model)
-    check_same_files(out, divided.cases)
+    configs = [restore_original_defaults(asked, lambda line: None) for asked in first_folds]
+    check_rows(rows, configs, check_model)
+    for row, of_row in zip(rows, configs, strict=True):  # so that no row is trained before a later one is refused
+        for directory, composed in of_row.items():
+            check_result(directory, list_inputs(directory, composed, row.settled, divided.data, {}))
+    check_video_files(out, divided.data.index.cases)
     jobs = [(row, *job) for row, of_row in zip(rows, searches, strict=True) for job in of_row.items()]
     jobs.sort(key=lambda job: not job[0].is_derived)
     for number, (row, folder, search) in enumerate(jobs, 1):

@@ -1,15 +1,17 @@
 """Score the runs of a comparison on other data, such as those of another hospital."""
 
-from collections.abc import Mapping, Sequence
+import itertools
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.cohort.fingerprints import fingerprint
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.metric_choice import find_directions
 from medvid.evaluation.plan import check_other_data
+from medvid.evaluation.staleness import CurrentData, Inputs, check_result, record_evaluation
 from medvid.experiments.compare.grouping import check_comparable
+from medvid.formatting import counted
 from medvid.reports.show import show_scored
 from medvid.settings.parsing import as_word
 from medvid.system.devices import create_accelerator
@@ -18,7 +20,7 @@ from medvid.system.hashes import hash_of
 from medvid_core.data.cases import Index
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import masks_of, without_masks
 
 FOLDER = "test-data"
 
@@ -34,20 +36,40 @@ class OtherData:
         """Return the cases, or refuse data on which this model cannot be scored."""
         return check_other_data(info, self.place, self.settings)
 
-    def score(self, run: FinishedRun, out: Path) -> Path:
-        """Return the folder of a run's evaluation. One with the same model files, data and settings is kept.
+    def score_all(self, runs: Sequence[FinishedRun], out: Path, say: Callable[[str], None]) -> dict[Path, Path]:
+        """Return the folder of each run's evaluation. One with the same model files, data and settings is kept.
 
         A cross-validation is scored as the ensemble of its folds.
         """
+        evaluations = {run.directory: self._score(run, out) for run in runs}
+        if kept := sum(is_kept for _, is_kept in evaluations.values()):
+            say(f"reusing  {kept} of {counted(len(runs), 'evaluation')} on the test data")
+        return {directory: folder for directory, (folder, _) in evaluations.items()}
+
+    def _score(self, run: FinishedRun, out: Path) -> tuple[Path, bool]:
+        """Return the folder of a run's evaluation, and whether it was there before."""
         directory = run.directory
         steadiness = ["temporal-consistency"] if masks_of(run.info.outputs) else []
         settings = [as_word("metrics", list(dict.fromkeys([*run.record["metrics"], *steadiness]))), *self.settings]
         model = (str(directory.resolve()), *(each.stored.model_file.stat().st_mtime_ns for each in run.trainings))
-        digest = hash_of([model, fingerprint(self.check(run.info)), settings])
-        folder = out / FOLDER / f"{directory.resolve().parent.name}-{directory.name}-{digest[:8]}"
-        if not from_main(create_accelerator(), lambda: StoredRun(folder).finished):
+        name = f"{directory.resolve().parent.name}-{directory.name}-{hash_of([model, settings])[:8]}"
+        index = self.check(run.info)
+        data = CurrentData(index, without_masks(index.outputs))  # masks are compared by their files
+        inputs = Inputs(data=data)
+        folder, is_kept = from_main(create_accelerator(), lambda: _choose_folder(out / FOLDER / name, inputs))
+        if not is_kept:
             score_model(directory, self.place, None, folder, settings, show_scored)
-        return folder
+        return folder, is_kept
+
+
+def _choose_folder(usual: Path, inputs: Inputs) -> tuple[Path, bool]:
+    """Return the first of ``usual``, ``usual-1``, … without scores of other inputs, and whether it is finished."""
+    folders = (usual.with_name(f"{usual.name}-{number}") if number else usual for number in itertools.count())
+    folder = next(folder for folder in folders if check_result(folder, inputs))
+    is_finished = StoredRun(folder).finished
+    if not is_finished:
+        record_evaluation(folder, inputs)
+    return folder, is_finished
 
 
 def read_evaluations(

@@ -90,7 +90,7 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
         accelerator.wait_for_everyone()  # the main process writes the records
         groups = read_groups(runs)
         finished = [run for group in groups.values() for run in group]
-        evaluations = {run.directory: other.score(run, folder) for run in finished} if other else {}
+        evaluations = other.score_all(finished, folder, progress.say) if other else {}
         if accelerator.is_main_process:
             found = compare(groups, options.resamples, progress.say)
             if options.measures_cost:

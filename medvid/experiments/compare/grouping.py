@@ -7,7 +7,7 @@ import numpy as np
 
 from medvid.cohort.folds import Folds
 from medvid.evaluation.analysis.finished import FinishedRun
-from medvid.experiments.continuing import describe_other_key, identify_weights
+from medvid.evaluation.staleness import describe_other_key, identify_weights
 from medvid.experiments.cv.joining import read_run_or_folds
 from medvid.experiments.train_many import names_of
 from medvid.formatting import counted

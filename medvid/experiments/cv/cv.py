@@ -11,14 +11,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
-from medvid.experiments.continuing import check_same_files, check_same_settings, restore_original_defaults
-from medvid.experiments.cv.folds import Divided, agree_on_folds, check_trained
+from medvid.evaluation.staleness import Inputs, check_result, check_video_files
+from medvid.experiments.continuing import list_inputs, restore_original_defaults
+from medvid.experiments.cv.folds import Divided, agree_on_folds, require_test_result
 from medvid.experiments.cv.grid import Point, choose_point, score_point
 from medvid.experiments.cv.options import CvOptions, Search, settle_search, usual_folder
 from medvid.experiments.cv.page import say_result, write_cv
 from medvid.experiments.cv.pooled import CrossValidation, Final, pool
 from medvid.experiments.cv.tracking import track_result
-from medvid.experiments.train_many import Say, train_or_resume
+from medvid.experiments.train_many import Say, say_reused, train_or_resume
 from medvid.formatting import counted
 from medvid.runs.experiment import group_runs
 from medvid.runs.records import require_resumable
@@ -66,16 +67,24 @@ class _Job:
         """Return the configuration of a run on these folds."""
         return self.search.compose(point, *words, as_word("split.file", str(StoredRun(self.out).folds_file.resolve())))
 
-    def check(self, directory: Path, composed: ResolvedConfig, fold: int | None) -> None:
-        """Refuse a run that has begun with other settings, weights or cases."""
-        check_same_settings(directory, composed, self.search.settled.begun_from())
-        check_trained(directory, self.divided, fold)
+    def check(self, directory: Path, composed: ResolvedConfig, fold: int | None) -> bool:
+        """Return `check_result` of the run of a fold, or with None, of the final model."""
+        splits = self.divided.folds.ids(fold)
+        inputs = list_inputs(directory, composed, self.search.settled, self.divided.data, splits)
+        scores_hold = check_result(directory, inputs)
+        require_test_result(directory, self.divided, fold)
+        return scores_hold
 
-    def train(self, directory: Path, composed: ResolvedConfig, fold: int | None, name: str) -> None:
-        """Train a run or resume it. DataError: none of its test cases could be scored."""
-        train_or_resume(directory, composed, self.search.settled, name, self.say)
+    def check_cases(self, directory: Path, fold: int | None) -> None:
+        """Refuse a run that has other cases than its fold, or no result for them."""
+        check_result(directory, Inputs(data=self.divided.data, splits=self.divided.folds.ids(fold)))
+        require_test_result(directory, self.divided, fold)
+
+    def train(self, directory: Path, composed: ResolvedConfig, fold: int | None, name: str, scores_hold: bool) -> None:
+        """Do what `train_or_resume` does. DataError: none of the run's test cases could be scored."""
+        train_or_resume(directory, composed, self.search.settled, name, self.say, scores_hold)
         create_accelerator().wait_for_everyone()  # the record is written by the main process
-        check_trained(directory, self.divided, fold)
+        self.check_cases(directory, fold)  # the files may have changed while earlier folds were trained
 
 
 def cross_validate(request: TrainingRequest, options: CvOptions) -> Path:
@@ -171,20 +180,22 @@ def _train_folds(job: _Job) -> dict[Point, list[FinishedRun]]:
     runs = {job.locate(point, fold): (point, fold) for point in points for fold in job.fold_numbers}
     asked = {directory: job.compose(point, f"split.fold={fold}") for directory, (point, fold) in runs.items()}
     configs = restore_original_defaults(asked, job.say)
+    scores_hold = {}
     for directory, (_, fold) in runs.items():
         if configs[directory].config.train.batch_size == "auto":
             raise ConfigError("train.batch_size=auto would train each fold with another size. Give a number.")
-        job.check(directory, configs[directory], fold)
+        scores_hold[directory] = job.check(directory, configs[directory], fold)
         if fold == job.fold_numbers[-1]:
             check_data(configs[directory])
     if job.options.final:
-        check_trained(job.out / FINAL, job.divided, None)
+        job.check_cases(job.out / FINAL, None)
         check_data(job.compose(points[0]))
-    check_same_files(job.out, job.divided.cases)
+    check_video_files(job.out, job.divided.data.index.cases)
+    say_reused(scores_hold, job.say)
 
     for number, (directory, (point, fold)) in enumerate(runs.items(), 1):
         name = ", ".join(filter(None, (f"{number} of {len(runs)}", point.name, f"fold {fold}")))
-        job.train(directory, configs[directory], fold, name)
+        job.train(directory, configs[directory], fold, name, scores_hold[directory])
     return {point: [read_finished(job.locate(point, fold)) for fold in job.fold_numbers] for point in points}
 
 
@@ -206,7 +217,7 @@ def _train_final(job: _Job, point: Point, folds: Sequence[FinishedRun]) -> Final
     }
     try:
         composed = restore_original_defaults(asked, lambda line: None)[directory]  # the folds have said it
-        job.check(directory, composed, None)
+        scores_hold = job.check(directory, composed, None)
     except MedvidError as error:
         if is_wanted:
             raise
@@ -215,7 +226,8 @@ def _train_final(job: _Job, point: Point, folds: Sequence[FinishedRun]) -> Final
     most_steps = composed.config.train.max_steps
     if is_wanted:
         limit = "" if most_steps is None else f" or {counted(most_steps, 'step')}, whichever ends first"
-        job.train(directory, composed, None, f"on all cases, for {counted(final.epochs, 'epoch')}{limit}")
+        name = f"on all cases, for {counted(final.epochs, 'epoch')}{limit}"
+        job.train(directory, composed, None, name, scores_hold)
     epochs = {line["step"]: int(line["epoch"]) + 1 for line in StoredRun(directory).log if line.get("kind") == "train"}
     if most_steps in epochs:
         return Final(FINAL, epochs[most_steps], f"train.max_steps={most_steps} has ended it in this epoch")

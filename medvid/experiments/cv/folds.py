@@ -5,14 +5,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.cohort.contents import Content
-from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.folds import Folds
 from medvid.cohort.index import check_processes_have_same_data, find_damaged_masks, index_data
 from medvid.cohort.lineage import Lineage
 from medvid.cohort.preparation import plan_preparation, prepare_index
 from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.splits import fixes_parts
-from medvid.experiments.continuing import check_same_data
+from medvid.evaluation.staleness import CurrentData
 from medvid.experiments.cv.make_folds import check_classes, lacking, made_with, make_folds
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
@@ -39,15 +38,13 @@ class Divided:
         folds: which case is in which fold.
         contents: the contents of each case, by id.
         lost: known classes of the cases that cannot be prepared, by id.
-        fingerprint: of the data.
-        cases: all of them.
+        data: all cases, to which stored runs are compared.
     """
 
     folds: Folds
     contents: Mapping[str, Content] = field(default_factory=dict)
     lost: Mapping[str, frozenset[str]] = field(default_factory=dict)
-    fingerprint: str = ""
-    cases: Sequence[Case] = ()
+    data: CurrentData = field(default_factory=lambda: CurrentData(Index(cases=(), outputs=()), ()))
 
 
 def find_fold_runs(out: Path) -> list[StoredRun]:
@@ -114,7 +111,7 @@ def _divide(
     _say_folds(progress, folds, contents, path)
     unusable = [case for case in index.cases if case.case_id not in contents]
     lost = {case.case_id: Content.of(case, without_masks(outputs)).classes for case in unusable}
-    return Divided(folds, contents, lost, fingerprint(index), index.cases)
+    return Divided(folds, contents, lost, CurrentData(index, outputs))
 
 
 def _make(
@@ -212,30 +209,10 @@ def _list_parts(folds: Folds) -> list[set[str]]:
     return [set(names) for names in (*folds.test, *folds.val, folds.held_out, folds.training_only)]
 
 
-def check_trained(directory: Path, divided: Divided, fold: int | None) -> None:
-    """Refuse a run whose data or parts differ from the fold's current ones, or that has no test result.
-
-    Args:
-        directory: of the run; a run that has not started is skipped.
-        divided: the current division of the data.
-        fold: of the run; None: the final model, trained on all that is not held out.
-
-    Raises:
-        DataError: naming the run.
-    """
+def require_test_result(directory: Path, divided: Divided, fold: int | None) -> None:
+    """Raise a `DataError` if the run of a fold has ended without scoring a test case. None is the final model."""
     run = StoredRun(directory)
-    if not run.is_run:
-        return
-    check_same_data(directory, divided.fingerprint, divided.cases)
-    data = run.record.get("dataset") or {}
-    left_out = {*(data.get("skipped") or ()), *data.get("shared", ())}
-    for part, names in divided.folds.ids(fold).items():
-        if set(run.splits.get(part, ())) != names - left_out:
-            raise DataError(
-                f"{directory} was trained before the folds were changed: its {part} part was different. "
-                f"Restore {StoredRun(directory.parent).folds_file}, or remove this run to train it again."
-            )
-    if fold is not None and run.status == "done" and run.record.get("split") != "test":
+    if fold is not None and run.is_run and run.status == "done" and run.record.get("split") != "test":
         raise DataError(
             f"Fold {fold} has no result: none of its {len(divided.folds.test[fold])} test cases can be used "
             f"(see 'skipped' in {run / run.RECORD}). Repair them, or remove them from the data and "

@@ -161,8 +161,8 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
     live = _average_scores("live", [read_row("", run.record.get("live") or {}) for run in runs])
 
     held_out = set(divided.folds.held_out)
-    in_folds = [case for case in divided.cases if case.case_id not in held_out]
-    studies = merge_into_studies(in_folds, joined.info.pooling, divided.cases)
+    in_folds = [case for case in divided.data.index.cases if case.case_id not in held_out]
+    studies = merge_into_studies(in_folds, joined.info.pooling, divided.data.index.cases)
     shortcuts = find_shortcuts(studies, outputs)
     answers = [list(run.scored.values()) for run in runs]
     return CrossValidation(

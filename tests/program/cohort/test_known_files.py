@@ -10,7 +10,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cohort import contents, known_files, recordings
-from medvid.cohort.index import _scan_unknown_contents, open_data
+from medvid.cohort.index import open_data, scan_unknown_contents
 from medvid.media import video
 from medvid.media.files import FileVersion
 from medvid.settings.composition import compose
@@ -97,5 +97,5 @@ def test_what_a_users_reader_has_returned_is_not_kept(vtus, monkeypatch, cache):
     monkeypatch.setattr("medvid.cohort.index.scan_contents", lambda *_: {"a": contents.Content(frozenset(), key="a")})
     for reader, is_kept in (("my_reader:read_masks", False), ("frames", True)):
         cases = [replace(case, streams={"mask": replace(case.streams["mask"], reader=reader)}) for case in index.cases]
-        _scan_unknown_contents(cases, index.outputs, str(cache))
+        scan_unknown_contents(cases, index.outputs, str(cache))
         assert bool(known_files.load_facts(str(cache), "masks", contents.Content)) == is_kept

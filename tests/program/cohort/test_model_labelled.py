@@ -9,7 +9,7 @@ from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.folds import Folds
 from medvid.cohort.index import try_splitting
 from medvid.cohort.splits import split_cases
-from medvid.experiments.continuing import check_same_data
+from medvid.evaluation.staleness import CurrentData, Inputs, check_result
 from medvid.experiments.cv.make_folds import make_folds
 from medvid.settings.split import SplitConfig
 from medvid.training.resume import ResumeState
@@ -96,6 +96,7 @@ def test_a_run_that_took_them_for_drawn_resumes_so_and_is_joined_with_no_new_one
     for begun in (then, now):
         past = ResumeState(tmp_path, {}, frozenset(), frozenset(), None, fingerprint(begun))
         assert past.restore_index(now).cases == begun.cases
+    (tmp_path / StoredRun.RECORD).touch()
     monkeypatch.setattr(StoredRun, "training_record", {"dataset": {"fingerprint": fingerprint(then)}})
     with pytest.raises(DataError, match=r"model-labelled.*another --out"):
-        check_same_data(tmp_path, fingerprint(now), now.cases)
+        check_result(tmp_path, Inputs(data=CurrentData(now, now.outputs)))

@@ -241,7 +241,7 @@ def test_resume_is_given_alone(refused, tiny_run, tmp_path):
 
 @pytest.mark.slow
 def test_a_run_whose_data_have_moved_is_told_where_they_are(medvid, refused, tmp_path, capsys):
-    """Local disks of clusters have another name for each job. Annotations that are not the same are mentioned."""
+    """Local disks of clusters have another name for each job. Only the masks of test cases may have changed."""
     for case in range(5):
         for frame in range(3):
             for folder, value in (("JPEGImages", 90), ("Annotations", 1)):
@@ -259,11 +259,15 @@ def test_a_run_whose_data_have_moved_is_told_where_they_are(medvid, refused, tmp
     capsys.readouterr()
     medvid("train", "--resume", run, "--data", moved)
     assert (run / "cases.csv").read_bytes() == scored
-    changed = "annotations, patients or frame times have changed since the run began"
-    assert changed not in capsys.readouterr().err
-    Image.fromarray(np.eye(32, dtype=np.uint8)).save(moved / "Annotations" / "p0" / "0.png")
+    assert "have changed" not in capsys.readouterr().err
+    splits = json.loads((run / "splits.json").read_text("utf-8"))
+    for case in splits["test"]:
+        Image.fromarray(np.eye(32, dtype=np.uint8)).save(moved / "Annotations" / case / "0.png")
     medvid("train", "--resume", run)
-    assert changed in capsys.readouterr().err
+    assert (run / "cases.csv").read_bytes() != scored
+    trained = splits["train"][0]
+    Image.fromarray(np.eye(32, dtype=np.uint8)).save(moved / "Annotations" / trained / "0.png")
+    assert f"the masks of 1 case(s) have changed ({trained})" in refused("train", "--resume", run)
 
 
 def test_a_run_whose_cache_is_full_goes_on_with_another(medvid, whole, tmp_path):

@@ -840,6 +840,7 @@ def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     touched = (runs[0] / "model.safetensors").stat().st_mtime_ns
     said = []
     assert train_missing(["unet"], None, 2, QUICK, out, said.append) == runs
+    assert said.pop(0) == "reusing  1 of 2 runs, trained earlier"
     assert said[0] == f"kept     run 1 of 2, unet with seed 0: {runs[0]}"
     assert said[1] == "resuming run 2 of 2, unet with seed 1"
     assert (runs[0] / "model.safetensors").stat().st_mtime_ns == touched
@@ -849,7 +850,7 @@ def test_finished_runs_are_kept_and_stopped_ones_go_on(trained):
     with pytest.raises(DataError, match=r"has not finished \(status 'done', no cases\.csv\)\. Resume with: medvid-run"):
         read_finished(runs[1])
     train_missing(["unet"], None, 2, QUICK, out, said.append)
-    assert said[3] == "resuming run 2 of 2, unet with seed 1"
+    assert said[-1] == "resuming run 2 of 2, unet with seed 1"
     assert (runs[1] / "cases.csv").read_bytes() == before[1]
 
 

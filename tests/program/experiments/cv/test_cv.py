@@ -171,7 +171,7 @@ def test_an_edited_file_is_verified(medvid, refused, validated, tmp_path):
     second["val"] = [name for name in second["val"] if name != moved]
     (out / "folds.json").write_text(json.dumps(data))
     message = refused("cv", *TINY, *SHORT, "--out", out)
-    assert "fold0 was trained before the folds were changed: its train part was different" in message
+    assert "fold0 was trained on another division of the data: its train part was different" in message
 
 
 def edit(path, change):
@@ -217,7 +217,10 @@ def lose_the_test_cases(out):
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        (hold_out_what_fold_1_tests, "fold0 was trained before the folds were changed: its train part was different."),
+        (
+            hold_out_what_fold_1_tests,
+            "fold0 was trained on another division of the data: its train part was different.",
+        ),
         (draw_a_mask_anew, "The masks of 1 case(s), e.g. 'echo-00000', are not those on which "),
         (start_from, "fold1 was trained from w of SHA-256 ab…, not from random weights. Choose another --out"),
         (change_the_data, "fold2 was trained on different data"),

@@ -1,0 +1,288 @@
+"""Decide whether a stored result still holds, for resuming, ``cv``, ``compare`` and ``--test-data``.
+
+| result | depends on | after a change, it is |
+| --- | --- | --- |
+| a run's weights | settings, initial weights, data, network, loss, the first metric | refused |
+| a run's scores | its weights, the other metrics | scored again |
+| an evaluation on other data | the model, these data, the metrics | made again in another folder |
+
+Data are recognised by their content, so their folder may move. What a run has not recorded is not compared.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from medvid.cohort.fingerprints import ANNOTATION_KINDS, fingerprint, fingerprint_annotations
+from medvid.cohort.memory import Memory
+from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
+from medvid.cohort.recordings import CaseFiles
+from medvid.evaluation.analysis.finished import read_settings
+from medvid.media.fan import fan_mask
+from medvid.own.specs import identify_code, is_own, shorten_name
+from medvid.runs.records import read_identities
+from medvid.settings.resolved import ResolvedConfig
+from medvid.system.hashes import hash_of
+from medvid_core.data.cases import Case, Index, drop_masks
+from medvid_core.errors import ConfigError, DataError, few
+from medvid_core.io.json import read_json, write_json
+from medvid_core.models.info import outputs_from
+from medvid_core.plugins import normalise
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import OutputSpec
+
+READER_CHANGED = "If the files are unchanged, medvid now reads them differently: medvid-run data check says how."
+
+_VIDEO_FILES = ".files.json"
+
+
+@dataclass(frozen=True)
+class CurrentData:
+    """The cases as they are now. Each fingerprint is computed once, however many runs are compared with it.
+
+    Attributes:
+        index: all cases, before any preprocessing.
+        outputs: what the model predicts.
+    """
+
+    index: Index
+    outputs: Sequence[OutputSpec]
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """A hash of all cases, with their patients and labels."""
+        return fingerprint(self.index)
+
+    @cached_property
+    def annotations(self) -> dict[str, str]:
+        """See `fingerprint_annotations`."""
+        return fingerprint_annotations(self.index, self.outputs)
+
+    @cached_property
+    def files(self) -> dict[str, CaseFiles]:
+        """The files of each case, with its masks."""
+        return {case.case_id: CaseFiles(case, fan_mask(case)) for case in self.index.cases}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Inputs:
+    """What a command would compute a result from today. Whatever is left out here is not compared.
+
+    Attributes:
+        settings: values by dotted key.
+        initial_weights: see `PlanAndWeights.begun_from`; empty for random ones.
+        composed: names the network, the loss and the metrics, whose code is compared.
+        data: the cases.
+        splits: the ids of the training, validation and test cases.
+        metrics: those that an evaluation computes, or some of a run's that are given again, by name.
+        is_resumed: whether one run is resumed by itself. It may then lose cases, and it scores its test cases anew.
+            The runs of a series are joined with others, so all their cases must be as they were.
+        advice: the sentence that ends a refusal; by default, that for a run of a series.
+    """
+
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    initial_weights: Mapping[str, Any] | None = None
+    composed: ResolvedConfig | None = None
+    data: CurrentData | None = None
+    splits: Mapping[str, Set[str]] = field(default_factory=dict)
+    metrics: Sequence[str] = ()
+    is_resumed: bool = False
+    advice: str = ""
+
+
+def check_result(directory: Path, inputs: Inputs) -> bool:
+    """Return whether the scores in a folder still hold. If they do not, its weights can be scored again.
+
+    Raises:
+        ConfigError: the weights of a run no longer hold, because of a setting, the initial weights or the code.
+            DataError: because of the data. The message names what has changed.
+    """
+    run = StoredRun(directory)
+    if not run.is_run:
+        return _check_evaluation(run, inputs)
+    advice = inputs.advice or _advise_new_series(directory)
+    if change := next(_describe_changed_arguments(run, inputs), ""):
+        raise ConfigError(f"{directory} {change} {advice}")
+    if change := next(_describe_changed_data(run, inputs), ""):
+        raise DataError(f"{directory} {change} {advice}")
+    if inputs.composed is not None:
+        stored_code = run.record.get("model", {}).get("code")
+        if stored_code and stored_code != identify_code(inputs.composed.model):
+            raise ConfigError(f"{directory} {_describe_edit(inputs.composed.model.name)} {advice}")
+    return True
+
+
+def record_evaluation(directory: Path, inputs: Inputs) -> None:
+    """Note what the evaluation in a folder is about to be computed from, for `check_result`."""
+    assert inputs.data is not None
+    files = {case_id: each.describe() for case_id, each in inputs.data.files.items()}
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    write_json(_locate_record(directory), {"labels": _hash_labels(inputs.data), "files": files})
+
+
+def _check_evaluation(evaluation: StoredRun, inputs: Inputs) -> bool:
+    """Return whether a folder holds no scores, or those of these inputs."""
+    recorded = read_json(_locate_record(evaluation.path))
+    if not recorded or inputs.data is None:
+        return evaluation.kind != "evaluation"
+    if recorded["labels"] != _hash_labels(inputs.data):
+        return False
+    return not _list_changed_files(recorded["files"], inputs.data.files)
+
+
+def _locate_record(evaluation: Path) -> Path:
+    """Return where the inputs of an evaluation are noted: beside its folder, which must be empty at its start."""
+    return evaluation.with_name(f".{evaluation.name}.json")
+
+
+def _hash_labels(data: CurrentData) -> str:
+    splits = [case.split for case in data.index.cases]
+    return hash_of([[output.to_dict() for output in data.index.outputs], splits, data.fingerprint, data.annotations])
+
+
+def _advise_new_series(directory: Path) -> str:
+    seed = next((folder for folder in (directory, directory.parent) if re.fullmatch(r"seed\d+", folder.name)), None)
+    if seed is None:
+        return "Choose another --out, or remove this run to train it again."
+    return f"Choose another --out. Or keep the other rows: give this row a new name, or remove {seed.parent}."
+
+
+def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]:
+    """Yield how the settings, the metrics and the initial weights differ from those of a run."""
+    stored = read_settings(run.path) if inputs.settings else {}
+    for key, value in inputs.settings.items():
+        if stored.get(key) == value or (key == "loss.name" and _shorten(str(stored.get(key))) == _shorten(value)):
+            continue
+        if key == "model.name" and is_own(value) and shorten_name(str(stored[key])) == shorten_name(value):
+            yield _describe_edit(value)
+        else:
+            yield f"was trained with {key}={stored.get(key)}, not {value}."
+    if inputs.metrics:
+        recorded = list(run.record.get("metrics", ()))
+        begun_with = [_shorten(name) for name in read_settings(run.path)["metrics"]]
+        given = [_shorten(name) for name in inputs.metrics]
+        is_reordered = given[0] in begun_with[1:] and begun_with[0] in given  # the first chooses the checkpoint
+        if is_reordered or not {*begun_with, *map(_shorten, recorded)}.issuperset(given):
+            yield f"was trained with the metrics {', '.join(begun_with)}, not {', '.join(given)}."
+    weights = run.record.get("begun_from"), inputs.initial_weights
+    if inputs.initial_weights is not None and identify_weights(weights[0]) != identify_weights(weights[1]):
+        yield f"was trained from {_describe_weights(weights[0])}, not from {_describe_weights(weights[1])}."
+
+
+def _shorten(name: str) -> str:
+    """Return the name of a component without its distribution, as the registry spells it."""
+    return normalise(name.rpartition("/")[2])
+
+
+def _describe_edit(model: str) -> str:
+    return f"was trained with other code for {shorten_name(model)}, which you have edited."
+
+
+def identify_weights(begun_from: Mapping[str, Any] | None) -> tuple[Any, ...] | None:
+    """Return what identifies a run's initial weights, wherever their file is; None for random ones."""
+    return (begun_from.get("sha256"), begun_from.get("source")) if begun_from else None
+
+
+def _describe_weights(weights: Mapping[str, Any] | None) -> str:
+    if not weights:
+        return "random weights"
+    kind = f" ({weights['source']})" if weights.get("source") else ""
+    return f"{weights.get('file')}{kind} of SHA-256 {str(weights.get('sha256'))[:12]}…"
+
+
+def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
+    """Yield how the data differ from those of a run, beginning with what can be named most exactly."""
+    if (data := inputs.data) is None:
+        return
+    record = run.training_record
+    dataset = record.get("dataset") or {}
+    for stored, current in zip(outputs_from(dataset.get("outputs", ())), data.outputs, strict=False):
+        if (stored.name, stored.task, stored.classes) != (current.name, current.task, current.classes):
+            yield (
+                f"predicts {stored.name} ({', '.join(stored.classes)}), but the data now hold {current.name} "
+                f"({', '.join(current.classes)}). {READER_CHANGED}"
+            )
+    left_out = {*(dataset.get("skipped") or ()), *dataset.get("shared", ())}
+    damaged = set(record.get("damaged", ()))
+    if identities := read_identities(run):
+        intact = [case for case in data.index.cases if case.case_id not in damaged]
+        if replaced := Memory.from_dict(identities).changed(intact):
+            yield f"was trained on other recordings of {few(replaced)}."
+    compared = identities.get("annotations", {}).keys() - damaged
+    if inputs.is_resumed:
+        compared -= set(run.splits.get("test", ()))
+    if compared:
+        stored_annotations = {case_id: identities["annotations"][case_id] for case_id in sorted(compared)}
+        kinds = ("labels", "masks") if inputs.is_resumed else ANNOTATION_KINDS
+        for change in _describe_changed_annotations(stored_annotations, data.annotations, kinds):
+            yield f"was trained on different data: {change}."
+    if not inputs.is_resumed and dataset.get("fingerprint") != data.fingerprint:
+        yield _describe_changed_cohort(run, data.index.cases)
+    for split, case_ids in inputs.splits.items():
+        if set(run.splits.get(split, ())) != case_ids - left_out:
+            yield f"was trained on another division of the data: its {split} part was different."
+
+
+def _describe_changed_annotations(
+    stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]
+) -> Iterator[str]:
+    """Yield a phrase for each kind of annotation that differs in cases that both have. Unreadable ones do not count."""
+    differing = [case_id for case_id, hashes in stored.items() if current.get(case_id, hashes) != hashes]
+    for kind in kinds:
+        position = ANNOTATION_KINDS.index(kind)
+        changed = []
+        for case_id in differing:
+            before, now = stored[case_id].split(",")[position], current[case_id].split(",")[position]
+            if before and now and before != now:
+                changed.append(case_id)
+        if changed:
+            yield f"the {kind} of {len(changed)} case(s) have changed ({few(changed)})"
+
+
+def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
+    """Say why the fingerprint of a run's data is not that of these cases."""
+    record = run.training_record
+    all_drawn = Index(cases=tuple(replace(case, model_labelled=()) for case in cases), outputs=())
+    if (record.get("dataset") or {}).get("fingerprint") == fingerprint(all_drawn):
+        return (
+            "took masks for drawn that medvid now knows to be model-labelled, so its scores cannot be joined with new "
+            "ones. New runs score all masks with evaluate.model_labelled=true."
+        )
+    other_key = "" if run.synthetic else describe_other_key(record.get("key_fingerprint"), key_fingerprint())
+    return f"was trained on different data: cases, their patients or their annotations have changed since.{other_key}"
+
+
+def describe_other_key(one: str | None, other: str | None) -> str:
+    """Return a sentence for an error about different data if the fingerprints of two keys differ; else nothing."""
+    if one == other:
+        return ""
+    return (
+        f" The pseudonym keys differ too ({one or 'none'} and {other or 'none'}): if cases are named by pseudonyms, "
+        f"use one manifest or one key ({KEY_FILE})."
+    )
+
+
+def check_video_files(out: Path, cases: Sequence[Case]) -> None:
+    """Note every byte of the videos in the folder of a series, whereas a run remembers only a sample of each.
+
+    Raises:
+        DataError: the folder has runs, and a video has changed.
+    """
+    runs = StoredRun.find(out)
+    damaged = {name for run in runs for name in run.record.get("damaged", ())}
+    noted = {name: each for name, each in read_json(out / _VIDEO_FILES).items() if runs and name not in damaged}
+    files = {case.case_id: CaseFiles(drop_masks(case)) for case in cases}
+    if changed := _list_changed_files(noted, files):
+        raise DataError(
+            f"The runs in {out} were trained on other frames of {few(changed)}. Restore them, or choose another --out."
+        )
+    if new := {name: each.describe() for name, each in files.items() if each.paths and name not in noted}:
+        out.mkdir(parents=True, exist_ok=True)
+        write_json(out / _VIDEO_FILES, noted | new)
+
+
+def _list_changed_files(noted: Mapping[str, Any], files: Mapping[str, CaseFiles]) -> list[str]:
+    return [case_id for case_id in files if case_id in noted and files[case_id].differ_from(noted[case_id])]
