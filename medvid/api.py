@@ -110,7 +110,7 @@ def train(
 def _check_components(run: Path, chosen: Sequence[str]) -> None:
     """Refuse to resume a run with a loss or metrics, given as settings, that it was not begun with."""
     given = parse_overrides(chosen)
-    settings = {"loss.name": given["loss"]} if "loss" in given else {}
+    settings = {key: value for key, value in given.items() if key != "metrics"}
     advice = "A resumed run keeps its loss and its metrics. Give those that it began with, or start a new run."
     check_result(run, Inputs(settings=settings, metrics=given.get("metrics", ()), is_resumed=True, advice=advice))
 

@@ -80,6 +80,12 @@ def _list_further_videos(place: str) -> Index:
         raise DataError(f"train.unlabelled_data={place} cannot be read. {error}") from error
 
 
+def uses_unlabelled(composed: ResolvedConfig) -> bool:
+    """Whether the settings ask to learn from videos without masks."""
+    train = composed.config.train
+    return bool(train.unlabelled or (train.unlabelled is None and train.unlabelled_data))
+
+
 def add_unlabelled(composed: ResolvedConfig, data: Data) -> Data:
     """Return the data with the videos without masks that training may see.
 

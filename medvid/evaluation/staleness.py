@@ -18,12 +18,14 @@ from typing import Any
 
 from medvid.cohort.fingerprints import ANNOTATION_KINDS, fingerprint, fingerprint_annotations
 from medvid.cohort.memory import Memory
+from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.recordings import CaseFiles
+from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.media.fan import fan_mask
 from medvid.own.specs import identify_code, is_own, shorten_name
-from medvid.runs.records import read_identities
+from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.hashes import hash_of
 from medvid_core.data.cases import Case, Index, drop_masks
@@ -224,6 +226,22 @@ def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
     for split, case_ids in inputs.splits.items():
         if set(run.splits.get(split, ())) != case_ids - left_out:
             yield f"was trained on another division of the data: its {split} part was different."
+    if identities.get("annotations") and inputs.composed and not inputs.is_resumed:
+        memory = Memory.from_dict(identities)
+        if changed := _list_changed_unlabelled(run, memory, inputs.composed, data.index):
+            yield f"was trained on other unlabelled videos: {len(changed)} are new, gone or changed ({few(changed)})."
+
+
+def _list_changed_unlabelled(run: StoredRun, memory: Memory, composed: ResolvedConfig, index: Index) -> list[str]:
+    """Return the ids of the videos without masks in which a new run on the same split would differ from this one."""
+    if not uses_unlabelled(composed):
+        return []
+    trained = set(run.splits["train"])
+    splits = {"train": [case for case in index.cases if case.case_id in trained]}
+    index = replace(index, skipped={**run.record["dataset"].get("skipped", {}), **index.skipped})
+    videos = add_unlabelled(composed, Data(index, splits)).unlabelled
+    new_or_gone = {video.case_id for video in videos}.symmetric_difference(read_unlabelled(run))
+    return sorted(new_or_gone.union(memory.changed(videos)).difference(run.record.get("damaged", ())))
 
 
 def _describe_changed_annotations(

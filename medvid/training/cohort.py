@@ -10,7 +10,7 @@ from medvid.cohort.omitted import choose_omitted
 from medvid.cohort.partial import mark_unknown_classes
 from medvid.cohort.parts import Data
 from medvid.cohort.preparation import Preparation, prepare_index
-from medvid.cohort.unlabelled import add_unlabelled
+from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
 from medvid.prediction.adapting.reading import survey_files
 from medvid.training.inputs import plan_model, plan_reading
 from medvid.training.start import Start
@@ -62,7 +62,7 @@ def prepare_cohort(start: Start, cohort: Cohort) -> Cohort:
         cohort = _prepare_videos(start, cohort, cohort.preparation)
     train = start.composed.config.train
     data = cohort.data
-    if train.unlabelled or (train.unlabelled is None and train.unlabelled_data):
+    if uses_unlabelled(start.composed):
         data = add_unlabelled(start.composed, data)
     if names := train.partial_classes:
         splits = {part: mark_unknown_classes(cases, cohort.info.outputs, names) for part, cases in data.splits.items()}

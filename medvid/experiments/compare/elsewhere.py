@@ -12,12 +12,14 @@ from medvid.evaluation.plan import check_other_data
 from medvid.evaluation.staleness import CurrentData, Inputs, check_result, record_evaluation
 from medvid.experiments.compare.grouping import check_comparable
 from medvid.formatting import counted
+from medvid.measuring.ventricle import left_ventricle
 from medvid.reports.show import show_scored
 from medvid.settings.parsing import as_word
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import from_main
 from medvid.system.hashes import hash_of
 from medvid_core.data.cases import Index
+from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import masks_of, without_masks
@@ -49,7 +51,7 @@ class OtherData:
     def _score(self, run: FinishedRun, out: Path) -> tuple[Path, bool]:
         """Return the folder of a run's evaluation, and whether it was there before."""
         directory = run.directory
-        steadiness = ["temporal-consistency"] if masks_of(run.info.outputs) else []
+        steadiness = ["temporal-consistency"] if _outlines_ventricle(run.info) else []
         settings = [as_word("metrics", list(dict.fromkeys([*run.record["metrics"], *steadiness]))), *self.settings]
         model = (str(directory.resolve()), *(each.stored.model_file.stat().st_mtime_ns for each in run.trainings))
         name = f"{directory.resolve().parent.name}-{directory.name}-{hash_of([model, settings])[:8]}"
@@ -60,6 +62,17 @@ class OtherData:
         if not is_kept:
             score_model(directory, self.place, None, folder, settings, show_scored)
         return folder, is_kept
+
+
+def _outlines_ventricle(info: ModelInfo) -> bool:
+    """Whether a model predicts masks of the left ventricle, for which alone temporal consistency is defined."""
+    if (masks := masks_of(info.outputs)) is None:
+        return False
+    try:
+        left_ventricle(masks)
+    except ConfigError:
+        return False
+    return True
 
 
 def _choose_folder(usual: Path, inputs: Inputs) -> tuple[Path, bool]:
