@@ -15,6 +15,7 @@ from medvid.experiments.compare.cost import BRIEFLY
 from medvid.experiments.compare.experiment import CompareOptions, train_and_compare
 from medvid.experiments.cv import cv
 from medvid.experiments.cv.options import CvOptions
+from medvid.experiments.train_many import runs_of
 from medvid.own.components import Function, bring_components
 from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
@@ -53,8 +54,8 @@ def cross_validate(
         The cross-validation with its pooled ``summary``. As a model, it stands for the mean of its folds.
     """
     with (
-        bring_for(weights, model) if weights else bring_model(model) as chosen,
-        bring_components(loss, metrics, callbacks, with_checksum=True) as words,
+        bring_for(weights, model) if weights else bring_model(model, out=_as_folder(out)) as chosen,
+        bring_components(loss, metrics, callbacks, _as_folder(out)) as words,
     ):
         request = TrainingRequest(
             model=chosen,
@@ -128,8 +129,8 @@ def compare(
     or ``comparison-predictions-OUTPUT`` for other outputs.
     """
     with ExitStack() as stack:
-        words = stack.enter_context(bring_components(loss, metrics, with_checksum=True))
-        runs, rows = _sort_rows(models, bool(data), stack)
+        words = stack.enter_context(bring_components(loss, metrics, out=_as_folder(out)))
+        runs, rows = _sort_rows(models, bool(data), _as_folder(out), stack)
         given = [*to_words(settings), *(words if rows else ())]
         request = TrainingRequest(
             data=as_text("data", data), settings=given, weights=as_path("weights", weights), yes=accept_terms
@@ -156,7 +157,7 @@ def compare(
         return Comparison(run_as_command("compare", work, flags, [*named, *given], device, verbose).path)
 
 
-def _sort_rows(models: object, has_data: bool, stack: ExitStack) -> tuple[dict[str, list[Path]], list[Row]]:
+def _sort_rows(models: object, has_data: bool, out: Path, stack: ExitStack) -> tuple[dict[str, list[Path]], list[Row]]:
     """Return the finished runs by the name of their row, and the rows to train; ``stack`` keeps their models."""
     if not isinstance(models, list | tuple | Mapping):
         raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
@@ -166,6 +167,9 @@ def _sort_rows(models: object, has_data: bool, stack: ExitStack) -> tuple[dict[s
     def is_run(thing: object) -> bool:
         return isinstance(thing, os.PathLike) or (isinstance(thing, str) and not has_data and Path(thing).is_dir())
 
+    def bring_row(name: str, model: Network | str) -> str:
+        return str(stack.enter_context(bring_model(model, out=out, row=runs_of(out, name) if name else None)))
+
     runs: dict[str, list[Path]] = {}
     rows = []
     for name, given in models.items() if isinstance(models, Mapping) else (("", model) for model in models):
@@ -173,9 +177,9 @@ def _sort_rows(models: object, has_data: bool, stack: ExitStack) -> tuple[dict[s
             case [*parts] if parts and all(map(is_run, parts)):
                 runs.setdefault(name, []).extend(Path(run).expanduser() for run in parts)
             case [model] if model is not None:
-                rows.append(Row(name, {}, str(stack.enter_context(bring_model(model)))))
+                rows.append(Row(name, {}, bring_row(name, model)))
             case [model, Mapping() as own] if model is not None and not is_run(model):
-                rows.append(Row(name, parse_overrides(to_words(own)), str(stack.enter_context(bring_model(model)))))
+                rows.append(Row(name, parse_overrides(to_words(own)), bring_row(name, model)))
             case _:
                 raise ConfigError(f"{given!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
     return runs, rows

@@ -24,7 +24,8 @@ from medvid.cohort.recordings import CaseFiles
 from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.media.fan import fan_mask
-from medvid.own.specs import identify_code, is_own, shorten_name
+from medvid.own.fingerprints import find_changed_code
+from medvid.own.specs import is_own, shorten_name
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.hashes import hash_of
@@ -110,10 +111,8 @@ def check_result(directory: Path, inputs: Inputs) -> bool:
         raise ConfigError(f"{directory} {change} {advice}")
     if change := next(_describe_changed_data(run, inputs), ""):
         raise DataError(f"{directory} {change} {advice}")
-    if inputs.composed is not None:
-        stored_code = run.record.get("model", {}).get("code")
-        if stored_code and stored_code != identify_code(inputs.composed.model):
-            raise ConfigError(f"{directory} {_describe_edit(inputs.composed.model.name)} {advice}")
+    if inputs.composed is not None and (changes := find_changed_code(run, inputs.is_resumed)):
+        raise ConfigError(f"{directory} {_describe_edit(changes[0].name)} Now {changes[0]}. {advice}")
     return True
 
 

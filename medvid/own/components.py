@@ -4,8 +4,11 @@ import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
 from typing import Any
 
+from medvid.own.fingerprints import keep_initial_loss
+from medvid.own.naming import choose_free_name
 from medvid.own.specs import bring, choose_name, name_with_options
 from medvid.settings.parsing import as_word
 from medvid_core.errors import ConfigError
@@ -22,9 +25,9 @@ _OFFERED = ("run", "step", "summary", "rows", "final")
 
 @contextmanager
 def bring_components(
-    loss: Function | None, metrics: Sequence[Function], callbacks: Sequence[object] = (), with_checksum: bool = False
+    loss: Function | None, metrics: Sequence[Function], callbacks: Sequence[object] = (), out: Path | None = None
 ) -> Iterator[list[str]]:
-    """Bring them until the block ends, and yield the settings that choose them; ``with_checksum``: in the loss's name.
+    """Bring them until the block ends, and yield the settings that choose them; see `choose_free_name` for ``out``.
 
     Raises:
         ConfigError: one of them is of the wrong kind, or a metric is given twice.
@@ -38,7 +41,11 @@ def bring_components(
                 return given
             if not callable(given) or isinstance(given, type):
                 raise ConfigError(f"{given!r} is not a {kind}. Give a name, a function or an instance.")
-            return stack.enter_context(bring(kind, choose_name(given, with_checksum and kind == "loss"), given))
+            if kind == "metric":
+                return stack.enter_context(bring(kind, choose_name(given), given))
+            name = stack.enter_context(bring(kind, choose_free_name(kind, given, out), given))
+            stack.enter_context(keep_initial_loss(name, given))
+            return name
 
         names = [bring_one("metric", metric) for metric in metrics]
         if len({metric if isinstance(metric, str) else id(metric) for metric in metrics}) < len(metrics):

@@ -11,13 +11,14 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from medvid.own.layers import FrameByFrame
 from medvid.own.network import build_network, make_trial_batch, set_to_evaluation
+from medvid.own.probing import leave_no_trace
 from medvid.settings.origins import DEFAULT
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.memory import peak_bytes
 from medvid.system.progress import Progress, announce_compiling
 from medvid_core.contract import Outputs
 from medvid_core.models import build
-from medvid_core.specs import Candidate, ClipSpec, OutputSpec
+from medvid_core.specs import Candidate, ClipSpec, ModelSpec, OutputSpec, resolve
 from medvid_core.tasks import task_of
 
 OPERATIONS_PER_S, SECONDS_PER_GB = 60e9, 1.5
@@ -50,6 +51,17 @@ def count_cost(candidate: Candidate, network: nn.Module, clip: ClipSpec) -> Cand
     operations = 3 * counter.get_total_flops()  # the backward pass has twice those of the forward pass
     seconds = operations / OPERATIONS_PER_S + SECONDS_PER_GB * gigabytes
     return replace(candidate, cost=seconds / megapixels, memory=gigabytes / megapixels)
+
+
+def describe_layers(model: ModelSpec, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> str:
+    """Return the layers of a model and the shapes of their weights; empty if it needs a plan's settings to be built."""
+    clip = replace(draft.input_spec, frames=draft.config.clip.frames, size=draft.config.clip.size)
+    with suppress(Exception), leave_no_trace():
+        config = draft.config.model.config if model.config == draft.model.config else resolve(model.config)()
+        network = build.build_network(model, config, outputs, clip)
+        network = model.change(network) if model.change else network
+        return f"{network} {[weight.shape for weight in network.parameters()]}"
+    return ""
 
 
 def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> Candidate:

@@ -11,11 +11,11 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 from medvid.hub.published import choose_model_file, warn_if_unfinished
-from medvid.own.code import hash_code
-from medvid.own.derivation import get_change
+from medvid.own.fingerprints import fingerprint_model, require_same_network
+from medvid.own.naming import choose_free_name
 from medvid.own.network import Network, OwnNetwork, describe_unclear_heads, make_trial_batch, set_to_evaluation
 from medvid.own.probing import describe_foreign_parameters, describe_probabilities
-from medvid.own.specs import DISTRIBUTION, bring, choose_name, is_own
+from medvid.own.specs import DISTRIBUTION, bring, is_own
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.models import build
@@ -29,8 +29,10 @@ CLIPS_INFO = "_medvid_info"
 _WRAPPERS = (nn.DataParallel, nn.parallel.DistributedDataParallel, AveragedModel)
 
 
-def bring_model(model: Network | str | None, name: str = "") -> AbstractContextManager[str | None]:
-    """Return a context in which the registry finds a model, and which yields its name.
+def bring_model(
+    model: Network | str | None, name: str = "", out: Path | None = None, row: Path | None = None
+) -> AbstractContextManager[str | None]:
+    """Return a context in which the registry finds a model, and which yields its name; see `choose_free_name`.
 
     Raises:
         ConfigError: it is no model.
@@ -50,7 +52,7 @@ def bring_model(model: Network | str | None, name: str = "") -> AbstractContextM
             f"model has the type {type(model).__name__}. Give a name, such as 'unet', a module, or a function that "
             "builds one. list_models() has the names that plugins offer."
         )
-    return bring("model", name or choose_name(model, with_checksum=True), model)
+    return bring("model", name or choose_free_name("model", model, out, row), model)
 
 
 def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:
@@ -69,12 +71,10 @@ def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> Ab
 def bring_trained(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:
     """Like `bring_for`, to use the stored model itself, and not only its weights."""
     path = Path(stored)
-    if isinstance(model, ModelSpec) and model.base and (name := read_model_name(path).rpartition("/")[2]):
-        if normalise(name) != normalise(model.name):
+    if isinstance(model, ModelSpec) and model.base:
+        name = read_model_name(path).rpartition("/")[2]
+        if name and normalise(name) != normalise(model.name):
             raise ConfigError(f"{path} holds {name}, not {model.name}. Give the model that it holds.")
-        run = StoredRun.of_model(path) if path.is_file() else next(iter(StoredRun(path).runs), StoredRun(path))
-        if run.training_record.get("model", {}).get("code") not in (None, hash_code(get_change(model))):
-            warnings.warn(f"The change of {name} has been edited since {path} was trained.", stacklevel=3)
     return bring_for(stored, model)
 
 
@@ -129,7 +129,8 @@ def save_model(
     The model is one that medvid has built, or a module of your own for which `clips` has made the clips. It may
     be wrapped by ``torch.compile``, ``DataParallel``, ``DistributedDataParallel`` or ``AveragedModel``.
     """
-    build.save_model(adapt(model), path, extra, base)
+    network = adapt(model)
+    build.save_model(network, path, {**fingerprint_model(network), **(extra or {})}, base)
 
 
 def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None) -> nn.Module:
@@ -139,11 +140,14 @@ def load_model(run_or_file: os.PathLike[str] | str, model: Network | None = None
     former as ``network``.
 
     Raises:
-        CheckpointError: the file is absent, damaged, or not a model; or its weights do not fit.
+        CheckpointError: the file is absent, damaged, or not a model; or its weights do not fit, or the code of its
+            network now computes something else.
         PluginError: the plugin that offers the architecture is not installed, or your ``model`` is missing.
     """
     with bring_trained(run_or_file, model):
         for note in warn_if_unfinished(Path(run_or_file)):
             warnings.warn(f"{run_or_file}: {note}.", stacklevel=2)
             run_or_file = choose_model_file(run_or_file)
-        return build.load_model(run_or_file)
+        network = build.load_model(run_or_file)
+        require_same_network(network, build.model_file(run_or_file))
+        return network

@@ -1,16 +1,12 @@
 """The names and specs of the objects that a program brings. Imports no torch."""
 
 import functools
-import inspect
-import os
 import re
-import zlib
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from medvid.own.code import hash_code
 from medvid.own.conventions import unwrap_partial
 from medvid.own.derivation import Change, get_change
 from medvid_core.errors import ConfigError, PluginError, quoted
@@ -43,34 +39,22 @@ _objects: dict[tuple[str, str], Any] = {}
 _specs: dict[tuple[str, str], Spec] = {}
 """Specs outlive the call, because a loaded model goes on asking for its own."""
 
-_checksums: dict[tuple[str, str], str] = {}
-"""Of the code of each model as it was brought: running it may alter the values that it uses."""
-
 
 def is_own(name: str) -> bool:
     """Whether a short or full name is that of a brought object, other than a derived model."""
     return name.startswith((PREFIX, DISTRIBUTION + PREFIX))
 
 
-def choose_name(thing: Any, with_checksum: bool = False) -> str:
-    """Return the name of an object. With the checksum of its code, edited code does not go on with earlier runs."""
+def choose_name(thing: Any) -> str:
+    """Return the name of an object."""
     if isinstance(thing, ModelSpec) and thing.base:
         return thing.name
-    label = thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__)
-    name = _make_name(label)
-    return f"{name}-{zlib.crc32(_describe(thing).encode()) % 16**6:06x}" if with_checksum else name
+    return _make_name(thing.name if isinstance(thing, ModelSpec) else getattr(thing, "__name__", type(thing).__name__))
 
 
 def shorten_name(name: str) -> str:
-    """Return a name for a table: without its distribution, and without what `choose_name` has added."""
-    return re.sub(rf"^{PREFIX}(.+)-[0-9a-f]{{6}}$", r"\1", name.rpartition("/")[2])
-
-
-def identify_code(model: ModelSpec) -> str:
-    """Return the checksum of a user's network, or of a derived model's change; empty for any other model."""
-    if (key := _make_key("model", model.name)) in _objects:
-        return _checksums[key]
-    return hash_code(get_change(model)) if model.base else ""
+    """Return a name for a table: without its distribution, and without what tells it from namesakes."""
+    return re.sub(rf"^{PREFIX}(.+?)(--\d+|-[0-9a-f]{{6}})?$", r"\1", name.rpartition("/")[2])
 
 
 def name_with_options(thing: Any) -> str:
@@ -86,33 +70,6 @@ def _make_name(label: str) -> str:
     return PREFIX + "-".join(re.findall(r"[^\W_]+", label.lower()))
 
 
-def _describe(thing: Any) -> str:
-    """Return a function's code with the values that it uses, or an object's layers, weights and plain attributes."""
-    parts: list[object] = [thing, _select_plain(getattr(thing, "__dict__", {})), _hash_weights(thing)]
-    if inspect.isfunction(thing):
-        used, code = inspect.getclosurevars(thing), thing.__code__
-        parts += [thing.__defaults__, used.nonlocals, _select_plain(used.globals), code.co_names]
-        parts += [each for each in code.co_consts if isinstance(each, int | float | str)]
-        with suppress(OSError):  # code that was typed into a console has no source
-            parts.append(inspect.getsource(thing))
-    return re.sub(r" at 0x\w+", "", repr(parts))
-
-
-def _select_plain(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {
-        key: each for key, each in sorted(values.items()) if isinstance(each, int | float | str) and key != "training"
-    }
-
-
-def _hash_weights(thing: Any) -> list[object]:
-    """Describe the weights of a module. Under a launcher they do not count, since each process draws its own."""
-    if isinstance(thing, type) or not hasattr(thing, "state_dict") or os.environ.get("WORLD_SIZE", "1") != "1":
-        return []
-    from medvid.runs.weights import weights_hash
-
-    return [weights_hash(thing), *(each.requires_grad for each in thing.parameters())]
-
-
 @contextmanager
 def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     """Let the registry find an object until the block ends, and yield its short name."""
@@ -123,8 +80,6 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     outer = dict(_objects)
     spec = _make_spec(kind, short, thing)
     _objects[key] = thing
-    if kind == "model":
-        _checksums[key] = hash_code(_get_code(thing))
     if _specs.get(key) != spec:
         _specs[key] = spec
     try:
@@ -132,12 +87,6 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     finally:
         _objects.clear()
         _objects.update(outer)
-
-
-def _get_code(model: Any) -> object:
-    if not isinstance(model, ModelSpec):
-        return model
-    return get_change(model) if model.base else model.build
 
 
 def _make_key(kind: str, name: str) -> tuple[str, str]:
@@ -160,6 +109,11 @@ def get_object(kind: str, name: str) -> Any:
             f"as {_ARGUMENTS[kind]}; the commands can use only what a plugin offers.{instead}"
         )
     return _objects[key]
+
+
+def get_brought_names(kind: str) -> dict[str, Any]:
+    """Return the objects of a kind that the running call has brought, by name."""
+    return {name: thing for (its_kind, name), thing in _objects.items() if its_kind == kind}
 
 
 def set_direction(name: str, higher_is_better: bool) -> None:

@@ -15,7 +15,8 @@ import torch
 from accelerate import Accelerator
 
 import medvid_core
-from medvid.own.specs import identify_code
+from medvid.own.cost import describe_layers
+from medvid.own.fingerprints import is_editable
 from medvid.planning.budget import Schedule
 from medvid.planning.machine import Machine, Timing, round_coarsely
 from medvid.planning.request import PlanRequest
@@ -26,7 +27,7 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import MedvidError
 from medvid_core.io.json import read_json, write_json
 from medvid_core.plugins import registry
-from medvid_core.specs import ModelSpec
+from medvid_core.specs import ModelSpec, OutputSpec
 
 _SHARE, _LEAST_S = 1 / 20, 20.0
 """Measuring may take this share of the budget, or so many seconds if that is more."""
@@ -77,9 +78,10 @@ def measure_machine(
         everyone = accelerator.gather_objects(values)
         return {name: max(each[name] for each in everyone if name in each) for name in set().union(*everyone)}
 
+    layers = _describe_editable_networks(request, lambda: choose(machine)[0].data.outputs)
     load, known = agree(probe_load(accelerator.device)), None
     with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):  # such a file only saves time
-        stored = read_json(_find_file(request, machine, accelerator.device))
+        stored = read_json(_find_file(request, machine, accelerator.device, layers))
         if all(math.isclose(stored["load"][name], load[name], rel_tol=_SAME_LOAD) for name in load):
             is_same_plan = machine.device == "cpu" or stored["minutes"] == machine.minutes
             planning_s = float(stored["planning_s"]) if is_same_plan else machine.planning_s
@@ -91,7 +93,7 @@ def measure_machine(
     has_run_out = any("training_s" not in each.measured for each in measured.timings)  # another job may fill the GPU
     if measured.timings != timings and not has_run_out and accelerator.is_main_process:
         with suppress(MedvidError, OSError):
-            path = _find_file(request, machine, accelerator.device)
+            path = _find_file(request, machine, accelerator.device, layers)
             path.parent.mkdir(parents=True, exist_ok=True)
             kept = {name: asdict(measured)[name] for name in ("minutes", "planning_s", "timings")}
             write_json(path, {"load": load, **kept})
@@ -229,13 +231,20 @@ def probe_load(device: torch.device) -> dict[str, float]:
     return load
 
 
-def _find_file(request: PlanRequest, machine: Machine, device: torch.device) -> Path:
+def _describe_editable_networks(request: PlanRequest, get_outputs: Callable[[], tuple[OutputSpec, ...]]) -> list[str]:
+    """Return the layers of the networks that an edit can make slower, while they keep their names."""
+    names = (request.draft.config.model.name, *request.relatives)
+    editable = [registry().get(ModelSpec, name) for name in names if is_editable("model", name)]
+    return [describe_layers(model, request.draft, get_outputs()) for model in editable]
+
+
+def _find_file(request: PlanRequest, machine: Machine, device: torch.device, layers: Sequence[str] = ()) -> Path:
     """Return the file for the timings of this machine, model, data and settings."""
     draft, card = request.draft, torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
     hardware = platform.node(), card, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
     route = (machine.is_experimental,) if machine.device != "cpu" else ()  # replayed steps take other times
     timed = [draft.model, *(registry().get(ModelSpec, name) for name in request.relatives)]
-    models = [(model.name, model.candidates, identify_code(model)) for model in timed]
-    key = repr((hardware, *route, torch.__version__, medvid_core.__version__, settings, models))
+    models = [(model.name, model.candidates) for model in timed]
+    key = repr((hardware, *route, torch.__version__, medvid_core.__version__, settings, models, layers))
     return find_root(draft.config.cache) / "timings" / f"{hash_of(key)[:32]}.json"

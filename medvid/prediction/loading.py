@@ -8,12 +8,13 @@ from torch import nn
 
 from medvid.cohort.folds import Folds
 from medvid.hub.published import choose_model_file
+from medvid.own.fingerprints import require_same_network
 from medvid.prediction.agreement import recall_agreement
 from medvid.prediction.ensemble import Ensemble
 from medvid.runs.weights import initial_weights
 from medvid.system.hashes import hash_of
 from medvid_core.io import checkpoint
-from medvid_core.models.build import MODEL_FILE, describe, load_model
+from medvid_core.models.build import MODEL_FILE, describe, load_model, model_file
 from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 
@@ -68,14 +69,21 @@ def load(path: Path | str) -> Loaded:
     """
     runs = tuple(run.path for run in StoredRun(path).runs)
     if runs:
-        loaded = Loaded(Ensemble([load_model(run) for run in runs]).eval(), runs[0] / MODEL_FILE, Path(path), runs)
+        ensemble = Ensemble([_load_unedited(model_file(run)) for run in runs])
+        loaded = Loaded(ensemble.eval(), runs[0] / MODEL_FILE, Path(path), runs)
     else:
         file = choose_model_file(path)
-        loaded = Loaded(load_model(file), file, StoredRun.of_model(file).path)
+        loaded = Loaded(_load_unedited(file), file, StoredRun.of_model(file).path)
     tested = [StoredRun(run) for run in runs or [loaded.home]] if loaded.file.name == MODEL_FILE else []
     agreement = recall_agreement(loaded.model, tested, loaded.home)
     loaded.model.medvid = replace(describe(loaded.model), agreement=agreement)  # type: ignore[assignment]
     return loaded
+
+
+def _load_unedited(file: Path) -> nn.Module:
+    network = load_model(file)
+    require_same_network(network, file)
+    return network
 
 
 def unused_calibrations(named: Path | None) -> list[str]:

@@ -20,6 +20,7 @@ from medvid.evaluation.tables import write_tables
 from medvid.fitting.session import Session, score
 from medvid.fitting.steps import fit_parts
 from medvid.fitting.thresholds import choose_thresholds
+from medvid.own.fingerprints import fingerprint_trained_model
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.agreement import measure_agreement
 from medvid.prediction.alarm_rule import describe_alarms
@@ -192,7 +193,8 @@ def _load_best(session: Session, strategy: Strategy) -> nn.Module:
 
 def _save_model(session: Session) -> None:
     if session.run.main:
-        write_model(session.network, session.run.stored.model_file, None, session.base)
+        fingerprint = fingerprint_trained_model(session.network)
+        write_model(session.network, session.run.stored.model_file, fingerprint, session.base)
 
 
 def _check_model_file(session: Session) -> None:

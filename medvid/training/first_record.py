@@ -12,7 +12,7 @@ from medvid.cohort.unlabelled import count_patients
 from medvid.fitting.session import Session
 from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
-from medvid.own.specs import identify_code
+from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.weights import initial_weights
@@ -47,6 +47,7 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
     notes = [*notes, *on_training(session, start)]
     if is_new:
         notes += [*describe_loss_parameters(session.loss), *try_own_code(session)]
+        notes += _fingerprint_code(session)
     notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     if not is_new:
         restore_session(session)
@@ -62,6 +63,14 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
     new = {str(note): note for note in notes if str(note) not in recorded}
     session.run.update(notes=[*recorded, *new], flaws=collect_flaws(notes, session.run.record))
     say_notes(session.progress, [*first_notes, *new.values()])
+
+
+def _fingerprint_code(session: Session) -> list[str]:
+    """Put the fingerprints of code that can be edited into the record, which is not written yet; return notes."""
+    loss, metrics = session.config.loss, [metric.name for metric in session.scorer.metrics]
+    if fingerprints := fingerprint_code(session.info, loss.name, loss.config, metrics):
+        session.run.record["fingerprints"] = fingerprints
+    return list(describe_unchecked_code(fingerprints))
 
 
 @collector_paused()
@@ -80,7 +89,6 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     by_model, masks = count_masks(data.splits["train"])
     shared = run.record.get("dataset", {}).get("shared", list(data.shared))
     method = describe_followed_method(session)
-    code = run.record.get("model", {}).get("code") or identify_code(session.composed.model)
     variant = summarise_method(method) if method else session.info.variant
     # A resumed run has shown its notes before, so only its log repeats them.
     notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else on_data(session)
@@ -98,7 +106,6 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
         model={
             "name": session.info.name,
             "version": session.info.version,
-            **({"code": code} if code else {}),
             "parameters": sum(p.numel() for p in parameters),
             "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
             "trainable": session.config.train.trainable,

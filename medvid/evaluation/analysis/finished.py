@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from medvid.formatting import as_float
 from medvid.own.specs import shorten_name
+from medvid.own.stored_fingerprints import have_same_code
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.defaults import default_settings
 from medvid.settings.parsing import read_config_file
@@ -118,10 +119,9 @@ class FinishedRun:
         """The name of its model, without that of the distribution, and without a checksum."""
         return shorten_name(self.info.name)
 
-    @property
-    def code(self) -> str:
-        """The checksum of the user's code in its network; empty if it has none, or has not recorded any."""
-        return str(self.record.get("model", {}).get("code", ""))
+    def has_code_of(self, other: FinishedRun, kinds: Sequence[str] = ("network", "loss")) -> bool:
+        """Whether nothing says that the components of these kinds compute something else in another run."""
+        return have_same_code(self.trainings[0].record, other.trainings[0].record, kinds)
 
     @property
     def preset(self) -> str:

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.experiments.compare.grouping import NOT_OF_THE_RECIPE, hide_folders
 from medvid.formatting import UNDEFINED, joined
+from medvid.own.specs import is_own
 from medvid.reports.render.tables import Table
 from medvid.settings.parsing import format_value
 
@@ -19,14 +20,30 @@ def find_differing_settings(groups: Mapping[str, Sequence[FinishedRun]]) -> dict
     the model or the loss is the difference.
     """
     rows = {name: _describe_row(group) for name, group in groups.items()}
-    models = [(group[0].model_name, group[0].info.name, group[0].code) for group in groups.values()]
-    for settings, (name, full_name, code) in zip(rows.values(), models, strict=True):
-        if len({model for model in models if model[0] == name}) > 1:
-            settings["model"] = f"{name} (code {code})" if code else full_name
+    runs = [group[0] for group in groups.values()]
+    for settings, run in zip(rows.values(), runs, strict=True):
+        namesakes = [other for other in runs if other.model_name == run.model_name]
+        if number := _number_code(run, namesakes, "network"):
+            settings["model"] = f"{run.model_name} (code {number})"
+        elif not is_own(run.info.name) and len({other.info.name for other in namesakes}) > 1:
+            settings["model"] = run.info.name
+        loss = run.settings.get("loss.name")
+        if number := _number_code(run, [other for other in runs if other.settings.get("loss.name") == loss], "loss"):
+            settings["loss.name"] = f"{loss} (code {number})"
     listed = dict.fromkeys(key for settings in rows.values() for key in settings)
     keys = sorted(listed, key=lambda key: key.startswith("evaluate."))  # these matter least
     differing = [key for key in keys if len({settings[key] for settings in rows.values() if key in settings}) > 1]
     return {key: {name: settings.get(key, UNDEFINED) for name, settings in rows.items()} for key in differing}
+
+
+def _number_code(run: FinishedRun, namesakes: Sequence[FinishedRun], kind: str) -> int:
+    """Return which of the different networks or losses of one name a run has, from 1; 0 if they are all the same."""
+    distinct: list[FinishedRun] = []
+    for other in namesakes:
+        if not any(other.has_code_of(earlier, [kind]) for earlier in distinct):
+            distinct.append(other)
+    numbers = (number for number, other in enumerate(distinct, 1) if run.has_code_of(other, [kind]))
+    return next(numbers) if len(distinct) > 1 else 0
 
 
 def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:

@@ -166,11 +166,7 @@ def _is_repetition(one: FinishedRun, other: FinishedRun) -> bool:
     starts = {(identify_weights(run.record.get("begun_from")), run.data.get("fingerprint")) for run in (one, other)}
     splits = [[each.splits for each in run.trainings] for run in (one, other)]
     may_differ = {"split.file"} if splits[0] == splits[1] else set()
-    return (
-        len(starts) == 1
-        and len({one.code, other.code} - {""}) < 2
-        and may_differ.issuperset(_list_differing_keys([one, other]))
-    )
+    return len(starts) == 1 and one.has_code_of(other) and may_differ.issuperset(_list_differing_keys([one, other]))
 
 
 def _name_models(runs: Sequence[FinishedRun]) -> list[str]:

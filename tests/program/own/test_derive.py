@@ -15,7 +15,6 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 import medvid
 from medvid import CheckpointError, ConfigError, OutputSpec, PluginError, Predictor
 from medvid.own import specs
-from medvid.own.code import hash_code
 from medvid.prediction.abilities import find_abilities
 from medvid.settings.training import OptimizerConfig
 from medvid.training.optimizer import build_optimizer, freeze
@@ -280,15 +279,6 @@ def test_an_import_does_not_change_twice_what_its_file_lacks(tmp_path):
     assert nn.utils.parameters_to_vector(network.heads.parameters()).median().item() == pytest.approx(10, abs=1)
 
 
-def test_code_is_hashed_before_all_its_variables_are_set():
-    def build():
-        return later
-
-    before = hash_code(build)
-    later = 1
-    assert hash_code(build) != before
-
-
 @pytest.mark.slow
 def test_a_finished_run_of_a_method_says_that_its_network_is_changed(tmp_path):
     tiny = {key: value for key, value in model_spec("vivim").presets["tiny"].items() if key.startswith("model.")}
@@ -356,11 +346,16 @@ def test_it_starts_from_a_run_of_its_base_model_and_goes_on_from_its_own(tmp_pat
     assert medvid.evaluate(first, model=ours).record["results"] == first.record["results"]
     assert Predictor.load(first, model=ours)(np.zeros((4, 32, 32), np.uint8)).masks.shape == (4, 32, 32)
 
-    edited = derive(lambda network: replace_mixers(network))
-    with pytest.raises(ConfigError, match="Ours has been edited since"), pytest.warns(UserWarning, match="edited"):
-        medvid.train(edited, resume=first)
-    with pytest.warns(UserWarning, match="The change of Ours has been edited since"):
-        medvid.load_model(first, edited)
+    medvid.load_model(first, derive(lambda network: replace_mixers(network)))
+
+    def negate_mixer(network):
+        replace_mixers(network)
+        network.get_submodule(MIXER).register_forward_hook(lambda layer, arguments, output: -output)
+
+    with pytest.raises(medvid.MedvidError, match="network Ours computes something else"):
+        medvid.train(derive(negate_mixer), resume=first)
+    with pytest.raises(CheckpointError, match="network Ours computes something else"):
+        medvid.load_model(first, derive(negate_mixer))
     with pytest.raises(PluginError, match="as model=ours"):
         medvid.train(resume=first)
 

@@ -6,24 +6,8 @@ from PIL import Image
 from torch import nn
 
 import medvid
-from medvid.own import specs
 
 QUICK = ["preset=tiny", "train.max_steps=1", "evaluate.overlays=0"]
-WIDTH = 4
-
-
-def name_of(network):
-    return specs.choose_name(network, with_checksum=True)
-
-
-def test_other_weights_or_values_give_another_name(monkeypatch):
-    one, other = nn.Linear(2, 2), nn.Linear(2, 2)
-    assert name_of(one) == name_of(one.eval()) != name_of(other)
-    assert name_of(one) != name_of(one.requires_grad_(False))
-    builders = [lambda: nn.Linear(WIDTH, 1), lambda: nn.Linear(WIDTH, 2)]
-    names = set(map(name_of, builders))
-    monkeypatch.setitem(globals(), "WIDTH", 8)
-    assert len(names | set(map(name_of, builders))) == 4
 
 
 @pytest.mark.slow

@@ -160,15 +160,6 @@ def test_cross_validation_and_comparison_take_it_and_notice_edited_code(vtus, tm
     assert all(float(row[name]) > 0 for row in comparison.rows[:2] for name in ("GFLOP per frame", "frames/s"))
 
 
-def test_networks_and_losses_that_differ_have_different_names():
-    def make(width):
-        return lambda outputs: nn.Linear(width, 1)
-
-    things = [make(8), make(32), *(nn.CrossEntropyLoss(torch.tensor([1.0, w])) for w in (1, 2)), make(8)]
-    names = [specs.choose_name(thing, with_checksum=True) for thing in things]
-    assert (len(set(names)), names[0]) == (4, names[-1])
-
-
 SCRIPT = """
 import sys, medvid, torch
 network = medvid.FrameByFrame(torch.nn.Conv2d(3, 1, 1))

@@ -94,7 +94,6 @@ def test_two_channels_for_one_structure_keep_their_softmax():
 def test_lazy_layers_find_their_size_and_only_frozen_parts_stay_in_evaluation():
     frozen = nn.Sequential(nn.BatchNorm2d(3), nn.Dropout()).requires_grad_(False)
     module = FrameByFrame(nn.Sequential(frozen, nn.LazyConv2d(1, 1), nn.LazyBatchNorm2d()).eval())
-    assert specs.choose_name(module, with_checksum=True)
     layers = adapt(module, ONE).eval().train().network.network
     assert [each.training for each in (*layers[0], layers[2])] == [False, False, True]
 

@@ -12,7 +12,6 @@ from torch import nn
 import medvid as api
 from medvid.experiments.compare.rows import list_contenders, plan_contenders, tabulate_models
 from medvid.experiments.train_many import compose_first, compose_row
-from medvid.own.code import hash_code
 from medvid.own.models import bring_model
 from medvid.training import rehearsal
 from medvid.training.request import TrainingRequest
@@ -216,28 +215,6 @@ def test_a_method_and_settings_reach_derived_models_but_no_baseline():
         table = Table(summary="", rows=(Row("ours"), Row("base", model="vivim"), Row("other", model="unet")))
         rows = list_contenders(table, ["ours"], ["train.method=ovarian", "model.state_size=4"])
     assert [len(row.settings) for row in rows] == [2, 2, 0]
-
-
-@pytest.mark.parametrize(
-    ("edit", "is_other"),
-    [(("3", "5"), True), (("x + ", "x - "), True), (("Block()", "Block(\n)  # a comment"), False)],
-)
-def test_edits_of_what_a_change_uses_are_recognised(edit, is_other):
-    source = """
-SIZES = {"kernel": 3}
-class Block(nn.Module):
-    def forward(self, x):
-        return x + SIZES["kernel"]
-def change(network):
-    network.blocks = [Block() for _ in network.blocks]
-    network.last = Block()
-"""
-    checksums = []
-    for text in (source, edit[1].join(source.rsplit(edit[0], 1))):
-        script = {"nn": nn, "__name__": "__main__"}
-        exec(text, script)
-        checksums.append(hash_code(script["change"]))
-    assert (checksums[0] != checksums[1]) == is_other
 
 
 @pytest.mark.parametrize(

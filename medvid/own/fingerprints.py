@@ -1,0 +1,276 @@
+"""Recognise a user's or a plugin's code by what it computes, however an edit has reached it.
+
+A run's record keeps fingerprints of its network, its loss and its metrics. They do not depend on what the run has
+learnt, so they hold from its first step on. A model file keeps one of its network with the stored weights. medvid's own
+components have none: its tests keep their results.
+"""
+
+import copy
+import dataclasses
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from torch import nn
+
+from medvid.own import probes
+from medvid.own.probing import copy_for_trial
+from medvid.own.sketches import Probe, Results, isolate, run_probe, take_sketches
+from medvid.own.specs import bring, get_object, is_own, shorten_name
+from medvid.own.stored_fingerprints import (
+    DIRECTION,
+    PROBES,
+    CodeChange,
+    Fingerprint,
+    RunFingerprints,
+    find_differing_aspect,
+    list_computed,
+    read_stored,
+)
+from medvid.system.packages import PACKAGES
+from medvid_core.config.sections import build_section
+from medvid_core.errors import CheckpointError, MedvidError, quoted
+from medvid_core.io import checkpoint
+from medvid_core.losses.base import build_loss
+from medvid_core.models.build import build_model, describe, load_model
+from medvid_core.models.info import ModelInfo
+from medvid_core.plugins import normalise, registry
+from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import LossSpec, MetricSpec, ModelSpec, OutputSpec
+
+_initial_losses: dict[str, Any] = {}
+"""See `keep_initial_loss`."""
+
+
+@contextmanager
+def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
+    """Fingerprint a brought loss as it is now until the block ends, and then give a module its buffers back.
+
+    Runs and callbacks may change it, and it would then look edited to later folds and calls.
+    """
+    layers = function.modules() if isinstance(function, nn.Module) else ()
+    buffers = {layer: copy.deepcopy(layer._buffers) for layer in layers if isinstance(layer._buffers, dict)}
+    _initial_losses[name] = copy_for_trial(function)
+    try:
+        yield
+    finally:
+        _initial_losses.pop(name, None)
+        for layer, initial in buffers.items():
+            device = next((buffer.device for buffer in layer.buffers(recurse=False)), None)
+            layer._buffers.update({key: None if value is None else value.to(device) for key, value in initial.items()})
+
+
+def is_editable(kind: str, name: str) -> bool:
+    """Whether a ``model``, ``loss`` or ``metric`` is a program's or a plugin's, and not one of medvid's."""
+    return normalise(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
+
+
+def fingerprint_code(info: ModelInfo, loss: str, loss_config: Any, metrics: Sequence[str]) -> dict[str, Any]:
+    """Return the entry ``fingerprints`` of a run's record, as plain data; empty if all components are medvid's."""
+    config = dataclasses.asdict(loss_config)
+    network_print = loss_print = None
+    if is_editable("model", info.name):
+        network_print = _take_fingerprint("model", info.name, partial(_probe_network, info))
+    if is_editable("loss", loss):
+        loss_print = _take_fingerprint("loss", loss, partial(_probe_loss, info, loss, config))
+    metric_prints = fingerprint_metrics(info.outputs, metrics)
+    if not (network_print or loss_print or metric_prints):
+        return {}
+    fingerprints = RunFingerprints(info.to_dict(), config, network_print, loss_print)
+    return {**msgspec.to_builtins(fingerprints, enc_hook=str), "metrics": metric_prints}
+
+
+def fingerprint_metrics(outputs: tuple[OutputSpec, ...], names: Sequence[str]) -> dict[str, Any]:
+    """Return the fingerprints of those metrics that can be edited, by name, as plain data."""
+    return {
+        name: msgspec.to_builtins(_take_fingerprint("metric", name, partial(_probe_metric, name, outputs)))
+        for name in names
+        if is_editable("metric", name)
+    }
+
+
+def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a note for each component of `fingerprint_code` that has failed on the probes."""
+    stored = read_stored(fingerprints, RunFingerprints)
+    components = [("network", stored.network), ("loss", stored.loss)]
+    components += [("metric", fingerprint) for fingerprint in stored.metrics.values()]
+    for kind, fingerprint in components:
+        if fingerprint and not list_computed(fingerprint.sketches):
+            yield (
+                f"the {kind} {shorten_name(fingerprint.name)} does not run on made-up clips on the CPU, so medvid "
+                "cannot tell if it is edited. After an edit, use a new folder"
+            )
+
+
+def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChange]:
+    """Compare a run's components with those that have their names now. One that is not there is left out.
+
+    If the run ``is_resumed``, its checkpoint replaces the initial weights, and a plugin may have had a new version.
+
+    Raises:
+        DataError: the record is damaged.
+    """
+    record = run.training_record
+    stored = read_stored(record.get("fingerprints", {}), RunFingerprints)
+    if not stored.model:
+        return []
+    info = ModelInfo.from_dict(stored.model)
+    changes = []
+    if stored.network and _is_comparable("model", stored.network, is_resumed):
+        has_given_weights = is_own(info.name) and bool(record.get("begun_from"))
+        probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
+        changes += _compare("network", stored.network, probe)
+        if not changes and run.model_file.is_file():
+            changes += _compare_model_file(run.model_file)
+    if stored.loss and _is_comparable("loss", stored.loss, is_resumed):
+        probe = partial(_probe_loss, info, stored.loss.name, stored.loss_config, with_initial=not is_resumed)
+        changes += _compare("loss", stored.loss, probe)
+    return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
+
+
+def find_changed_metrics(
+    fingerprints: Mapping[str, Any], outputs: tuple[OutputSpec, ...], is_resumed: bool = False
+) -> list[CodeChange]:
+    """Like `find_changed_code`, for what `fingerprint_metrics` has returned."""
+    changes = []
+    for name, fingerprint in read_stored(fingerprints, dict[str, Fingerprint]).items():
+        if _is_comparable("metric", fingerprint, is_resumed):
+            changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs))
+    return changes
+
+
+def fingerprint_model(network: nn.Module) -> dict[str, Any]:
+    """Return the entries that the header of a network's file needs for `require_same_network`."""
+    name = describe(network).name
+    if not is_editable("model", name):
+        return {}
+    fingerprint = _take_fingerprint("model", name, partial(probes.probe_trained_network, network))
+    return {"fingerprint": msgspec.to_builtins(fingerprint)}
+
+
+def fingerprint_trained_model(network: nn.Module) -> dict[str, Any]:
+    """Like `fingerprint_model`, without what training has left in the network besides its weights, such as autocast."""
+    info = describe(network)
+    if not is_editable("model", info.name):
+        return {}
+    with isolate():
+        rebuilt = build_model(info)
+        with suppress(RuntimeError):  # loading the file says what does not fit
+            _load_weights(rebuilt, network.state_dict())
+            return fingerprint_model(rebuilt)
+    return {}
+
+
+def _load_weights(network: nn.Module, weights: Mapping[str, Any]) -> None:
+    names = {probes.strip_compiled(name): name for name in network.state_dict()}
+    network.load_state_dict({names.get(probes.strip_compiled(name), name): weights[name] for name in weights})
+
+
+def require_same_network(network: nn.Module, file: Path) -> None:
+    """Refuse a network that was loaded from a file, but predicts something else than the one that was saved there.
+
+    Raises:
+        CheckpointError: it does.
+    """
+    if changes := _compare_loaded(network, file):
+        raise CheckpointError(
+            f"The code has changed since {file} was trained: {changes[0]}. Restore the code. To train the edited "
+            f"network from these weights, start a new run with --weights {quoted(file)}."
+        )
+
+
+def _compare_loaded(network: nn.Module, file: Path) -> list[CodeChange]:
+    header = checkpoint.peek(file)
+    run = StoredRun.of_model(file)
+    if "fingerprint" in header:
+        stored: Fingerprint | None = read_stored(header["fingerprint"], Fingerprint)
+        probe: Probe = partial(probes.probe_trained_network, network)
+    elif file == run / StoredRun.BEST:  # it is written too often to have its own
+        fingerprints = read_stored(run.training_record.get("fingerprints", {}), RunFingerprints)
+        stored = fingerprints.network
+        probe = partial(_probe_stored_architecture, fingerprints.model)
+    else:
+        return []
+    if stored is None or not _is_comparable("model", stored, allows_upgrade=True):
+        return []
+    return _compare("network", stored, probe)
+
+
+def _compare_model_file(file: Path) -> list[CodeChange]:
+    """Look at the trained weights too: an edit such as a limit on activations may show only with these."""
+    if "fingerprint" not in checkpoint.peek(file):
+        return []
+    with isolate(), suppress(MedvidError):  # the file's own use says what is wrong with it
+        return _compare_loaded(load_model(file), file)
+    return []
+
+
+def _probe_network(info: ModelInfo, perturbation: float, with_initial: bool = True) -> Results:
+    network = build_model(info)
+    if with_initial and not perturbation and not _differs_among_processes("model", info.name):
+        yield from probes.probe_initial_weights(network)
+    yield from probes.probe_architecture(network, perturbation)
+
+
+def _probe_stored_architecture(model: Mapping[str, Any], perturbation: float) -> Results:
+    network = build_model(ModelInfo.from_dict(model))
+    yield from probes.probe_architecture(network, perturbation, with_training=False)
+
+
+def _probe_loss(
+    info: ModelInfo, name: str, config: Mapping[str, Any], perturbation: float, with_initial: bool = True
+) -> Results:
+    spec = registry().get(LossSpec, name)
+    with bring("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext():
+        loss = build_loss(spec, build_section(spec.config, "loss", config), info.outputs)
+    module = getattr(loss, "__wrapped__", loss)
+    if isinstance(module, nn.Module):
+        if with_initial and not _differs_among_processes("loss", name):
+            yield from probes.probe_initial_weights(module)
+        yield from probes.probe_layout(module)
+    is_self_sufficient = False
+    with suppress(Exception):  # it may read further outputs of the network
+        yield from probes.probe_loss(loss, info.outputs, None, perturbation)
+        is_self_sufficient = True
+    if not is_self_sufficient or is_editable("model", info.name):
+        like = probes.find_training_outputs(build_model(info))
+        if not is_self_sufficient or like[1].keys() > {output.name for output in info.outputs}:
+            yield from probes.probe_loss(loss, info.outputs, like, perturbation)
+
+
+def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
+    yield from probes.probe_metric(registry().get(MetricSpec, name), outputs, perturbation)
+    yield DIRECTION, str(registry().get(MetricSpec, name).higher_is_better)  # known once it is built
+
+
+def _differs_among_processes(kind: str, name: str) -> bool:
+    """Whether a module was brought under a launcher, where each process has drawn its own weights."""
+    return os.environ.get("WORLD_SIZE", "1") != "1" and is_own(name) and isinstance(get_object(kind, name), nn.Module)
+
+
+def _take_fingerprint(kind: str, name: str, probe: Probe) -> Fingerprint:
+    return Fingerprint(name, _list_versions(kind, name), take_sketches(probe))
+
+
+def _list_versions(kind: str, name: str) -> tuple[str, ...]:
+    provided = registry().find(kind, name)
+    if isinstance(provided.spec, ModelSpec) and provided.spec.base:
+        return provided.version, registry().find(kind, provided.spec.base).version
+    return (provided.version,)
+
+
+def _is_comparable(kind: str, stored: Fingerprint, allows_upgrade: bool) -> bool:
+    try:
+        versions = _list_versions(kind, stored.name)
+    except MedvidError:  # it is neither brought nor installed
+        return False
+    return stored.probes == PROBES and (versions == stored.versions or not allows_upgrade)
+
+
+def _compare(kind: str, stored: Fingerprint, probe: Probe) -> list[CodeChange]:
+    aspect = find_differing_aspect(stored.sketches, run_probe(probe))
+    return [CodeChange(kind, stored.name, aspect)] if aspect else []

@@ -1,0 +1,141 @@
+"""The fixed batches and predictions on which code is fingerprinted. Stored fingerprints depend on every value here."""
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from medvid.own.sketches import draw_noise
+from medvid_core.data.cases import UNLABELLED
+from medvid_core.specs import ClipSpec, OutputSpec
+from medvid_core.tasks import task_of
+
+_FPS = 25.0
+
+_BLOB_GRID = (5, 5)
+"""Frames and masks are smooth between so many random values."""
+
+
+def make_batch(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec], is_empty: bool = False) -> dict[str, Any]:
+    """Return a `Batch` in which all classes occur or, if it ``is_empty``, only the first."""
+    frames = clip.frames
+    frame_index = torch.arange(frames).repeat(clips, 1)
+    batch: dict[str, Any] = {
+        "video": _draw_video("video", clips, clip, clip.channels),
+        "frame_real": torch.ones(clips, frames, dtype=torch.bool),
+        "mask": torch.full((clips, frames, *clip.size), UNLABELLED),
+        "mask_labelled": torch.zeros(clips, frames, dtype=torch.bool),
+        "targets": {},
+        "frame_targets": {},
+        "history": {},
+        "affine": torch.eye(3).repeat(clips, 1, 1),
+        "source_size": torch.tensor(clip.size).repeat(clips, 1),
+        "frame_index": frame_index,
+        "case_id": [f"case {index}" for index in range(clips)],
+        "group_id": [f"patient {index}" for index in range(clips)],
+        "fps": torch.full((clips,), _FPS),
+        "time_s": frame_index.double() / _FPS,
+        "spacing": torch.tensor([0.5, 0.75]).repeat(clips, 1),
+    }
+    for stream in clip.streams:
+        if stream not in batch:
+            batch[stream] = _draw_stream(stream, clips, clip)
+    for output in outputs:
+        _add_target(batch, output, clip, is_empty)
+    batch["targets_present"] = {name: torch.ones(clips, dtype=torch.bool) for name in batch["targets"]}
+    batch["frame_targets_present"] = {
+        name: torch.ones_like(target, dtype=torch.bool) for name, target in batch["frame_targets"].items()
+    }
+    return batch
+
+
+def draw_blobs(name: str, clips: int, clip: ClipSpec, channels: int) -> Tensor:
+    """Return smooth images [B,T,C,H,W] that change a little from frame to frame."""
+    still = draw_noise(name, (clips, 1, channels, *_BLOB_GRID))
+    motion = draw_noise(f"motion of {name}", (clips, clip.frames, channels, *_BLOB_GRID))
+    images = F.interpolate((still + 0.3 * motion).flatten(0, 1).double(), clip.size, mode="bilinear")
+    return images.float().unflatten(0, (clips, clip.frames))
+
+
+def _draw_video(name: str, clips: int, clip: ClipSpec, channels: int) -> Tensor:
+    blobs = draw_blobs(name, clips, clip, channels)
+    return 1.5 * blobs + 0.5 * draw_noise(f"texture of {name}", blobs.shape)
+
+
+def _draw_stream(name: str, clips: int, clip: ClipSpec) -> Tensor:
+    """Return one of the streams that medvid's preprocessors make. Any other is taken to be a number for each clip."""
+    if name == "flow":
+        return _draw_video(name, clips, clip, 2)
+    if name == "person_mask":
+        return (draw_blobs(name, clips, clip, 1) > 0).float()
+    if name == "joints":
+        return draw_noise(name, (clips, clip.frames, 17, 2)).sigmoid()
+    return draw_noise(name, (clips, 1))
+
+
+def _add_target(batch: dict[str, Any], output: OutputSpec, clip: ClipSpec, is_empty: bool) -> None:
+    task, name = task_of(output), output.name
+    clips, classes = len(batch["video"]), len(output.classes)
+    used_classes = 1 if is_empty else max(2, classes)
+    if task.belongs_to == "pixel":
+        batch["mask"] = draw_blobs("mask", clips, clip, used_classes).max(2).indices
+        batch["mask"][0, 0, :2] = UNLABELLED
+        batch["mask_labelled"] = batch["frame_real"].clone()
+    elif task.located:
+        batch["frame_targets"][name] = draw_noise("points", (clips, clip.frames, classes, 2)).sigmoid()
+    elif task.belongs_to == "frame":
+        batch["frame_targets"][name] = _draw_classes((clips, clip.frames), used_classes).float()
+    elif task.numeric:
+        numbers = _to_unit(output, draw_noise("numbers", (clips, classes)))
+        batch["targets"][name] = numbers.squeeze(1)
+        batch["history"][name] = draw_noise("history", (clips, 8, 2)).abs().cumsum(1)
+    elif task.several:
+        batch["targets"][name] = _draw_classes((clips, classes), min(2, used_classes)).float()
+    else:
+        batch["targets"][name] = _draw_classes((clips,), used_classes)
+
+
+def _draw_classes(shape: tuple[int, ...], classes: int) -> Tensor:
+    """Return class indices in a random order. The first class is the most frequent, so that imbalance shows."""
+    ranks = draw_noise("classes", (math.prod(shape),)).argsort(stable=True)
+    return (ranks % (classes + 1) % classes).reshape(shape)
+
+
+def _to_unit(output: OutputSpec, standardised: Tensor) -> Tensor:
+    if not output.scale:
+        return standardised
+    return torch.tensor(output.center) + torch.tensor(output.scale) * standardised
+
+
+def make_examples(
+    clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]
+) -> Iterator[tuple[dict[str, Tensor], dict[str, Any]]]:
+    """Yield predictions with their batch: poor ones, good ones, and confident ones where there is nothing to find."""
+    for accuracy, is_empty in ((0.0, False), (3.0, False), (12.0, True)):
+        batch = make_batch(clips, clip, outputs, is_empty)
+        yield {output.name: _predict(output, batch, accuracy) for output in outputs}, batch
+
+
+def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tensor:
+    """Return a network's output: noise, whose logits are moved by ``accuracy`` towards the target."""
+    task, name = task_of(output), output.name
+    noise = 2 * draw_noise("prediction", task.shape(output, tuple(batch["video"].shape)))
+    if task.belongs_to == "pixel":
+        classes = torch.arange(noise.shape[2]) if noise.shape[2] > 1 else torch.ones(1)
+        is_true = batch["mask"].unsqueeze(2) == classes.reshape(-1, 1, 1)
+        return noise + accuracy * (2 * is_true - 1)
+    target = batch["targets" if task.belongs_to == "clip" else "frame_targets"][name]
+    if task.located:
+        return target + 0.1 * noise / (1 + accuracy)
+    if task.numeric:
+        error = _to_unit(output, noise / (1 + accuracy)) - _to_unit(output, 0 * noise)
+        return target.reshape(noise.shape) + error
+    if task.alarms:  # scores may be errors, which are positive
+        return noise.abs() + accuracy * target
+    if target.shape != noise.shape:
+        compare = torch.eq if noise.shape[-1] == len(output.classes) else torch.gt  # grades have one logit fewer
+        target = compare(target.unsqueeze(-1), torch.arange(noise.shape[-1]))
+    return noise + accuracy * (2 * target - 1)

@@ -1,0 +1,138 @@
+"""Reduce tensors to a few numbers that can be stored, and compared on another processor or with another PyTorch.
+
+A sketch is a count sketch (Charikar et al., ICALP 2002): the values get fixed signs, and are summed in a few buckets.
+The distance between two sketches estimates that between their tensors, wherever these differ.
+"""
+
+import functools
+import math
+import platform
+import random
+import sys
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+
+import msgspec
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from medvid.own.probing import leave_no_trace
+from medvid.own.stored_fingerprints import Sketch
+
+_BUCKETS = 16
+
+_PERIOD = 65537
+"""The fixed noise repeats after so many values. That is a prime, so the rows of a matrix differ."""
+
+_PERTURBATION = 2e-6
+"""The relative change of inputs and weights that stands in for another processor: 30 times float32's rounding."""
+
+_SAFETY = 10
+"""A result may differ by so many times the effect of the perturbation."""
+
+_LEAST_TOLERANCE = 5e-5
+"""It may also differ by this fraction of its norm."""
+
+
+type Results = Iterator[tuple[str, Tensor | str | tuple[Tensor, ...]]]
+"""Named results. Each is computed only when it is asked for, so that it starts from the same random state.
+
+The tensors of a tuple come from one computation. They are sketched singly, since their scales differ.
+"""
+
+type Probe = Callable[[float], Results]
+"""Runs code on fixed inputs, which it perturbs by the given fraction."""
+
+
+def draw_noise(name: str, shape: Sequence[int]) -> Tensor:
+    """Return standard normal values, float32, that depend on the name alone, on any machine."""
+    count = math.prod(shape)
+    start = zlib.crc32(name.encode()) % _PERIOD
+    period = _make_noise_table().roll(-start)[:count]
+    return period.repeat(math.ceil(count / _PERIOD))[:count].reshape(tuple(shape))
+
+
+@functools.cache
+def _make_noise_table() -> Tensor:
+    legacy_generator = np.random.RandomState(0)  # NumPy promises that only this one never changes
+    return torch.from_numpy(legacy_generator.standard_normal(_PERIOD)).float()
+
+
+def perturb(values: Tensor, fraction: float) -> Tensor:
+    """Return the values, each changed by about this fraction of itself."""
+    if not fraction:
+        return values
+    return values * (1 + fraction * draw_noise("perturbation", values.shape))
+
+
+def sum_buckets(tensors: Iterable[tuple[str, Tensor]]) -> Tensor:
+    """Return the buckets of named tensors, float64. Values that are not finite count as 0."""
+    buckets = torch.zeros(_BUCKETS, dtype=torch.float64)
+    for name, tensor in tensors:
+        values = tensor.detach().flatten().float().nan_to_num(0, 0, 0)
+        signed = values * draw_noise(f"signs of {name}", values.shape).sign()
+        buckets += F.pad(signed, (0, -len(signed) % _BUCKETS)).reshape(-1, _BUCKETS).sum(0, dtype=torch.float64)
+    return buckets
+
+
+def take_sketches(probe: Probe) -> dict[str, Sketch]:
+    """Return the sketches to store. A second, perturbed pass measures how much the code amplifies rounding."""
+    exact = run_probe(probe)
+    perturbed = run_probe(probe, _PERTURBATION)
+    sketches = {}
+    for name, sketch in exact.items():
+        if len(sketch.values) == _BUCKETS:
+            sensitivity = math.dist(sketch.values, perturbed.get(name, sketch).values)
+            tolerance = _SAFETY * sensitivity + _LEAST_TOLERANCE * math.hypot(*sketch.values)
+            sketch = msgspec.structs.replace(sketch, tolerance=tolerance)
+        sketches[name] = sketch
+    return sketches
+
+
+def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
+    """Return a sketch of each result, without a tolerance. An error of the code ends the results."""
+    sketches = {}
+    with isolate():
+        seeded_state = _seed_generators()
+        try:
+            for name, result in probe(perturbation):
+                generator = "" if torch.get_rng_state().equal(seeded_state) else _identify_generator()
+                for index, item in enumerate(result if isinstance(result, tuple) else (result,)):
+                    sketches[f"{name} #{index}" if index else name] = Sketch(_reduce(item), generator=generator)
+                _seed_generators()
+        except Exception:  # it may need a GPU, or real data; where it is broken, its real use says so
+            return sketches
+    return sketches
+
+
+def _reduce(result: Tensor | str) -> tuple[float, ...]:
+    if isinstance(result, str):
+        return (zlib.crc32(result.encode()),)
+    return tuple(sum_buckets([("", result)]).tolist())
+
+
+def _seed_generators() -> Tensor:
+    random.seed(0)
+    np.random.seed(0)
+    return torch.default_generator.manual_seed(0).get_state()
+
+
+def _identify_generator() -> str:
+    return f"{torch.__version__} {sys.platform} {platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
+
+
+@contextmanager
+def isolate() -> Iterator[None]:
+    """Compute eagerly and in full float32, whatever the program has switched on, and restore its random state."""
+    with ExitStack() as stack, leave_no_trace(), torch.inference_mode(False), torch.autocast("cpu", enabled=False):
+        for operation in ("matmul", "conv", "rnn"):
+            backend = getattr(torch.backends.mkldnn, operation, None)
+            if backend is not None and backend.fp32_precision not in ("none", "ieee"):
+                stack.callback(setattr, backend, "fp32_precision", backend.fp32_precision)
+                backend.fp32_precision = "ieee"
+        if "torch._dynamo" in sys.modules:  # otherwise nothing is compiled, and importing it takes a second
+            stack.enter_context(torch.compiler.set_stance("force_eager"))
+        yield

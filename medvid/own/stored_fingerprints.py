@@ -1,0 +1,134 @@
+"""The stored form of fingerprints, and how two of them are compared. Imports no torch."""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from medvid.own.specs import shorten_name
+from medvid_core.errors import DataError
+
+# The name of a result begins with one of these aspects. A colon and details may follow.
+LAYOUT, INITIAL = "layout", "initial weights"
+EVALUATION, TRAINING = "evaluation", "training"
+VALUES, DIRECTION = "values", "direction"
+
+PROBES = 1
+"""Increase this with any change to the inputs or results of the probes. Fingerprints of other probes are ignored."""
+
+_CLAUSES = {
+    LAYOUT: "has parameters of other names or shapes",
+    EVALUATION: "computes something else",
+    TRAINING: "computes something else in training",
+    VALUES: "computes something else",
+    DIRECTION: "points the other way",
+    INITIAL: "starts from other weights (if they are random, call torch.manual_seed before you make them)",
+}
+"""What is said of a difference in each aspect. Only the first is named, as it may explain the later ones."""
+
+
+class Sketch(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What is kept of a result.
+
+    Attributes:
+        values: the sums of the buckets, or the checksum of a text.
+        tolerance: the largest distance that rounding explains.
+        generator: if the result used PyTorch's random numbers, the build that drew them. Others draw other numbers.
+    """
+
+    values: tuple[float, ...]
+    tolerance: float = 0.0
+    generator: str = ""
+
+    def matches(self, other: Sketch) -> bool:
+        """Whether a new sketch may be of the same computation as this stored one."""
+        if self.generator and other.generator and self.generator != other.generator:
+            return True
+        return len(self.values) == len(other.values) and math.dist(self.values, other.values) <= self.tolerance
+
+
+class Fingerprint(msgspec.Struct, frozen=True):
+    """What a component has computed.
+
+    Attributes:
+        name: by which the registry finds it.
+        versions: of its plugin, and of the model from which it is derived. A program's code has none.
+        sketches: by the names of the results; see `medvid.own.probes`.
+        probes: the version of the probes.
+    """
+
+    name: str
+    versions: tuple[str, ...]
+    sketches: dict[str, Sketch]
+    probes: int = PROBES
+
+
+class RunFingerprints(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The entry ``fingerprints`` of a run's record. The first two fields say how to build the components again."""
+
+    model: dict[str, Any] = {}
+    loss_config: dict[str, Any] = {}
+    network: Fingerprint | None = None
+    loss: Fingerprint | None = None
+    metrics: dict[str, Fingerprint] = {}
+
+
+@dataclass(frozen=True)
+class CodeChange:
+    """A ``network``, ``loss`` or ``metric``, with its name and the aspect in which it differs from a stored one."""
+
+    kind: str
+    name: str
+    aspect: str
+
+    def __str__(self) -> str:
+        return f"the {self.kind} {shorten_name(self.name)} {_CLAUSES[self.aspect]}"
+
+
+def have_same_code(
+    record: Mapping[str, Any], other_record: Mapping[str, Any], kinds: Sequence[str] = ("network", "loss")
+) -> bool:
+    """Whether nothing in the records of two runs says that their components of these kinds differ."""
+    records = record, other_record
+    checksums = {values.get("model", {}).get("code") for values in records}  # of releases up to 0.9.0
+    if "network" in kinds and len(checksums - {None}) > 1:
+        return False
+    one, other = (read_stored(values.get("fingerprints", {}), RunFingerprints) for values in records)
+    pairs = [(getattr(one, kind), getattr(other, kind)) for kind in kinds]
+    return not any(
+        find_differing_aspect(first.sketches, second.sketches)
+        for first, second in pairs
+        if first and second and first.probes == second.probes
+    )
+
+
+def find_differing_aspect(stored: Mapping[str, Sketch], current: Mapping[str, Sketch]) -> str | None:
+    """Return the first aspect in which two fingerprints differ, if any.
+
+    Only results that both have count: code may run on the CPU of one machine, and insist on the GPU of another.
+    """
+    mismatches = [name for name in stored.keys() & current.keys() if not stored[name].matches(current[name])]
+    computed_before, computed_now = list_computed(stored), list_computed(current)
+    if computed_now and set(computed_before).isdisjoint(computed_now):  # it takes other clips than it did
+        mismatches += computed_before
+    aspects = set(map(_get_aspect, mismatches))
+    return next((aspect for aspect in _CLAUSES if aspect in aspects), None)
+
+
+def _get_aspect(result: str) -> str:
+    return result.partition(":")[0]
+
+
+def list_computed(sketches: Mapping[str, Sketch]) -> list[str]:
+    """Return the results for which the code has run."""
+    return [name for name in sketches if _get_aspect(name) in (EVALUATION, TRAINING, VALUES)]
+
+
+def read_stored[T](data: object, kind: type[T]) -> T:
+    """Read plain data back. DataError: they are damaged."""
+    try:
+        return msgspec.convert(data, kind)
+    except msgspec.ValidationError as error:
+        raise DataError(f"The stored fingerprint of the code is damaged: {error}. Get the file again.") from error
