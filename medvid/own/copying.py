@@ -15,7 +15,7 @@ from contextlib import suppress
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 
 from medvid_core.errors import ConfigError
 
@@ -45,6 +45,9 @@ def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) 
         copied = copy.deepcopy(module, memo)
         for weight in filter(_has_attributes, module.parameters()):
             vars(copy.deepcopy(weight, memo)).update(copy.deepcopy(vars(weight), memo))
+        for layer in module.modules():
+            if isinstance(layer, fx.GraphModule):
+                _complete_graph_module(layer, memo)
         _Rebinder(module, memo).rebind_copies()
     except (TypeError, NotImplementedError) as error:
         raise ConfigError(
@@ -59,6 +62,17 @@ def copy_module[T](module: T, replacements: Mapping[int, Tensor] | None = None) 
 def _has_attributes(weight: Tensor) -> bool:
     """Whether a parameter has attributes that PyTorch does not copy. Other subclasses of tensors copy their own."""
     return nn.Parameter in type(weight).__mro__ and bool(vars(weight))
+
+
+def _complete_graph_module(original: fx.GraphModule, memo: Memo) -> None:
+    """Give the copy of a traced module, such as torchvision's feature extractor, the modes, hooks and attributes."""
+    duplicate = copy.deepcopy(original, memo).train(original.training)  # that may choose another graph
+    modes = {name: layer.training for name, layer in original.named_modules()}
+    for name, layer in duplicate.named_modules():
+        layer.training = modes.get(name, layer.training)
+    for name, value in vars(original).items():
+        if name not in vars(duplicate) or "hook" in name:
+            vars(duplicate)[name] = copy.deepcopy(value, memo)
 
 
 def _copy_unusual_tensors(module: nn.Module) -> Memo:

@@ -118,6 +118,16 @@ def test_parameters_keep_their_attributes_and_hooks():
     assert copied.second.bias.grad.tolist() == [3, 0]
 
 
+def test_a_traced_module_keeps_its_mode_and_hooks():
+    traced = torch.fx.symbolic_trace(nn.Sequential(nn.Linear(2, 2), nn.Dropout())).eval()
+    traced.factor = 2
+    traced.register_forward_hook(lambda _, inputs, output: traced.factor * output)
+    copied = copy_module(traced)
+    assert not any(layer.training for layer in copied.modules())
+    copied.factor = 4
+    assert torch.equal(copied(INPUT), 2 * traced(INPUT))
+
+
 def test_what_cannot_be_copied_is_named():
     network = Network()
     network.second.lock = threading.Lock()
