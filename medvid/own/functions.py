@@ -21,6 +21,7 @@ from medvid.own.specs import get_object, set_direction
 from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.metrics.base import CaseMetric, Metric, ScoredFrames
+from medvid_core.optional_methods import find_methods
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 from medvid_core.tasks.scored_case import ScoredCase
@@ -67,7 +68,7 @@ class FunctionLoss:
         return other
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return the number of labelled clips or frames, by which the means of several processes are weighted."""
+        """Return the number of labelled clips or frames, by which the means of micro-batches are weighted."""
         return {self.name: self._find_labelled(batch).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
@@ -76,7 +77,7 @@ class FunctionLoss:
         if not labelled.any():
             return {self.name: 0 * logits.sum()}
         if self.form is None:
-            self.form = probe.choose_form() if (probe := self._make_probe(outputs, batch)) else LossForm()
+            self.form = LossForm() if self.takes_batch else self._make_probe(logits.shape).choose_form()
         if isinstance(self.function, nn.Module):  # it may hold the weights of classes
             self.function.to(logits.device)
         value = self.function(outputs, batch) if self.takes_batch else self._call_plain(outputs, batch, labelled)
@@ -89,23 +90,32 @@ class FunctionLoss:
 
     def check(self, outputs: Mapping[str, Tensor], batch: Batch) -> list[str]:
         """Return notes on the function, given a network's real outputs. ConfigError: it cannot take logits."""
-        if (probe := self._make_probe(outputs, batch)) is None:
+        if self.takes_batch or task_of(self.output).numeric:
             return []
         logits = outputs[self.output.name][self._find_labelled(batch)]
         is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
+        probe = self._make_probe(outputs[self.output.name].shape)
         return [] if is_log_softmax else probe.check(probe.choose_form())
 
     def has_gradient(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool | None:
         """Whether the function would correct a wrong answer of this network; None if that cannot be tried."""
-        if (probe := self._make_probe(outputs, batch)) is None:
-            return None
-        return outputs[self.output.name].requires_grad and probe.has_gradient(probe.choose_form())
-
-    def _make_probe(self, outputs: Mapping[str, Tensor], batch: Batch) -> LossProbe | None:
         if self.takes_batch or task_of(self.output).numeric:
             return None
-        labelled = self._find_labelled(batch)
-        return LossProbe(self.function, *self._pair(outputs[self.output.name][labelled], batch, labelled))
+        probe = self._make_probe(outputs[self.output.name].shape)
+        return outputs[self.output.name].requires_grad and probe.has_gradient(probe.choose_form())
+
+    def is_divisible(self, batch: Batch) -> bool:
+        """Whether the function is shown to be a mean over clips or frames, so that micro-batches add up to it."""
+        if self.takes_batch or find_methods(self.function).has_stages:  # it may become another function
+            return False
+        probe = self._make_probe(task_of(self.output).shape(self.output, tuple(batch["video"].shape)))
+        return probe.is_mean_of_samples(probe.choose_form())
+
+    def _make_probe(self, output_shape: Sequence[int]) -> LossProbe:
+        task = task_of(self.output)
+        sample_shape = tuple(output_shape[1 if task.belongs_to == "clip" else 2 :])
+        has_classes = sample_shape[0] > 1 if task.belongs_to == "pixel" else task.exclusive
+        return LossProbe(self.function, sample_shape, has_classes=has_classes, is_numeric=task.numeric)
 
     def _call_plain(self, outputs: Mapping[str, Tensor], batch: Batch, labelled: Tensor) -> Any:
         assert self.form is not None

@@ -13,6 +13,9 @@ from medvid.own.conventions import is_from, list_arguments, takes_truth_first
 from medvid.own.probing import copy_for_trial, leave_no_trace
 from medvid_core.errors import ConfigError
 
+_ROUNDING = 1e-5
+"""The relative difference between two ways to compute the same loss in float32."""
+
 _FOR_LOGITS = (
     "Write nn.BCEWithLogitsLoss() for nn.BCELoss(), nn.CrossEntropyLoss() for nn.NLLLoss(), and sigmoid=True or "
     "softmax=True in a loss of MONAI. Begin a function of your own with `probabilities = logits.sigmoid()`, or with "
@@ -26,7 +29,7 @@ class LossForm:
 
     Attributes:
         target: ``plain``, ``one-hot`` [N,K,…], class numbers with a ``channel`` axis [N,1,…], or a single
-            structure's mask ``squeezed`` to [N,H,W].
+            structure's mask or a single number ``squeezed`` to [N,H,W] or [N].
         adds_background: whether a single structure's logit gets a 0 beside it. Their softmax equals its sigmoid.
     """
 
@@ -61,45 +64,118 @@ class LossProbe:
     """Made-up answers in the shape of real ones. They are the same in every process.
 
     They stay on the CPU, because an assertion that fails on a GPU leaves it unusable.
+
+    Args:
+        function: the loss.
+        sample_shape: of the logits of one *sample*, which is a clip or a frame: [K] or [K,H,W].
+        has_classes: whether a target holds class numbers, and not floats in the shape of the logits.
+        is_numeric: whether the task is a regression.
     """
 
-    def __init__(self, function: Any, logits: Tensor, target: Tensor) -> None:
+    def __init__(
+        self, function: Any, sample_shape: tuple[int, ...], has_classes: bool = False, is_numeric: bool = False
+    ) -> None:
         self.function = copy_for_trial(function)
         if isinstance(self.function, nn.Module):
             self.function.cpu()
-        self.classes, self.is_mask = logits.shape[1], logits.ndim > 2
+        self.sample_shape, self.has_classes, self.is_numeric = sample_shape, has_classes, is_numeric
+        self.classes, self.is_mask = sample_shape[0], len(sample_shape) > 1
+        self.levels = self.classes if has_classes else 2
         count = 3 if self.classes == 2 else 2  # a wrong form must not fit by broadcasting
-        shape, levels = (count, *target.shape[1:]), 2 if target.is_floating_point() else self.classes
-        places = torch.arange(math.prod(shape)).reshape(shape)
-        self.target = (places // max(1, shape[-1] // 4) % levels).to(target.dtype)
-        self.right, self.wrong = (
-            each if target.is_floating_point() else encode_one_hot(each, levels)
-            for each in (self.target, (self.target + 1) % levels)
-        )
+        shape = (count, *(sample_shape[1:] if has_classes else sample_shape))
+        positions = torch.arange(math.prod(shape)).reshape(shape)
+        labels = positions // max(1, shape[-1] // 4) % self.levels
+        self.target = labels if has_classes else labels.float()
+        self.right, self.wrong = self._encode(labels), self._encode((labels + 1) % self.levels)
 
     def choose_form(self) -> LossForm:
-        """Return the plain form if the loss works with it, else the first in which it prefers the right answer."""
-        plain, is_single = LossForm(), self.is_mask and self.classes == 1
+        """Return the first form in which the loss works, and compares each sample with its own target.
+
+        Raises:
+            ConfigError: wherever it works, it compares each sample with the targets of all.
+        """
+        forms = self._list_working_forms()
+        for form in forms:
+            if not self._ignores_order(form):
+                return form
+        if forms:
+            logits, target = (",".join(map(str, ("N", *axes))) for axes in (self.sample_shape, self.target.shape[1:]))
+            raise ConfigError(
+                "Your loss gives the same value if the targets are shuffled among the samples. Usually two shapes "
+                "broadcast, such as [N] and [N,1], so that each prediction is compared with all targets. It gets "
+                f"logits [{logits}] and a target [{target}]: give both the same axes before you combine them."
+            )
+        return LossForm()
+
+    def _list_working_forms(self) -> list[LossForm]:
+        """Return the plain form if the loss works with it, and then first those in which it prefers right answers."""
+        plain, squeezed, is_single = LossForm(), LossForm("squeezed"), self.is_mask and self.classes == 1
         gain = self._measure_gain(plain)
         # The softmax of a single channel is constant, and MONAI's losses skip it.
         has_softmax = any(getattr(part, "softmax", None) is True for part in self._list_monai_parts())
         needs_background = is_single and (gain == 0 or has_softmax)
         if not math.isnan(gain) and not needs_background:
-            return plain
+            can_squeeze = self.classes == 1 and not math.isnan(self._measure_gain(squeezed))
+            return [plain, squeezed] if can_squeeze else [plain]
         forms = [LossForm(target, is_single) for target in ("plain", "one-hot", "channel")]
         if is_single:
-            forms = [*filter(self._applies_softmax, forms), LossForm("squeezed"), *forms]
+            forms = [*filter(self._applies_softmax, forms), squeezed, *forms]
+        elif not self.has_classes:
+            forms = [squeezed] if self.classes == 1 else []
         gains = {form: self._measure_gain(form) for form in forms}
         working = [form for form in forms if not math.isnan(gains[form])]
         if not working:  # a loss for probabilities may fail on any logits, which `check` then explains
             working = [form for form in (plain, *forms) if not math.isnan(self._score(form, self.right))]
-        return next((form for form in working if gains.get(form, 0) > 0), working[0] if working else plain)
+        return sorted(working, key=lambda form: not gains.get(form, 0) > 0)
+
+    def is_mean_of_samples(self, form: LossForm) -> bool:
+        """Whether the value and the gradient for a batch are the means of those for its samples."""
+        target = self._make_up_unequal_targets()
+        noise = torch.randn((len(target), *self.sample_shape), generator=torch.Generator().manual_seed(0))
+        scales = torch.linspace(0.5, 3, len(target)).reshape(-1, *[1] * len(self.sample_shape))
+        logits = (scales * noise + self._encode(target)).requires_grad_()
+        with leave_no_trace(), torch.enable_grad(), suppress(Exception):  # it may need several samples
+            whole = form.call(self.function, [logits.clone()], target.clone()).mean()
+            samples = zip(logits.split(1), target.split(1), strict=True)
+            values = [form.call(self.function, [one.clone()], label.clone()).mean() for one, label in samples]
+            divided = torch.stack(values).mean()
+            (wanted,), (gradient,) = (torch.autograd.grad(value, logits) for value in (whole, divided))
+            is_same_value = math.isclose(whole.item(), divided.item(), rel_tol=_ROUNDING)
+            return is_same_value and bool((gradient - wanted).norm() < _ROUNDING * wanted.norm())
+        return False
+
+    def _ignores_order(self, form: LossForm) -> bool:
+        """Whether the loss tells right from wrong, but not whether a right answer is given for the right sample."""
+        target = self._make_up_unequal_targets()
+        logits = target if self.is_numeric else 5 * self._encode(target) - 2
+        right, wrong = self._score(form, logits, target), self._score(form, -logits, target)
+        shuffled = (self._score(form, logits.roll(shift, 0), target) for shift in (1, 2))
+        gain = abs(wrong - right)
+        is_sensitive = gain > 1e-3 * abs(right)
+        return is_sensitive and all(abs(value - right) < _ROUNDING * gain for value in shuffled)
+
+    def _make_up_unequal_targets(self) -> Tensor:
+        """Return targets of all classes, from an empty sample to a full one; numbers are of all magnitudes."""
+        generator = torch.Generator().manual_seed(0)
+        count = 6 if self.classes == 5 else 5
+        if self.has_classes and not self.is_mask:
+            return torch.arange(max(count, self.classes + 1)) % self.classes
+        shape = (count, *self.target.shape[1:])
+        per_sample = (-1, *[1] * (len(shape) - 1))
+        if self.is_numeric:
+            return torch.logspace(-1, 2.5, count).reshape(per_sample) * (0.5 + torch.rand(shape, generator=generator))
+        is_marked = torch.rand(shape, generator=generator) < torch.linspace(0, 1, count).reshape(per_sample)
+        return (is_marked * torch.randint(1, self.levels, shape, generator=generator)).to(self.target.dtype)
+
+    def _encode(self, labels: Tensor) -> Tensor:
+        """Return labels as floats in the shape of the logits."""
+        return encode_one_hot(labels, self.classes) if self.has_classes else labels.float()
 
     def check(self, form: LossForm) -> list[str]:
         """Return notes on a loss that gets raw logits.
 
         Raises:
-            ConfigError: it is made for probabilities or their logarithms.
+            ConfigError: it is made for probabilities or their logarithms, or it prefers a wrong answer.
         """
         exact, large, huge = (self._score(form, scale * self.right) for scale in (1, 100, 1000))
         suits_probabilities = abs(exact) < 1e-3 * self._score(form, self.wrong)
@@ -113,7 +189,10 @@ class LossProbe:
         if suits_probabilities and large > 0.1:
             return [f"your loss seems to expect probabilities, but it gets logits. {_FOR_LOGITS}"]
         if self._measure_gain(form) < 0:
-            return ["your loss is higher for a right answer than for a wrong one. If it is a score, return 1 - score"]
+            raise ConfigError(
+                "Your loss is higher for a right answer than for a wrong one, so the network would learn to be wrong. "
+                "If it is a score, return 1 - score."
+            )
         return []
 
     def has_gradient(self, form: LossForm) -> bool:

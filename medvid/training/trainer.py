@@ -12,6 +12,8 @@ from medvid.cohort.training_clips import choose_worker_count
 from medvid.evaluation.scorer import without_further_metrics
 from medvid.fitting.session import Session
 from medvid.media.thinning import thin_videos
+from medvid.own.divergence import LossWatch, advise_on_divergence
+from medvid.own.functions import FunctionLoss
 from medvid.reports.live import LiveReport
 from medvid.settings.run import RunConfig
 from medvid.system.devices import cuda_kernels
@@ -23,6 +25,7 @@ from medvid.training.loss_module import MarginalLoss
 from medvid.training.optimizer import learning_rate
 from medvid.training.pace import watch_pace
 from medvid.training.scaling.strategies import DataParallel
+from medvid.training.scaling.whole_batch import WholeBatchLoss
 from medvid.training.start import Start
 from medvid.training.teaching.teacher import MeanTeacher
 from medvid_core.data.loader import ClipPlan
@@ -87,7 +90,6 @@ def build_lone_trainer(session: Session, method: TrainingMethod) -> Trainer:
         loss=session.loss,
         loss_name=config.loss.name,
         optimizer=session.optimizer,
-        base_rate=config.optimizer.lr,
         clip_norm=config.optimizer.clip_norm,
         learning_rate=lambda step: learning_rate(
             step, batches.last_step, epoch_steps, config.optimizer, config.schedule
@@ -102,6 +104,7 @@ def build_lone_trainer(session: Session, method: TrainingMethod) -> Trainer:
         loss_module=session.loss_module,
         base=session.base,
         run_passes=cuda_kernels(config.train.tf32, config.train.cudnn_benchmark)(operator.call),
+        explain_divergence=lambda _: advise_on_divergence(config, session.run.directory),
     )
 
 
@@ -120,18 +123,25 @@ def build_trainer(
     metrics = (count_failures(first, lone.higher_is_better), *others)
     on_masks = report.cases.keep_frame if report else scorer.on_masks
     divider = announce_first_call(BatchDivider(session, is_new=start.past is None), session.progress)
+    loss, explain_divergence = _allow_unknown_classes(session), lone.explain_divergence
+    if not session.composed.loss.capturable:  # a CUDA graph would not keep the watch's records
+        loss = watch = LossWatch(loss, lone)
+        explain_divergence = watch.explain_divergence
+    is_function = isinstance(session.loss, FunctionLoss)
     return replace(
         lone,
         model=model,
         optimizer=optimizer,
         strategy=strategy,
-        loss=_allow_unknown_classes(session),
+        loss=loss,
         validation_cases=session.list_cases_to_score("val"),
         scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
         observers=Observers(session.registry, {**trackers, **own}, enabled=session.run.main),
         workers=count_workers(session, lone.dataset.clips),
         listeners=[find_methods(part) for part in (session.network, inspect.unwrap(session.loss), strategy)],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
+        run_accumulation=WholeBatchLoss(session) if is_function else lone.run_accumulation,
+        explain_divergence=explain_divergence,
         after_saving=pace.skip_pause if pace else lambda: None,
     )
 

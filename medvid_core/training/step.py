@@ -22,6 +22,7 @@ import contextlib
 import math
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import NamedTuple, cast
 
@@ -41,7 +42,7 @@ from medvid_core.training.unreadable import list_changes, record_changes
 from medvid_core.training.values import StepValues
 
 
-class _MicroBatch(NamedTuple):
+class MicroBatch(NamedTuple):
     """A micro-batch without its unreadable clips.
 
     If no clip is left, ``is_usable`` is false and ``batch`` holds the clips as they were loaded. They still pass
@@ -86,7 +87,7 @@ def compute_gradients(
 ) -> tuple[dict[str, Tensor], dict[str, Tensor], bool]:
     """Add the gradients of a step. Return this process's parts of the loss, their counts, and whether any must stop."""
     cleaned, counts, stop_requested = _synchronize_batches(trainer, micro_batches, stop)
-    return _accumulate_gradients(trainer, cleaned, counts), counts, stop_requested
+    return trainer.run_accumulation(_accumulate_gradients, trainer, cleaned, counts), counts, stop_requested
 
 
 # -- 1. Agreeing on the clips and their counts -------------------------------------------------------------------------
@@ -102,7 +103,7 @@ def _change_batch(trainer: Trainer, batch: Batch, number: int) -> Batch:
 
 def _synchronize_batches(
     trainer: Trainer, micro_batches: list[Batch], stop_asked_here: bool
-) -> tuple[list[_MicroBatch], dict[str, Tensor], bool]:
+) -> tuple[list[MicroBatch], dict[str, Tensor], bool]:
     """Let all processes drop the clips of the same damaged cases, and add up their loss counts.
 
     Returns:
@@ -134,16 +135,16 @@ def _synchronize_batches(
     return cleaned, dict(zip(parts, counts.clamp(min=1).unbind(), strict=False)), bool(any_stop)
 
 
-def _drop_damaged_clips(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[_MicroBatch]:
+def _drop_damaged_clips(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[MicroBatch]:
     cleaned = []
     lost = trainer.state.damaged.keys() - trainer.state.unavailable
     for batch in micro_batches:
         rest = drop_clips(batch, lost)
-        cleaned.append(_MicroBatch(batch, is_usable=False) if rest is None else _MicroBatch(rest, is_usable=True))
+        cleaned.append(MicroBatch(batch, is_usable=False) if rest is None else MicroBatch(rest, is_usable=True))
     return cleaned
 
 
-def _count_labels(trainer: Trainer, micro_batches: Sequence[_MicroBatch]) -> dict[str, Tensor]:
+def _count_labels(trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> dict[str, Tensor]:
     """Return the count of each part of the loss, added up over this process's micro-batches, on the device.
 
     Raises:
@@ -171,18 +172,14 @@ def _sum_over_processes(trainer: Trainer, numbers: Tensor) -> Tensor:
 
 
 def _accumulate_gradients(
-    trainer: Trainer, micro_batches: Sequence[_MicroBatch], counts: Mapping[str, Tensor]
+    trainer: Trainer, micro_batches: Sequence[MicroBatch], counts: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
     """Pass each micro-batch forward and backward, and return this process's share of each part of the loss."""
-    accelerator = trainer.accelerator
-    step = trainer.state.step
     total: dict[str, Tensor] = {}
     for number, (batch, is_usable) in enumerate(micro_batches):
-        _set_seed(compute_step_seed(trainer.seed, step, number, accelerator.process_index), accelerator.device)
+        statistics = prepare_pass(trainer, batch, is_usable, number)
         is_last = number == len(micro_batches) - 1  # processes exchange gradients only after the last one
-        is_left_alone = len(batch["case_id"]) == 1 < trainer.batches.clips_at_once  # the other clips were unreadable
-        statistics = contextlib.nullcontext() if is_usable and not is_left_alone else freeze_batch_norms(trainer.model)
-        with contextlib.nullcontext() if is_last else accelerator.no_sync(trainer.model), statistics:
+        with contextlib.nullcontext() if is_last else trainer.accelerator.no_sync(trainer.model), statistics:
             if is_usable:
                 losses = trainer.run_micro_batch(backpropagate, trainer, batch, counts)
             else:
@@ -190,6 +187,15 @@ def _accumulate_gradients(
         for part, value in losses.items():
             total[part] = total[part] + value if part in total else value
     return total
+
+
+def prepare_pass(trainer: Trainer, batch: Batch, is_usable: bool, number: int) -> AbstractContextManager[object]:
+    """Seed the pass of a step's micro-batch ``number``, and return the context in which to run it."""
+    accelerator = trainer.accelerator
+    seed = compute_step_seed(trainer.seed, trainer.state.step, number, accelerator.process_index)
+    _set_seed(seed, accelerator.device)
+    is_left_alone = len(batch["case_id"]) == 1 < trainer.batches.clips_at_once  # the other clips were unreadable
+    return contextlib.nullcontext() if is_usable and not is_left_alone else freeze_batch_norms(trainer.model)
 
 
 def backpropagate(

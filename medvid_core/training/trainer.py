@@ -137,7 +137,6 @@ class Trainer(RunContext):
         loss: gives a count and a sum for each of its parts; see `medvid_core.training.step`.
         loss_name: names it in errors.
         optimizer: the optimiser. A parameter group may have a factor on the learning rate, ``lr_scale``.
-        base_rate: the setting ``optimizer.lr``, which an error names if the training diverges.
         clip_norm: the limit on the gradients' norm; 0 for none.
         learning_rate: gives the rate of a step, counted from 0.
         strategy: how the processes work together.
@@ -152,9 +151,11 @@ class Trainer(RunContext):
         loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
         base: the file that holds the frozen weights, if model files store only the trained ones.
         run_passes: calls a function on a step's micro-batches. It may divide them further if memory runs out.
+        run_accumulation: calls the function that adds up their gradients. It may give it another loss.
         run_micro_batch: calls `medvid_core.training.step.backpropagate`, or replays a CUDA graph of it.
         run_update: does the same for `medvid_core.training.step.update_weights`.
         after_saving: is called whenever a checkpoint has been written.
+        explain_divergence: says why the loss or the gradient of a step, counted from 1, is not finite.
     """
 
     seed: int
@@ -167,7 +168,6 @@ class Trainer(RunContext):
     loss: Loss
     loss_name: str
     optimizer: torch.optim.Optimizer
-    base_rate: float
     clip_norm: float
     learning_rate: Callable[[int], float]
     strategy: Strategy
@@ -182,9 +182,11 @@ class Trainer(RunContext):
     loss_module: nn.Module | None = None
     base: Base | None = None
     run_passes: Callable[..., Any] = operator.call
+    run_accumulation: Callable[..., dict[str, Tensor]] = operator.call
     run_micro_batch: Callable[..., dict[str, Tensor]] = operator.call
     run_update: Callable[..., Tensor] = operator.call
     after_saving: Callable[[], None] = lambda: None
+    explain_divergence: Callable[[int], str] = lambda _: "Training has diverged."
 
     @property
     def scored_network(self) -> nn.Module:

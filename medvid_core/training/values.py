@@ -7,7 +7,6 @@ from torch import Tensor
 
 from medvid_core.errors import MedvidError
 from medvid_core.runtime.transfers import PendingCopy
-from medvid_core.training.checkpoint import suggest_weights_option
 from medvid_core.training.trainer import Trainer
 
 
@@ -55,10 +54,5 @@ class StepValues:
             symptom = f"norm of the gradient is {values['grad_norm']}"
         else:
             return
-        weights_option = suggest_weights_option(trainer.run.directory)
-        in_float32 = "" if trainer.train.precision == "no" else ", in float32 (train.precision=no)"
-        raise MedvidError(
-            f"The {symptom} at step {self._step} (cases {', '.join(self._case_ids)}). Start a new run with a lower "
-            f"optimizer.lr (here {trainer.base_rate:g}){in_float32} or with optimizer.clip_norm=1"
-            f"{f'; {weights_option} takes over what was learnt' if weights_option else ''}."
-        )
+        cause = trainer.explain_divergence(self._step)
+        raise MedvidError(f"The {symptom} at step {self._step} (cases {', '.join(self._case_ids)}). {cause}")

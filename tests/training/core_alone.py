@@ -107,7 +107,6 @@ def train_and_score(folder):
         loss=SquaredError(),
         loss_name="squared error",
         optimizer=torch.optim.SGD(network.parameters()),
-        base_rate=0.3,
         clip_norm=0,
         learning_rate=lambda step: 0.3,
         strategy=Strategy(accelerator),

@@ -128,7 +128,7 @@ def test_losses_and_metrics_of_monai():
             return super().forward(logits.sigmoid(), target)
 
     for loss in (Activated(), losses.MaskedDiceLoss(sigmoid=True)):
-        assert not LossProbe(loss, logits, mask[:, None].float()).check(LossForm())
+        assert not LossProbe(loss, logits.shape[1:]).check(LossForm())
     assert compute_metric(metrics.DiceMetric(), ONE, logits, 0 * mask) == (math.nan, True)
     logits, mask = make_masks(THREE)
     assert compute_loss(usual, THREE, logits, mask).allclose(usual(logits, mask[:, None]))

@@ -1,0 +1,101 @@
+"""Tell whether the loss function or the training is to blame for a loss or a gradient that is not finite."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+from medvid.settings.run import RunConfig
+from medvid_core.cases import Batch
+from medvid_core.losses.base import Loss
+from medvid_core.training.checkpoint import suggest_weights_option
+from medvid_core.training.trainer import Trainer
+
+_DIVERGED = 1e9
+"""Outputs of this size come from a training that has diverged, and may overflow in any loss."""
+
+_KEPT_STEPS = 8
+"""More steps than lie between computing a loss on a GPU and reading it."""
+
+
+def advise_on_divergence(config: RunConfig, directory: Path) -> str:
+    """Say which settings may keep a new run from diverging."""
+    in_float32 = "" if config.train.precision == "no" else ", in float32 (train.precision=no)"
+    clipping = "" if 0 < config.optimizer.clip_norm <= 1 else " or with optimizer.clip_norm=1"
+    remedy = f"Start a new run with a lower optimizer.lr (here {config.optimizer.lr:g}){in_float32}{clipping}"
+    return remedy + _end_with_weights(directory)
+
+
+def _end_with_weights(directory: Path) -> str:
+    weights_option = suggest_weights_option(directory)
+    return f"; {weights_option} takes over what was learnt." if weights_option else "."
+
+
+class LossWatch:
+    """Wraps a loss, and records the sizes of what it gets and gives in the last steps.
+
+    The records stay on the device and are read only after a failure, so no step waits for a GPU.
+    """
+
+    def __init__(self, loss: Loss, trainer: Trainer) -> None:
+        self.loss = loss
+        self._trainer = trainer
+        self._magnitudes: dict[int, defaultdict[str, list[Tensor]]] = {}
+
+    def counts(self, batch: Batch) -> dict[str, Tensor]:
+        """Return the counts of the wrapped loss."""
+        return self.loss.counts(batch)
+
+    def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
+        """Return its sums."""
+        step = self._trainer.state.step + 1
+        self._magnitudes.pop(step - _KEPT_STEPS, None)
+        magnitudes = self._magnitudes.setdefault(step, defaultdict(list))
+
+        def record_gradient(gradient: Tensor | None) -> None:
+            magnitudes["gradient"] += _measure_extremes(gradient)
+
+        for output in tree_leaves(outputs):
+            if isinstance(output, Tensor) and output.grad_fn is not None:
+                output.register_hook(record_gradient)  # type: ignore[no-untyped-call]
+        magnitudes["outputs"] += _measure_extremes(outputs)
+        sums = self.loss(outputs, batch)
+        magnitudes["value"] += _measure_extremes(sums)
+        return sums
+
+    def explain_divergence(self, step: int) -> str:
+        """Name the loss if it has failed on sound outputs in a step; else advise as usual. All processes call this."""
+        trainer = self._trainer
+        recorded: Mapping[str, list[Tensor]] = self._magnitudes.get(step, {})
+        records = [{kind: [float(value) for value in values] for kind, values in recorded.items()}]
+        if not trainer.stop.interrupted:  # else the other processes may have ended
+            records = trainer.accelerator.gather_objects(records[0])
+        outputs, value, gradient = (
+            torch.tensor([0.0, *(number for record in records for number in record.get(kind, ()))]).abs().max()
+            for kind in ("outputs", "value", "gradient")
+        )
+        if not outputs < _DIVERGED or (value.isfinite() and gradient.isfinite()):
+            return trainer.explain_divergence(step)
+        if value.isfinite():
+            symptom = "has a finite value, but no finite gradient"
+            remedy = "Add 1e-6 under a root, a power or a logarithm, also in the branch that torch.where discards"
+        else:
+            symptom = "has no finite value"
+            remedy = (
+                "Look for a divisor or a selection that can be empty, as for an empty mask or a missing class, and for "
+                "a logarithm of 0: write `F.logsigmoid(logits)` or `logits.log_softmax(1)`"
+            )
+        return (
+            f"The network's outputs were finite (up to ±{outputs:.3g}), and your loss {trainer.loss_name!r} {symptom} "
+            f"for them. {remedy}. Then start a new run{_end_with_weights(trainer.run.directory)}"
+        )
+
+
+def _measure_extremes(values: object) -> list[Tensor]:
+    """Return the least and the greatest value of each tensor in a nested structure; NaN if it holds one."""
+    tensors = (leaf for leaf in tree_leaves(values) if isinstance(leaf, Tensor))
+    floats = (tensor.detach() for tensor in tensors if tensor.is_floating_point() and tensor.numel())
+    return [extreme for tensor in floats for extreme in tensor.aminmax()]

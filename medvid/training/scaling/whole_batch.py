@@ -1,0 +1,241 @@
+"""Compute a plain loss function on the whole batch of a step, however that is divided.
+
+A mean over clips or frames can be added up from micro-batches. Many functions are no such mean: cross-entropy with
+class weights divides by the weights of the batch, and a Dice loss may pool its pixels. For these, a step caches the
+gradient of the outputs (Gao et al., "Scaling Deep Contrastive Learning Batch Size under Memory Limited Setup", 2021):
+
+1. All micro-batches but the first pass forward without gradients.
+2. The first passes forward as usual. The processes exchange their outputs and labels, and each computes the loss of the
+   whole batch. Its backward pass trains on the first micro-batch, and leaves a gradient at the outputs of the others.
+3. The others pass forward again, with the same dropout, and pass that gradient backward.
+
+So the activations of only one micro-batch are held at a time.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple, cast
+
+import torch
+from accelerate.utils import convert_to_fp32
+from torch import Tensor, distributed
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
+
+from medvid.fitting.session import Session
+from medvid.own.functions import FunctionLoss
+from medvid.own.loss_forms import takes_all_heads
+from medvid.own.network import AUXILIARY
+from medvid.training.buffers import BufferBackup
+from medvid_core.cases import Batch
+from medvid_core.data.batches import collate
+from medvid_core.errors import ConfigError
+from medvid_core.runtime.processes import Accelerator
+from medvid_core.training.step import MicroBatch, prepare_pass
+from medvid_core.training.trainer import Trainer
+
+_LABELS = (
+    *("case_id", "frame_real", "mask", "mask_labelled"),
+    *("targets", "targets_present", "frame_targets", "frame_targets_present"),
+)
+"""What a function of ``(logits, target)`` needs of a batch."""
+
+type _Outputs = Mapping[str, Any]
+type _Terms = dict[str, Tensor]
+
+
+class _Prediction(NamedTuple):
+    """The outputs of the network for a micro-batch."""
+
+    outputs: _Outputs
+    batch: Mapping[str, Any]
+
+
+class WholeBatchLoss:
+    """Stands in for the accumulation of gradients, in a run whose loss is a `FunctionLoss`."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._function = cast(FunctionLoss, session.loss)
+        self._backup = BufferBackup([session.network])
+        self._is_divisible: bool | None = None
+
+    def __call__(
+        self, accumulate: Callable[..., _Terms], trainer: Trainer, micro_batches: Sequence[MicroBatch], counts: _Terms
+    ) -> _Terms:
+        """Add the gradients of a step, and return this process's share of the loss."""
+        is_whole = len(micro_batches) == trainer.accelerator.num_processes == 1
+        if is_whole or self._check_divisible(micro_batches[0].batch):
+            return accumulate(trainer, micro_batches, counts)
+        micro_batches = sorted(micro_batches, key=lambda micro_batch: not micro_batch.is_usable)
+        loss = _CachingLoss(trainer, self._function, micro_batches, self._predict_later(trainer, micro_batches), counts)
+        return accumulate(replace(trainer, loss=loss), micro_batches, counts)
+
+    def _check_divisible(self, batch: Batch) -> bool:
+        """Try the function at the first divided step, and let all processes agree on the verdict."""
+        if self._is_divisible is None:
+            (needs_whole,) = self._session.accelerator.reduce_max([int(not self._function.is_divisible(batch))])
+            self._is_divisible = not needs_whole
+            if needs_whole:
+                self._session.note(
+                    "your loss is computed on the whole batch, since it may be no plain mean over clips or frames. "
+                    "Each micro-batch after the first takes a second forward pass for that",
+                    "detail",
+                )
+        return self._is_divisible
+
+    @torch.no_grad()
+    def _predict_later(self, trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> list[_Outputs]:
+        """Return the outputs for all micro-batches but the first, as tensors at which a gradient can be left."""
+        if len(micro_batches) == 1:
+            return []
+        later_outputs = []
+        self._backup.save()  # batch normalisation must not count the clips twice
+        for number, (batch, is_usable) in enumerate(micro_batches[1:], 1):
+            with prepare_pass(trainer, batch, is_usable, number), trainer.accelerator.autocast():
+                outputs = _select_outputs(self._function, convert_to_fp32(trainer.network(batch)))
+            later_outputs.append(_map_floats(lambda output: output.clone().requires_grad_(), outputs))
+        self._backup.restore()
+        return later_outputs
+
+
+class _CachingLoss:
+    """The loss of one step, which is called once for each micro-batch. The usable ones must come first."""
+
+    def __init__(
+        self,
+        trainer: Trainer,
+        function: FunctionLoss,
+        micro_batches: Sequence[MicroBatch],
+        later_outputs: Sequence[_Outputs],
+        counts: _Terms,
+    ) -> None:
+        self._trainer = trainer
+        self._function = function
+        self._usable = [batch for batch, is_usable in micro_batches if is_usable]
+        self._later_outputs = later_outputs
+        self._counts = counts
+        self._calls = 0
+
+    def counts(self, batch: Batch) -> _Terms:
+        return self._trainer.loss.counts(batch)
+
+    def __call__(self, outputs: _Outputs, batch: Batch) -> _Terms:
+        number = self._calls
+        self._calls += 1
+        selected = _select_outputs(self._function, outputs)
+        if number == 0 and (sums := self._compute_whole(selected)) is not None:
+            return sums
+        if number >= len(self._usable):  # the step gives it no weight
+            return self._trainer.loss(outputs, batch)
+        pairs = zip(tree_leaves(selected), tree_leaves(self._later_outputs[number - 1]), strict=True)
+        zeros = [_inject_gradient(output, cached.grad) for output, cached in pairs if _has_gradient(output, cached)]
+        return {self._function.name: torch.stack(zeros).sum()}
+
+    def _compute_whole(self, first_outputs: _Outputs) -> _Terms | None:
+        """Return this process's share of the whole batch's loss; None if it has no usable clip."""
+        trainer = self._trainer
+        own = []
+        for outputs, batch in zip([first_outputs, *self._later_outputs], self._usable, strict=False):
+            labels = {key: value for key, value in batch.items() if self._function.takes_batch or key in _LABELS}
+            own.append(_Prediction(outputs, labels))
+        by_process = _exchange(trainer.accelerator, own)
+        if not own:
+            return None
+        # Each process gives a share of the same loss. Only this one passes a gradient to its own outputs: all of it.
+        sharers = sum(map(bool, by_process))
+        by_process[trainer.accelerator.process_index] = [
+            _Prediction(_map_floats(lambda output: _scale_gradient(output, sharers), outputs), labels)
+            for outputs, labels in own
+        ]
+        predictions = [prediction for of_process in by_process for prediction in of_process]
+        outputs, batch = _join(predictions, copies=1 + trainer.batches.overlap)
+        name = self._function.name
+        mean = trainer.loss(outputs, batch)[name] / trainer.loss.counts(batch)[name].clamp(min=1)
+        return {name: mean * self._counts[name] / sharers}
+
+
+def _select_outputs(function: FunctionLoss, outputs: _Outputs) -> _Outputs:
+    """Return the outputs that the function gets."""
+    if function.takes_batch:
+        return outputs
+    names = (function.output.name, AUXILIARY) if takes_all_heads(function.function) else (function.output.name,)
+    return {name: outputs[name] for name in names if name in outputs}
+
+
+def _map_floats(change: Callable[[Tensor], Tensor], outputs: _Outputs) -> _Outputs:
+    changed: _Outputs = tree_map_only(
+        Tensor, lambda output: change(output) if output.is_floating_point() else output, outputs
+    )
+    return changed
+
+
+def _has_gradient(output: object, cached: Any) -> bool:
+    return isinstance(output, Tensor) and output.requires_grad and cached.grad is not None
+
+
+def _scale_gradient(output: Tensor, factor: int) -> Tensor:
+    """Return the same values, whose gradient is multiplied on its way back."""
+    alias = output.view_as(output)
+    if alias.requires_grad:
+        alias.register_hook(lambda grad: None if grad is None else factor * grad)  # type: ignore[no-untyped-call]
+    return alias
+
+
+def _inject_gradient(output: Tensor, gradient: Tensor) -> Tensor:
+    """Return a zero whose backward pass gives an output this gradient, which already has all factors of the step."""
+    alias = output.view_as(output)
+    alias.register_hook(lambda _: gradient)  # type: ignore[no-untyped-call]
+    return alias.flatten()[:0].sum()
+
+
+def _exchange(accelerator: Accelerator, own: list[_Prediction]) -> list[list[_Prediction]]:
+    """Return the predictions of each process, without gradients. Only shapes and text travel through the host."""
+    if accelerator.num_processes == 1:
+        return [own]
+    layouts = accelerator.gather_objects(tree_map_only(Tensor, lambda tensor: tensor.detach().to("meta"), own))
+    by_process = []
+    for rank, layout in enumerate(layouts):
+        if rank == accelerator.process_index:
+            predictions = tree_map_only(Tensor, lambda tensor: tensor.detach().to(accelerator.device).contiguous(), own)
+        else:
+            predictions = tree_map_only(
+                Tensor, lambda meta: meta.new_empty(meta.shape, device=accelerator.device), layout
+            )
+        for leaf in tree_leaves(predictions):
+            if isinstance(leaf, Tensor):
+                distributed.broadcast(leaf, src=rank)
+        by_process.append(predictions)
+    return by_process
+
+
+def _join(predictions: Sequence[_Prediction], copies: int) -> tuple[_Outputs, Batch]:
+    """Return the outputs and the batch of all clips, each once. Overlapping micro-batches hold ``copies`` of each.
+
+    Raises:
+        ConfigError: an output is neither a single number nor has the clips on its first axis.
+    """
+    sizes = [len(batch["case_id"]) for _, batch in predictions]
+
+    def join_output(*values: Any) -> Any:
+        if not isinstance(values[0], Tensor):
+            return values[0]
+        if values[0].ndim == 0:  # a mean over the clips, such as a regulariser
+            return sum(value * size for value, size in zip(values, sizes, strict=True)) / sum(sizes)
+        frames = predictions[0].batch["frame_real"].shape[1]
+        for rows in (1, frames):
+            if [len(value) for value in values] == [rows * size for size in sizes]:
+                return torch.cat(values).unflatten(0, (-1, rows))[::copies].flatten(0, 1)
+        raise ConfigError(
+            f"Your loss needs the whole batch, but an output {list(values[0].shape)} of the network does not have the "
+            "clips on its first axis, so micro-batches cannot be joined. Move that axis to the front, or train in one "
+            "process, with train.accumulate=1 and a batch that fits into the memory."
+        )
+
+    samples = [_select_sample(batch, index) for _, batch in predictions for index in range(len(batch["case_id"]))]
+    return tree_map(join_output, *(outputs for outputs, _ in predictions)), collate(samples[::copies])
+
+
+def _select_sample(batch: Mapping[str, Any], index: int) -> dict[str, Any]:
+    return {
+        key: _select_sample(value, index) if isinstance(value, dict) else value[index] for key, value in batch.items()
+    }
