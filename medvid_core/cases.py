@@ -229,7 +229,8 @@ class Case:
         view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
         visit_time: when the patient's visit took place, as text. With a ``history``, it is a number of seconds.
         targets: the labels of the whole video by name, such as ``{"ejection_fraction": 57.2}``. A class or a grade is
-            given by its index. Several numbers, or the 0 or 1 of each label of a multilabel task, are a tuple.
+            its index, for which a data set may give its name. Several numbers, or the 0 or 1 of each label of a
+            multilabel task, are a tuple.
         frame_targets: labels with a value for every frame, by name; NaN where unknown. A class is given by its index,
             and an anomaly as 0 or 1.
         points: landmarks, as name → frame number → (x, y) of each point. They are in pixels of the video, with 0 at the

@@ -15,6 +15,7 @@ from medvid.cohort.accounting import describe_unread_files
 from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
+from medvid.cohort.fields import convert_fields
 from medvid.cohort.identity import identify, is_keyed
 from medvid.cohort.known_files import load_facts, remembering_files, store_facts
 from medvid.cohort.new_data import NewData
@@ -101,6 +102,7 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
         refuse_part(registry(), root, [spec])
     function, expected = f"The data set {spec.name!r} ({spec.index})", "medvid_core.Index(cases=…, outputs=…)"
     index: Index = require(call(spec.index, "root, config", root, settings), Index, function, expected)
+    index = convert_fields(index)
     if not index.cases:
         reasons = summarise_failures(index.skipped)
         raise DataError(f"Data set {spec.name!r} at {root or '(generated)'} holds no usable case. {reasons}")
@@ -109,7 +111,7 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
     if needs_labels:
         refuse_guesses(index.notes, settings)
     if unlabelled and spec.unlabelled:
-        return _identify_with_unlabelled(index, all_videos=resolve(spec.unlabelled)(root, settings))
+        return _identify_with_unlabelled(index, all_videos=convert_fields(resolve(spec.unlabelled)(root, settings)))
     return identify(index)
 
 

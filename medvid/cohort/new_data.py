@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from medvid.cohort.fields import convert_fields
 from medvid.cohort.known_files import remembering_files
 from medvid_core.data.cases import Index
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
@@ -61,7 +62,7 @@ class NewData:
         for_prediction = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
         with remembering_files(root), NewData.read_as(None if spec.unlabelled else for_prediction):
             found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
-        return found
+        return convert_fields(found)
 
     def inherit(self, *names: str) -> dict[str, Any]:
         """Return those of some settings that the run has, and record that they are used."""

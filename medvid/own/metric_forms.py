@@ -1,14 +1,17 @@
 """Find how a metric takes its arguments and which way it points, by scoring a perfect answer against poor ones."""
 
 import copy
+import functools
 import inspect
 import itertools
 import math
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -23,6 +26,56 @@ from medvid_core.tasks import task_of
 type Form = Callable[[Tensor, Tensor], tuple[Tensor, Tensor]]
 """Makes a metric's arguments from probabilities or numbers ([N,K], or [K,H,W] for a mask) and from the truth."""
 
+_ROUNDING = 1e-4
+
+_SMOOTHING = 0.02
+"""How far a smoothing term may move a measure of overlap, as a fraction of its scale."""
+
+_BAR_LENGTH = 24
+"""Of the structures in the made-up masks, in pixels."""
+
+_SCORES = "score|prob"
+"""Found in the name of an argument that takes probabilities."""
+
+
+@dataclass(frozen=True)
+class _Reading:
+    """One way to call a metric.
+
+    Attributes:
+        verdicts: whether a perfect answer has scored higher than the poor ones that it was told from.
+    """
+
+    function: Any
+    form: Form
+    takes_arrays: bool
+    verdicts: frozenset[bool] = frozenset()
+
+    @property
+    def higher_is_better(self) -> bool | None:
+        return next(iter(self.verdicts)) if len(self.verdicts) == 1 else None
+
+    @functools.cached_property
+    def _is_truth_first(self) -> bool:
+        return takes_truth_first(self.function)
+
+    def score(self, predicted: Tensor, true: Tensor) -> float:
+        arguments: list[Any] = list(self.form(predicted.clone(), true.clone()))
+        if self.takes_arrays:
+            arguments = [each.numpy() for each in arguments]
+        if self._is_truth_first:
+            arguments.reverse()
+        value = _call_monai(self.function, arguments) if is_from("monai", self.function) else self.function(*arguments)
+        try:
+            return float(value)
+        except TypeError, ValueError, RuntimeError:
+            raise ConfigError(f"A metric must return one number, not this {type(value).__name__}.") from None
+
+    def try_to_score(self, predicted: Tensor, true: Tensor) -> float:
+        with suppress(Exception):  # an extreme answer may make it divide by zero
+            return self.score(predicted, true)
+        return math.nan
+
 
 class MetricCall:
     """A metric function with the form of arguments that suits it.
@@ -32,25 +85,34 @@ class MetricCall:
         rewards_misses: whether it scores an empty mask like a perfect one.
         takes_decisions: whether it is given predicted classes, and not probabilities.
         failure: the function's error, if it could score them in no form.
+
+    Raises:
+        ConfigError: the function can be read in ways that disagree, or scores a perfect mask wrongly.
     """
 
     def __init__(self, function: Any, output: OutputSpec) -> None:
-        self.function, self.truth_first = function, takes_truth_first(function)
-        self.takes_arrays = is_from("sklearn", function)
+        self.function = function
         self.classes = max(2, len(output.classes))
-        self.higher_is_better: bool | None = None
         self.failure: Exception | None = None
         self.is_mask, self.rewards_misses = task_of(output).belongs_to == "pixel", False
         self._exchanges_classes = _needs_other_order(function, output)
         forms = _list_mask_forms(function) if self.is_mask else _list_answer_forms(function, output)
         true, perfect, poor = _make_up_masks(output) if self.is_mask else _make_up_answers(output)
         with leave_no_trace():
-            self.form = self._choose_form(forms, true, perfect, poor)
-            self.takes_decisions = not self.form(perfect, true)[0].is_floating_point()
+            readings = self._find_readings(forms, true, perfect, poor)
+            if not readings:
+                self.reading = _Reading(function, forms[0], is_from("sklearn", function))
+            elif is_from("sklearn", function) or is_from("monai", function) or is_from("torchmetrics", function):
+                self.reading = readings[0]
+            elif self.is_mask:
+                self.reading = _choose_mask_reading(readings, true, perfect, poor)
+            else:
+                self.reading = _choose_answer_reading(readings, forms[0], true, perfect)
+            self.higher_is_better = self.reading.higher_is_better
+            self.takes_decisions = not self.reading.form(perfect, true)[0].is_floating_point()
             if self.is_mask and self.higher_is_better is not None:
-                with suppress(Exception):
-                    background = perfect[:, :1, :1].expand_as(perfect)
-                    self.rewards_misses = self(background, true) == self(perfect, true)
+                best, empty, _ = _score_known_masks(self.reading, true, perfect)
+                self.rewards_misses = empty == best
 
     def __call__(self, predicted: Tensor, true: Tensor) -> float:
         """Return the metric's value; see `Form`. It is NaN if the function fails for lack of a class."""
@@ -58,7 +120,7 @@ class MetricCall:
             predicted = predicted.flip(-1)
             true = 1 - true
         try:
-            return self._score(self.form, predicted, true)
+            return self.reading.score(predicted, true)
         except ValueError, RuntimeError, IndexError, ZeroDivisionError:
             labels = [true, to_classes(predicted[None])] if self.is_mask else [true]
             has_all_classes = all(len(set(each.flatten().tolist())) >= self.classes for each in labels)
@@ -66,39 +128,117 @@ class MetricCall:
                 raise
             return math.nan
 
-    def _choose_form(self, forms: list[Form], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> Form:
-        errors, kinds = [], [True] if self.takes_arrays else [False, True]
-        for form, takes_arrays in itertools.product(forms, kinds):
-            self.takes_arrays = takes_arrays
+    def _find_readings(self, forms: list[Form], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> list[_Reading]:
+        """Return the forms in which the function tells a perfect answer from a poor one, and the first if it works."""
+        function, is_sklearn = self.function, is_from("sklearn", self.function)
+        readings: dict[Form, _Reading] = {}
+        errors = []
+        for form, takes_arrays in itertools.product(forms, [True] if is_sklearn else [False, True]):
+            if form in readings:
+                continue
+            reading = _Reading(function, form, takes_arrays)
             try:
-                values = [self._score(form, poor[0], true)]
+                values = [reading.score(poor[0], true)]
             except Exception as error:  # libraries refuse a shape with any kind of error
                 errors.append(error)
                 continue
-            best = math.nan
-            with suppress(Exception):  # an extreme answer may make it divide by zero
-                best = self._score(form, perfect, true)
-                values += [self._score(form, each, true) for each in poor[1:]]
-            verdicts = {best > value for value in values if abs(best - value) > 0}
-            if verdicts or (form is forms[0] and not math.isnan(values[0]) and not is_from("monai", self.function)):
-                self.higher_is_better = verdicts.pop() if len(verdicts) == 1 else None
-                return form
-        # The errors of the last forms say more: scikit-learn names a missing option once the shapes are right.
-        self.failure = errors[-1 if is_from("sklearn", self.function) else 0] if errors else None
-        self.takes_arrays = kinds[0]
-        return forms[0]
+            best = reading.try_to_score(perfect, true)
+            values += [reading.try_to_score(answer, true) for answer in poor[1:]]
+            verdicts = frozenset(best > value for value in values if abs(best - value) > 0)
+            if verdicts or (form is forms[0] and not math.isnan(values[0]) and not is_from("monai", function)):
+                readings[form] = replace(reading, verdicts=verdicts)
+        if errors and not readings:
+            # The errors of the last forms say more: scikit-learn names a missing option once the shapes are right.
+            self.failure = errors[-1 if is_sklearn else 0]
+        return list(readings.values())
 
-    def _score(self, form: Form, predicted: Tensor, true: Tensor) -> float:
-        arguments: list[Any] = list(form(predicted.clone(), true.clone()))
-        if self.takes_arrays:
-            arguments = [each.numpy() for each in arguments]
-        if self.truth_first:
-            arguments.reverse()
-        value = _call_monai(self.function, arguments) if is_from("monai", self.function) else self.function(*arguments)
-        try:
-            return float(value)
-        except TypeError, ValueError, RuntimeError:
-            raise ConfigError(f"A metric must return one number, not this {type(value).__name__}.") from None
+
+def _choose_mask_reading(readings: list[_Reading], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> _Reading:
+    """Return the first reading, unless that takes an axis of the image for the batch or the channels."""
+    chosen = readings[0]
+    if not chosen.verdicts or not _treats_axes_alike(chosen, true, poor):
+        for_batches = [reading for reading in readings if _is_for_batches(reading, true, poor)]
+        with_known_answers = [reading for reading in for_batches if _gives_known_answers(reading, true, perfect)]
+        if with_known_answers or (for_batches and chosen.form is not _give_classes):
+            chosen = (with_known_answers or for_batches)[0]
+        elif for_batches and chosen.verdicts:
+            raise ConfigError(
+                f"Your metric {_name(chosen)} seems to be written for a batch of masks, but gets one mask [H,W], whose "
+                "rows it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If "
+                "you do mean rows, reduce the last axis, as in `sum(-1)`."
+            )
+    only_first_class = true * (true == 1)
+    if len(perfect) > 2 and chosen.form is not _give_channels:
+        binary = encode_one_hot(only_first_class[None], len(perfect))[0]
+        is_overlap = math.isclose(chosen.try_to_score(binary, only_first_class), 1, abs_tol=_SMOOTHING)
+        best = chosen.try_to_score(perfect, true)
+        if is_overlap and _gives_known_answers(chosen, only_first_class, binary) and abs(best - 1) > _SMOOTHING:
+            raise ConfigError(
+                f"Your metric {_name(chosen)} gives {best:.3g} for a perfect prediction, where 1 is due. It is written "
+                f"for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each class "
+                "k, on `predicted == k` and `true == k`."
+            )
+    return chosen
+
+
+def _treats_axes_alike(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool:
+    """Whether the values stay the same when rows and columns are swapped."""
+    values = [reading.try_to_score(answer, true) for answer in poor]
+    swapped = [reading.try_to_score(answer.mT.contiguous(), true.mT.contiguous()) for answer in poor]
+    return bool(np.allclose(values, swapped, rtol=_ROUNDING, equal_nan=True))
+
+
+def _is_for_batches(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool:
+    """Whether the function scores whole images in this form, and gives their mean or sum for a batch of them."""
+    if reading.form not in (_give_channels, _give_stack) or not reading.verdicts:
+        return False
+
+    def give_all(_: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+        predictions, truths = zip(*(reading.form(answer, true) for answer in poor), strict=True)
+        return torch.cat(predictions), torch.cat(truths)
+
+    total = sum(reading.try_to_score(answer, true) for answer in poor)
+    together = replace(reading, form=give_all).try_to_score(poor[0], true)
+    adds_up = any(math.isclose(together, wanted, rel_tol=_ROUNDING) for wanted in (total / len(poor), total))
+    return adds_up and _treats_axes_alike(reading, true, poor)
+
+
+def _score_known_masks(reading: _Reading, true: Tensor, perfect: Tensor) -> list[float]:
+    """Return the values of a perfect mask, an empty one, and one that lies beside the truth."""
+    empty = perfect[:, :1, :1].expand_as(perfect)
+    beside = perfect.roll(_BAR_LENGTH, -1)
+    return [reading.try_to_score(answer, true) for answer in (perfect, empty, beside)]
+
+
+def _gives_known_answers(reading: _Reading, true: Tensor, perfect: Tensor) -> bool:
+    """Whether it is a measure of overlap: empty and wrong masks are equally bad, and one end of its scale is 0."""
+    best, empty, wrong = _score_known_masks(reading, true, perfect)
+    tolerance = _SMOOTHING * abs(best - empty)
+    return abs(empty - wrong) < tolerance and min(abs(best), abs(empty)) < tolerance
+
+
+def _choose_answer_reading(readings: list[_Reading], documented: Form, true: Tensor, perfect: Tensor) -> _Reading:
+    """Return the documented reading if it tells answers apart, or else the first, unless others disagree with it."""
+    chosen, *others = [reading for reading in readings if reading.verdicts] or readings
+    names = [argument.name for argument in list_arguments(chosen.function)[:2]]
+    if chosen.form is documented or any(re.search(_SCORES, name) for name in names):
+        return chosen
+    best = chosen.try_to_score(perfect, true)
+    for other in others:
+        other_best = other.try_to_score(perfect, true)
+        if abs(best - other_best) > _ROUNDING:
+            raise ConfigError(
+                f"Your metric {_name(chosen)} does not work with probabilities [N,K]. For a perfect prediction it "
+                f"gives {best:.3g} with the probability of the second class, and {other_best:.3g} with the predicted "
+                "class. Say which it means: let it begin with `predicted = predicted[:, 1]` or with "
+                "`predicted = predicted.argmax(1)`."
+            )
+    return chosen
+
+
+def _name(reading: _Reading) -> str:
+    function = unwrap_partial(reading.function)
+    return repr(getattr(function, "__name__", type(function).__name__))
 
 
 def _call_monai(metric: Any, arguments: list[Tensor]) -> Any:
@@ -126,7 +266,7 @@ def _needs_other_order(function: Any, output: OutputSpec) -> bool:
 def _takes_scores(function: Any) -> bool:
     """Whether a function with scikit-learn's order of arguments names its second one like ``y_score``."""
     names = [argument.name for argument in list_arguments(function)[1:2]]
-    return takes_truth_first(function) and any(re.search("score|prob", name) for name in names)
+    return takes_truth_first(function) and any(re.search(_SCORES, name) for name in names)
 
 
 def _calls_sklearn(function: Any) -> bool:
@@ -139,35 +279,41 @@ def _calls_sklearn(function: Any) -> bool:
     )
 
 
-def _list_mask_forms(function: Any) -> list[Form]:
-    def give_classes(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
-        return to_classes(probabilities[None])[0], true
+def _give_classes(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    return to_classes(probabilities[None])[0], true
 
+
+def _give_stack(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    return to_classes(probabilities[None]), true[None]
+
+
+def _give_channels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    count, masks = len(probabilities), torch.stack(_give_classes(probabilities, true))
+    channels = masks[:, None].float() if count == 1 else encode_one_hot(masks, count)
+    return channels[:1], channels[1:]
+
+
+def _list_mask_forms(function: Any) -> list[Form]:
     def give_pixels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
         if _takes_scores(function):
             return probabilities.flatten(1).T.squeeze(1), true.flatten()
         return to_classes(probabilities[None]).flatten(), true.flatten()
 
-    def give_channels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
-        count, masks = len(probabilities), torch.stack(give_classes(probabilities, true))
-        channels = masks[:, None].float() if count == 1 else encode_one_hot(masks, count)
-        return channels[:1], channels[1:]
-
     def give_batch(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
         if function.input_format == "index":
-            return to_classes(probabilities[None]), true[None]
-        predicted, true = give_channels(probabilities, true)
+            return _give_stack(probabilities, true)
+        predicted, true = _give_channels(probabilities, true)
         return predicted.long(), true.long()
 
     if is_from("torchmetrics", function) and hasattr(function, "input_format"):  # it would take each row for a mask
         return [give_batch]
     if is_from("monai", function):
-        return [give_channels]
+        return [_give_channels]
     if is_from("sklearn", function):  # it would read a mask as a table with a label in each column
         return [give_pixels]
     if takes_truth_first(function) and _calls_sklearn(function):
-        return [give_pixels, give_classes]
-    return [give_classes, give_pixels, give_channels]
+        return [give_pixels, _give_classes]
+    return [_give_classes, give_pixels, _give_channels, _give_stack]
 
 
 def _list_answer_forms(function: Any, output: OutputSpec) -> list[Form]:
@@ -201,7 +347,7 @@ def _make_up_masks(output: OutputSpec) -> tuple[Tensor, Tensor, list[Tensor]]:
             mask[8 * number : 8 * number + 6, left:right] = number
         return mask
 
-    masks = torch.stack([draw(16, 40), draw(24, 48), draw(16, 24), draw(8, 60)])
+    masks = torch.stack([draw(16, 16 + _BAR_LENGTH), draw(24, 48), draw(16, 24), draw(8, 60)])
     perfect, *poor = (0.9 * encode_one_hot(masks, count) + 0.1 / count)[:, -len(output.classes) :]
     return masks[0], perfect, poor
 

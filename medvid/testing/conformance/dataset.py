@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from medvid.cohort.fields import convert_fields
 from medvid.testing.subject import subject_of
 from medvid.testing.worker import RunElsewhere
 from medvid_core.config.settings import ClipConfig
@@ -33,7 +34,7 @@ def _open(spec: DatasetSpec, request: pytest.FixtureRequest) -> Index:
     elif not resolve(spec.can_read)(root := Path(given).resolve()):
         pytest.skip(f"does not read {given}")
     found: Index = resolve(spec.index)(root, resolve(spec.config)())
-    return found
+    return convert_fields(found)
 
 
 @pytest.fixture

@@ -1,0 +1,279 @@
+"""Give the fields of a plugin's cases their declared types.
+
+Tables and NumPy yield near relatives of these: a number for a patient, a name for a class, a list for a tuple. They are
+converted. Any other value is refused by the name of its field, before it fails somewhere else.
+"""
+
+import math
+import numbers
+import os
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from medvid_core.cases import Case, Index, Source, Stamps, replace_fields
+from medvid_core.errors import PluginError, few
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+
+
+class _Rule(NamedTuple):
+    """The type of a field.
+
+    Attributes:
+        wanted: the type in words.
+        accepts: whether many values all have it already. A data set may have a million cases.
+        convert: returns a value in that type, or raises TypeError or ValueError.
+    """
+
+    wanted: str
+    accepts: Callable[[Collection[Any]], bool]
+    convert: Callable[[Any], Any]
+
+
+def convert_fields(index: Index) -> Index:
+    """Return an index whose outputs, cases and sources have the declared types.
+
+    Raises:
+        PluginError: a value cannot be converted; the message names the case, the field and the value.
+    """
+    outputs = _convert(_tuple_of(_instance_of(OutputSpec)), index.outputs, "Index.outputs")
+    outputs = tuple(_convert_output(output) for output in outputs)
+    cases = _convert(_tuple_of(_instance_of(Case)), index.cases, "Index.cases")
+    for name, rule in _list_case_rules(outputs).items():
+        if not rule.accepts(list(map(attrgetter(name), cases))):
+            cases = tuple(_convert_case(case, name, rule) for case in cases)
+    skipped = _convert(_mapping_of(_TEXT), index.skipped, "Index.skipped")
+    unannotated = frozenset(_convert(_tuple_of(_NAME), index.unannotated, "Index.unannotated"))
+    return replace(index, cases=cases, outputs=outputs, skipped=skipped, unannotated=unannotated)
+
+
+def _convert(rule: _Rule, value: Any, subject: str) -> Any:
+    if rule.accepts([value]):
+        return value
+    try:
+        return rule.convert(value)
+    except (TypeError, ValueError) as error:
+        raise PluginError(f"{subject} must be {rule.wanted}, but {error}.") from None
+
+
+def _convert_output(output: OutputSpec) -> OutputSpec:
+    classes = _convert(_tuple_of(_NAME), output.classes, f"OutputSpec.classes of {output.name!r}")
+    return replace(output, classes=classes)
+
+
+def _convert_case(case: Case, name: str, rule: _Rule) -> Case:
+    return replace_fields(case, **{name: _convert(rule, getattr(case, name), f"Case {case.case_id!r}: {name}")})
+
+
+def _list_case_rules(outputs: Sequence[OutputSpec]) -> dict[str, _Rule]:
+    labels = {output.name: _label_of(output) for output in outputs}
+    frame_labels = {name: _tuple_of(rule) for name, rule in labels.items()}
+    targets = {output.name: _target_of(output) for output in outputs}
+    return {
+        "case_id": _NAME,
+        "group_id": _NAME,
+        "frames": _INTEGER,
+        "streams": _mapping_of(_SOURCE),
+        "labelled": _optional(_tuple_of(_INTEGER)),
+        "model_labelled": _tuple_of(_INTEGER),
+        "split": _optional(_NAME),
+        **dict.fromkeys(("study_id", "stratum", "modality", "view", "visit_time"), _TEXT),
+        "fps": _optional(_NUMBER),
+        "spacing": _optional(_tuple_of(_NUMBER, length=2)),
+        "pixel_aspect": _NUMBER,
+        "times_s": _tuple_of(_NUMBER),
+        "aliases": _tuple_of(_NAME),
+        "metadata": _mapping_of(_TEXT),
+        "targets": _labels_by_output(targets),
+        "frame_targets": _labels_by_output(frame_labels),
+    }
+
+
+# -- Single values -----------------------------------------------------------------------------------------------------
+
+
+def _build_error(value: object) -> TypeError:
+    is_simple = isinstance(value, str | numbers.Number | None)
+    return TypeError(f"it has {value!r}" if is_simple else f"it has a value of the type {type(value).__name__}")
+
+
+def _have_types(*types: type) -> Callable[[Collection[Any]], bool]:
+    return lambda values: set(map(type, values)).issubset(types)
+
+
+def _is_missing(value: object) -> bool:
+    """Whether a value is what a table gives for an empty cell."""
+    return value is None or (isinstance(value, float | np.floating) and math.isnan(value))
+
+
+def _to_number(value: Any) -> int | float:
+    value = value.item() if getattr(value, "ndim", None) == 0 else value  # of NumPy or PyTorch
+    if not isinstance(value, numbers.Real):
+        raise _build_error(value)
+    return int(value) if isinstance(value, numbers.Integral) else float(value)
+
+
+def _to_integer(value: Any) -> int:
+    if isinstance(value, bool | np.bool_) or not (number := _to_number(value)).is_integer():
+        raise _build_error(value)
+    return int(number)
+
+
+def _to_name(value: Any) -> str:
+    """Return a text, a path or a whole number as text. The patients 7 and 7.0 are the same."""
+    return str(value) if isinstance(value, str | os.PathLike) else str(_to_integer(value))
+
+
+def _to_text(value: Any) -> str:
+    if isinstance(value, Collection) and not isinstance(value, str):
+        raise _build_error(value)
+    return "" if _is_missing(value) else str(value)
+
+
+_NAME = _Rule("a text or a whole number", _have_types(str), _to_name)
+_TEXT = _Rule("a text", _have_types(str), _to_text)
+_INTEGER = _Rule("a whole number", _have_types(int), _to_integer)
+_NUMBER = _Rule("a number", _have_types(int, float), _to_number)
+
+
+def _instance_of(kind: type) -> _Rule:
+    def convert(value: object) -> object:
+        if not isinstance(value, kind):
+            raise _build_error(value)
+        return value
+
+    return _Rule(f"a medvid_core.{kind.__name__}", _have_types(kind), convert)
+
+
+# -- Containers --------------------------------------------------------------------------------------------------------
+
+
+def _optional(rule: _Rule) -> _Rule:
+    def accepts(values: Collection[Any]) -> bool:
+        return rule.accepts([value for value in values if value is not None])
+
+    return _Rule(f"None or {rule.wanted}", accepts, lambda value: None if _is_missing(value) else rule.convert(value))
+
+
+def _tuple_of(rule: _Rule, length: int | None = None) -> _Rule:
+    def accepts(values: Collection[Any]) -> bool:
+        if not _have_types(tuple, Stamps)(values) or (length and set(map(len, values)) - {length}):
+            return False
+        return rule.accepts(list(chain.from_iterable(values)))
+
+    def convert(value: Any) -> tuple[Any, ...]:
+        if isinstance(value, str | Mapping) or not isinstance(value, Iterable):
+            raise _build_error(value)
+        items = tuple(map(rule.convert, sorted(value) if isinstance(value, set) else value))
+        if length and len(items) != length:
+            raise ValueError(f"its length is {len(items)}")
+        return Stamps(items, value.header_fps) if isinstance(value, Stamps) else items
+
+    return _Rule(f"a tuple of {f'{length} ' if length else ''}items, each {rule.wanted}", accepts, convert)
+
+
+def _are_mappings(values: Collection[Any]) -> bool:
+    return all(issubclass(kind, Mapping) for kind in set(map(type, values)))
+
+
+def _mapping_of(rule: _Rule) -> _Rule:
+    def accepts(mappings: Collection[Any]) -> bool:
+        if not _are_mappings(mappings) or not _NAME.accepts(list(chain.from_iterable(mappings))):
+            return False
+        return rule.accepts([value for mapping in mappings for value in mapping.values()])
+
+    def convert(mapping: Any) -> dict[str, Any]:
+        if not isinstance(mapping, Mapping):
+            raise _build_error(mapping)
+        return {_to_name(key): rule.convert(value) for key, value in mapping.items()}
+
+    return _Rule(f"a dict whose values are {rule.wanted}", accepts, convert)
+
+
+def _are_sources(values: Collection[Any]) -> bool:
+    if not all(issubclass(kind, Source) for kind in set(map(type, values))):
+        return False
+    return _tuple_of(_NAME).accepts([source.paths for source in values])
+
+
+def _to_source(source: Any) -> Source:
+    if not isinstance(source, Source):
+        raise _build_error(source)
+    paths: Any = source.paths
+    paths = [paths] if isinstance(paths, str | os.PathLike) else paths
+    return replace(source, paths=tuple("" if path is None else os.fspath(path) for path in paths))
+
+
+_SOURCE = _Rule("a medvid_core.Source with paths as text", _are_sources, _to_source)
+
+
+# -- Labels ------------------------------------------------------------------------------------------------------------
+
+
+def _label_of(output: OutputSpec) -> _Rule:
+    """Return the rule for one label, which is NaN if it is unknown. A class or a grade may be given by its name."""
+    task = task_of(output)
+    names = output.classes if task.exclusive else ()
+
+    def convert(value: Any) -> int | float:
+        if value is None:
+            return math.nan
+        if not isinstance(value, str):
+            return _to_number(value)
+        if value in names:
+            return names.index(value)
+        if not any(name.isdigit() for name in names):  # else "0" might be a wrong name as well as an index
+            with suppress(ValueError):
+                return int(value) if names else float(value)
+        raise _build_error(value)
+
+    wanted = f"the index or the name of a class ({few(names)})" if names else "a number"
+    return _Rule(wanted, _NUMBER.accepts, convert)
+
+
+def _target_of(output: OutputSpec) -> _Rule:
+    """Return the rule for the label of a video. That of a multilabel task may be the names of its findings."""
+    task, label = task_of(output), _label_of(output)
+    several = _tuple_of(label)
+    takes_names = task.several and not task.numeric
+
+    def convert(value: Any) -> Any:
+        is_single = isinstance(value, str) or not isinstance(value, Iterable) or getattr(value, "ndim", None) == 0
+        items = [value] if is_single else list(value)
+        if takes_names and all(isinstance(item, str) and item in output.classes for item in items):
+            return tuple(int(name in items) for name in output.classes)
+        return label.convert(value) if is_single else several.convert(items)
+
+    def accepts(values: Collection[Any]) -> bool:
+        return label.accepts(values) or (several.accepts(values) and all(values))
+
+    wanted = f"a 0 or 1 for each class, or the names of those that apply ({few(output.classes)})"
+    return _Rule(wanted if takes_names else label.wanted, accepts, convert)
+
+
+def _labels_by_output(rules: Mapping[str, _Rule]) -> _Rule:
+    """Return the rule for a dict of labels. A label that is None is unknown, and is left out."""
+
+    def accepts(mappings: Collection[Any]) -> bool:
+        return _are_mappings(mappings) and all(
+            rule.accepts([mapping[name] for mapping in mappings if name in mapping]) for name, rule in rules.items()
+        )
+
+    def convert(mapping: Any) -> dict[str, Any]:
+        if not isinstance(mapping, Mapping):
+            raise _build_error(mapping)
+        labels = {name: value for name, value in mapping.items() if value is not None}
+        for name in labels.keys() & rules.keys():
+            try:
+                labels[name] = rules[name].convert(labels[name])
+            except TypeError as error:
+                raise TypeError(f"{name!r} must be {rules[name].wanted}, and {error}") from None
+        return labels
+
+    return _Rule("a dict of labels by the name of their output", accepts, convert)

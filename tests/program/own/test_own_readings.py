@@ -1,0 +1,94 @@
+"""A loss or metric is called only in a form in which it gives the known answers."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+
+import medvid
+from medvid import OutputSpec
+from medvid.own import specs
+from medvid.own.loss_forms import LossProbe
+from medvid.own.metric_forms import MetricCall
+
+ONE = OutputSpec(name="mask", task="segmentation", classes=("a",))
+THREE = OutputSpec(name="mask", task="segmentation", classes=("background", "a", "b"))
+LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
+SIZE = OutputSpec(name="size", task="regression", classes=("size",))
+
+
+def draw_square(left):
+    mask = torch.zeros(16, 16, dtype=torch.long)
+    mask[2:6, left : left + 4] = 1
+    return mask
+
+
+def dice(predicted, true, axes):
+    return ((2 * (predicted * true).sum(axes) + 1e-6) / ((predicted + true).sum(axes) + 1e-6)).mean()
+
+
+@pytest.mark.parametrize(
+    "metric",
+    [
+        lambda predicted, true: dice(predicted.flatten(1), true.flatten(1), 1),
+        lambda predicted, true: dice(predicted, true, (1, 2)),
+        lambda predicted, true: dice(predicted, true, (2, 3)),
+        lambda predicted, true: dice(predicted[:, 0], true[:, 0], None),
+        lambda predicted, true: dice(predicted, true, None),
+    ],
+)
+def test_dice_scores_whole_masks_for_whichever_axes_it_is_written(metric):
+    call, true = MetricCall(metric, ONE), draw_square(2)
+    values = [call(predicted[None].float(), true) for predicted in (true, 0 * true, draw_square(9), draw_square(4))]
+    assert values == pytest.approx([1, 0, 0, 0.5], abs=1e-5)
+
+
+def test_a_metric_that_means_rows_or_columns_gets_the_mask():
+    predicted, true = draw_square(14)[None].float(), draw_square(2)
+    assert MetricCall(lambda a, b: (a.any(0).sum() - b.any(0).sum()).abs(), ONE)(predicted, true) == 2
+    assert MetricCall(lambda a, b: (a.sum(1) - b.sum(1)).abs().float().mean(), ONE)(predicted, true) == 0.5
+
+
+def test_an_unknown_metric_for_batches_is_refused_and_the_advice_works():
+    def area_error(predicted, true):
+        return (predicted - true).flatten(1).sum(1).abs().float().mean()
+
+    with pytest.raises(medvid.ConfigError, match="'area_error' seems to be written for a batch"):
+        MetricCall(area_error, ONE)
+    advised = MetricCall(lambda predicted, true: area_error(predicted[None], true[None]), ONE)
+    assert advised(draw_square(14)[None].float(), draw_square(2)) == 8
+
+
+def test_a_binary_overlap_is_refused_for_several_classes():
+    with pytest.raises(medvid.ConfigError, match=r"gives 1\.67 for a perfect prediction"):
+        MetricCall(lambda predicted, true: dice(predicted, true, None), THREE)
+    assert MetricCall(lambda predicted, true: dice(predicted == 2, true == 2, None), THREE).higher_is_better
+
+
+def test_probabilities_or_decisions_are_given_only_if_the_choice_is_clear():
+    probabilities, true = torch.tensor([[0.4, 0.6], [0.7, 0.3], [0.8, 0.2]]), torch.tensor([1, 1, 0])
+    with pytest.raises(medvid.ConfigError, match=r"predicted\.argmax\(1\)"):
+        MetricCall(lambda predicted, true: (predicted * true).sum() / true.sum(), LABEL)
+    advised = MetricCall(lambda predicted, true: (predicted.argmax(1) * true).sum() / true.sum(), LABEL)
+    assert advised(probabilities, true) == 0.5
+    named = MetricCall(lambda probability, true: (probability * true).sum() / true.sum(), LABEL)
+    assert named(probabilities, true) == pytest.approx(0.45)
+    signs = OutputSpec(name="signs", task="multilabel", classes=("a", "b"))
+    accuracy = MetricCall(lambda predicted, true: (predicted == true).float().mean(), signs)
+    assert accuracy(probabilities, probabilities.round()) == 1
+
+
+def test_a_loss_is_not_called_in_a_form_that_broadcasts():
+    def compute(function):
+        with specs.bring("loss", "own-trial", function):
+            batch = {"video": torch.zeros(2, 1, 3, 2, 2), "targets": {"size": torch.tensor([1.0, 5.0])}}
+            return medvid.create_loss("own-trial", [SIZE]).mean({"size": torch.tensor([[2.0], [5.0]])}, batch)
+
+    assert compute(lambda x, y: F.mse_loss(x.squeeze(1), y)) == compute(F.mse_loss) == 0.5
+    with pytest.raises(medvid.ConfigError, match=r"broadcast.*logits \[N,1\] and a target \[N,1\]"):
+        compute(lambda x, y: (x - y.flatten()).square().mean())
+
+
+def test_a_score_is_refused_as_a_loss():
+    probe = LossProbe(lambda logits, target: dice(logits.sigmoid(), target, None), (1, 8, 8))
+    with pytest.raises(medvid.ConfigError, match="return 1 - score"):
+        probe.check(probe.choose_form())
