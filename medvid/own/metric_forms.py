@@ -106,6 +106,7 @@ class MetricCall:
                 self.reading = readings[0]
             elif self.is_mask:
                 self.reading = _choose_mask_reading(readings, true, perfect, poor)
+                _refuse_binary_overlap(self.reading, true, perfect)
             else:
                 self.reading = _choose_answer_reading(readings, forms[0], true, perfect)
             self.higher_is_better = self.reading.higher_is_better
@@ -155,30 +156,39 @@ class MetricCall:
 
 def _choose_mask_reading(readings: list[_Reading], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> _Reading:
     """Return the first reading, unless that takes an axis of the image for the batch or the channels."""
-    chosen = readings[0]
-    if not chosen.verdicts or not _treats_axes_alike(chosen, true, poor):
-        for_batches = [reading for reading in readings if _is_for_batches(reading, true, poor)]
-        with_known_answers = [reading for reading in for_batches if _gives_known_answers(reading, true, perfect)]
-        if with_known_answers or (for_batches and chosen.form is not _give_classes):
-            chosen = (with_known_answers or for_batches)[0]
-        elif for_batches and chosen.verdicts:
-            raise ConfigError(
-                f"Your metric {_name(chosen)} seems to be written for a batch of masks, but gets one mask [H,W], whose "
-                "rows it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If "
-                "you do mean rows, reduce the last axis, as in `sum(-1)`."
-            )
-    only_first_class = true * (true == 1)
-    if len(perfect) > 2 and chosen.form is not _give_channels:
-        binary = encode_one_hot(only_first_class[None], len(perfect))[0]
-        is_overlap = math.isclose(chosen.try_to_score(binary, only_first_class), 1, abs_tol=_SMOOTHING)
-        best = chosen.try_to_score(perfect, true)
-        if is_overlap and _gives_known_answers(chosen, only_first_class, binary) and abs(best - 1) > _SMOOTHING:
-            raise ConfigError(
-                f"Your metric {_name(chosen)} gives {best:.3g} for a perfect prediction, where 1 is due. It is written "
-                f"for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each class "
-                "k, on `predicted == k` and `true == k`."
-            )
-    return chosen
+    first = readings[0]
+    of_images = [reading for reading in readings if reading.verdicts and _treats_axes_alike(reading, true, poor)]
+    if of_images and of_images[0] is first:
+        return first
+    for_batches = [reading for reading in of_images if _is_for_batches(reading, true, poor)]
+    for reading in for_batches if first.verdicts else of_images:
+        if _gives_known_answers(reading, true, perfect):
+            return reading
+    if first.form is not _give_classes:
+        return for_batches[0] if for_batches else first
+    if first.verdicts and any(reading.form is _give_stack for reading in for_batches):
+        raise ConfigError(
+            f"Your metric {_name(first)} seems to be written for a batch of masks, but gets one mask [H,W], whose rows "
+            "it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If you do "
+            "mean rows, reduce the last axis, as in `sum(-1)`."
+        )
+    return first
+
+
+def _refuse_binary_overlap(reading: _Reading, true: Tensor, perfect: Tensor) -> None:
+    """Refuse a measure of overlap that is right for one structure, if it takes further class numbers for weights."""
+    if len(perfect) <= 2 or reading.form is _give_channels:
+        return
+    binary_true = true * (true == 1)
+    binary_perfect = encode_one_hot(binary_true[None], len(perfect))[0]
+    is_one_for_binary = abs(reading.try_to_score(binary_perfect, binary_true) - 1) < _SMOOTHING
+    best = reading.try_to_score(perfect, true)
+    if best > 1 + _SMOOTHING and is_one_for_binary and _gives_known_answers(reading, binary_true, binary_perfect):
+        raise ConfigError(
+            f"Your metric {_name(reading)} gives {best:.3g} for a perfect prediction, where 1 is due. It is written "
+            f"for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each class k, "
+            "on `predicted == k` and `true == k`."
+        )
 
 
 def _treats_axes_alike(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool:
@@ -189,8 +199,8 @@ def _treats_axes_alike(reading: _Reading, true: Tensor, poor: list[Tensor]) -> b
 
 
 def _is_for_batches(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool:
-    """Whether the function scores whole images in this form, and gives their mean or sum for a batch of them."""
-    if reading.form not in (_give_channels, _give_stack) or not reading.verdicts:
+    """Whether the function gives the mean or the sum of its values for a batch of masks in this form."""
+    if reading.form not in (_give_channels, _give_stack):
         return False
 
     def give_all(_: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
@@ -199,8 +209,7 @@ def _is_for_batches(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool
 
     total = sum(reading.try_to_score(answer, true) for answer in poor)
     together = replace(reading, form=give_all).try_to_score(poor[0], true)
-    adds_up = any(math.isclose(together, wanted, rel_tol=_ROUNDING) for wanted in (total / len(poor), total))
-    return adds_up and _treats_axes_alike(reading, true, poor)
+    return any(math.isclose(together, wanted, rel_tol=_ROUNDING) for wanted in (total / len(poor), total))
 
 
 def _score_known_masks(reading: _Reading, true: Tensor, perfect: Tensor) -> list[float]:

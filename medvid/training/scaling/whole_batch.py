@@ -125,10 +125,16 @@ class _CachingLoss:
         selected = _select_outputs(self._function, outputs)
         if number == 0 and (sums := self._compute_whole(selected)) is not None:
             return sums
-        if number >= len(self._usable):  # the step gives it no weight
-            return self._trainer.loss(outputs, batch)
-        pairs = zip(tree_leaves(selected), tree_leaves(self._later_outputs[number - 1]), strict=True)
-        zeros = [_inject_gradient(output, cached.grad) for output, cached in pairs if _has_gradient(output, cached)]
+        leaves = tree_leaves(selected)
+        if number < len(self._usable):
+            gradients = [getattr(cached, "grad", None) for cached in tree_leaves(self._later_outputs[number - 1])]
+        else:  # it passes backward only because the other processes wait for that
+            gradients = [torch.zeros_like(output) if isinstance(output, Tensor) else None for output in leaves]
+        zeros = [
+            _inject_gradient(output, gradient)
+            for output, gradient in zip(leaves, gradients, strict=True)
+            if gradient is not None and output.requires_grad
+        ]
         return {self._function.name: torch.stack(zeros).sum()}
 
     def _compute_whole(self, first_outputs: _Outputs) -> _Terms | None:
@@ -167,10 +173,6 @@ def _map_floats(change: Callable[[Tensor], Tensor], outputs: _Outputs) -> _Outpu
         Tensor, lambda output: change(output) if output.is_floating_point() else output, outputs
     )
     return changed
-
-
-def _has_gradient(output: object, cached: Any) -> bool:
-    return isinstance(output, Tensor) and output.requires_grad and cached.grad is not None
 
 
 def _scale_gradient(output: Tensor, factor: int) -> Tensor:

@@ -102,7 +102,7 @@ medvid.train(build, sys.argv[1], [*settings, "train.batch_size=4", sys.argv[3]],
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("accumulate", [pytest.param(1, marks=pytest.mark.exhaustive), 2])
 def test_two_processes_train_what_the_whole_batch_does(vtus, forked, tmp_path, monkeypatch, accumulate):
     (tmp_path / "script.py").write_text(SCRIPT)
     forked.run_two(tmp_path / "script.py", data := vtus(), tmp_path / "two", f"train.accumulate={accumulate}")
