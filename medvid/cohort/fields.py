@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
+from itertools import batched, chain
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -20,6 +20,9 @@ from medvid_core.cases import Case, Index, Source, Stamps, replace_fields
 from medvid_core.errors import PluginError, few
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
+
+_AT_ONCE = 256
+"""So many cases stay in the processor's cache while all their fields are checked."""
 
 
 class _Rule(NamedTuple):
@@ -45,9 +48,9 @@ def convert_fields(index: Index) -> Index:
     outputs = _convert(_tuple_of(_instance_of(OutputSpec)), index.outputs, "Index.outputs")
     outputs = tuple(_convert_output(output) for output in outputs)
     cases = _convert(_tuple_of(_instance_of(Case)), index.cases, "Index.cases")
-    for name, rule in _list_case_rules(outputs).items():
-        if not rule.accepts(list(map(attrgetter(name), cases))):
-            cases = tuple(_convert_case(case, name, rule) for case in cases)
+    rules = _list_case_rules(outputs)
+    blocks = (_convert_cases(block, rules) for block in batched(cases, _AT_ONCE, strict=False))
+    cases = tuple(chain.from_iterable(blocks))
     skipped = _convert(_mapping_of(_TEXT), index.skipped, "Index.skipped")
     unannotated = frozenset(_convert(_tuple_of(_NAME), index.unannotated, "Index.unannotated"))
     return replace(index, cases=cases, outputs=outputs, skipped=skipped, unannotated=unannotated)
@@ -65,6 +68,13 @@ def _convert(rule: _Rule, value: Any, subject: str) -> Any:
 def _convert_output(output: OutputSpec) -> OutputSpec:
     classes = _convert(_tuple_of(_NAME), output.classes, f"OutputSpec.classes of {output.name!r}")
     return replace(output, classes=classes)
+
+
+def _convert_cases(cases: Sequence[Case], rules: Mapping[str, _Rule]) -> Sequence[Case]:
+    for name, rule in rules.items():
+        if not rule.accepts(list(map(attrgetter(name), cases))):
+            cases = [_convert_case(case, name, rule) for case in cases]
+    return cases
 
 
 def _convert_case(case: Case, name: str, rule: _Rule) -> Case:

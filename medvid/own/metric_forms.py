@@ -182,8 +182,10 @@ def _refuse_binary_overlap(reading: _Reading, true: Tensor, perfect: Tensor) -> 
     binary_true = true * (true == 1)
     binary_perfect = encode_one_hot(binary_true[None], len(perfect))[0]
     is_one_for_binary = abs(reading.try_to_score(binary_perfect, binary_true) - 1) < _SMOOTHING
-    best = reading.try_to_score(perfect, true)
-    if best > 1 + _SMOOTHING and is_one_for_binary and _gives_known_answers(reading, binary_true, binary_perfect):
+    second_perfect = encode_one_hot(2 * binary_true[None], len(perfect))[0]
+    is_weighted = reading.try_to_score(second_perfect, 2 * binary_true) > 1 + _SMOOTHING
+    if is_weighted and is_one_for_binary and _gives_known_answers(reading, binary_true, binary_perfect):
+        best = reading.try_to_score(perfect, true)
         raise ConfigError(
             f"Your metric {_name(reading)} gives {best:.3g} for a perfect prediction, where 1 is due. It is written "
             f"for masks of 0 and 1, but gets the class numbers 0 to {len(perfect) - 1}. Compute it for each class k, "
@@ -227,10 +229,16 @@ def _gives_known_answers(reading: _Reading, true: Tensor, perfect: Tensor) -> bo
 
 
 def _choose_answer_reading(readings: list[_Reading], documented: Form, true: Tensor, perfect: Tensor) -> _Reading:
-    """Return the documented reading if it tells answers apart, or else the first, unless others disagree with it."""
-    chosen, *others = [reading for reading in readings if reading.verdicts] or readings
+    """Return the documented reading, or else the first that tells answers apart, unless others disagree with it."""
+    telling = [reading for reading in readings if reading.verdicts]
+    if readings[0].form is documented:
+        # A constant may be meant, as for a mean confidence. It yields only to a known value for a perfect answer.
+        has_rival = any(reading.try_to_score(perfect, true) in (0, 1, 100) for reading in telling)
+        if readings[0].verdicts or not has_rival:
+            return readings[0]
+    chosen, *others = telling
     names = [argument.name for argument in list_arguments(chosen.function)[:2]]
-    if chosen.form is documented or any(re.search(_SCORES, name) for name in names):
+    if any(re.search(_SCORES, name) for name in names):
         return chosen
     best = chosen.try_to_score(perfect, true)
     for other in others:

@@ -72,6 +72,8 @@ def test_probabilities_or_decisions_are_given_only_if_the_choice_is_clear():
     assert advised(probabilities, true) == 0.5
     named = MetricCall(lambda probability, true: (probability * true).sum() / true.sum(), LABEL)
     assert named(probabilities, true) == pytest.approx(0.45)
+    entropy = MetricCall(lambda predicted, true: torch.special.entr(predicted).sum(-1).mean(), LABEL)
+    assert entropy(probabilities, true) == pytest.approx(0.5948, abs=1e-4)
     signs = OutputSpec(name="signs", task="multilabel", classes=("a", "b"))
     accuracy = MetricCall(lambda predicted, true: (predicted == true).float().mean(), signs)
     assert accuracy(probabilities, probabilities.round()) == 1
