@@ -24,7 +24,7 @@ from medvid.cohort.recordings import CaseFiles
 from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.media.fan import fan_mask
-from medvid.own.fingerprints import find_changed_code
+from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
 from medvid.own.specs import is_own, shorten_name
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.resolved import ResolvedConfig
@@ -77,10 +77,11 @@ class Inputs:
     Attributes:
         settings: values by dotted key.
         initial_weights: see `PlanAndWeights.begun_from`; empty for random ones.
-        composed: names the network, the loss and the metrics, whose code is compared.
+        composed: all settings of a run. With them, its code and its unlabelled videos are compared too.
         data: the cases.
         splits: the ids of the training, validation and test cases.
         metrics: those that an evaluation computes, or some of a run's that are given again, by name.
+        outputs: those that an evaluation scores.
         is_resumed: whether one run is resumed by itself. It may then lose cases, and it scores its test cases anew.
             The runs of a series are joined with others, so all their cases must be as they were.
         advice: the sentence that ends a refusal; by default, that for a run of a series.
@@ -92,6 +93,7 @@ class Inputs:
     data: CurrentData | None = None
     splits: Mapping[str, Set[str]] = field(default_factory=dict)
     metrics: Sequence[str] = ()
+    outputs: tuple[OutputSpec, ...] = ()
     is_resumed: bool = False
     advice: str = ""
 
@@ -111,17 +113,21 @@ def check_result(directory: Path, inputs: Inputs) -> bool:
         raise ConfigError(f"{directory} {change} {advice}")
     if change := next(_describe_changed_data(run, inputs), ""):
         raise DataError(f"{directory} {change} {advice}")
-    if inputs.composed is not None and (changes := find_changed_code(run, inputs.is_resumed)):
-        raise ConfigError(f"{directory} {_describe_edit(changes[0].name)} Now {changes[0]}. {advice}")
-    return True
+    changes = find_changed_code(run, inputs.is_resumed) if inputs.composed else []
+    first_metric = next(iter(run.record.get("metrics", ())), "")  # it has chosen the checkpoint
+    for edit in changes:
+        if edit.kind != "metric" or edit.name == first_metric:
+            raise ConfigError(f"{directory} {_describe_edit(edit.name)} Now {edit}. {advice}")
+    return not changes
 
 
 def record_evaluation(directory: Path, inputs: Inputs) -> None:
     """Note what the evaluation in a folder is about to be computed from, for `check_result`."""
     assert inputs.data is not None
     files = {case_id: each.describe() for case_id, each in inputs.data.files.items()}
+    metrics = fingerprint_metrics(inputs.outputs, inputs.metrics)
     directory.parent.mkdir(parents=True, exist_ok=True)
-    write_json(_locate_record(directory), {"labels": _hash_labels(inputs.data), "files": files})
+    write_json(_locate_record(directory), {"labels": _hash_labels(inputs.data), "files": files, "metrics": metrics})
 
 
 def _check_evaluation(evaluation: StoredRun, inputs: Inputs) -> bool:
@@ -129,7 +135,7 @@ def _check_evaluation(evaluation: StoredRun, inputs: Inputs) -> bool:
     recorded = read_json(_locate_record(evaluation.path))
     if not recorded or inputs.data is None:
         return evaluation.kind != "evaluation"
-    if recorded["labels"] != _hash_labels(inputs.data):
+    if recorded["labels"] != _hash_labels(inputs.data) or find_changed_metrics(recorded["metrics"], inputs.outputs):
         return False
     return not _list_changed_files(recorded["files"], inputs.data.files)
 

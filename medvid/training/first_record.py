@@ -12,7 +12,7 @@ from medvid.cohort.unlabelled import count_patients
 from medvid.fitting.session import Session
 from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
-from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code
+from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, fingerprint_metrics
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.weights import initial_weights
@@ -51,6 +51,7 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
     notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     if not is_new:
         restore_session(session)
+        _update_metric_fingerprints(session)
     first_notes = _write_first_record(session, is_new)
     if session.begun is not None:
         say_import(session.progress, session.begun, is_published=bool(start.source))
@@ -71,6 +72,13 @@ def _fingerprint_code(session: Session) -> list[str]:
     if fingerprints := fingerprint_code(session.info, loss.name, loss.config, metrics):
         session.run.record["fingerprints"] = fingerprints
     return list(describe_unchecked_code(fingerprints))
+
+
+def _update_metric_fingerprints(session: Session) -> None:
+    """Record the metrics with which a resumed run is scored: all but the first may have been edited."""
+    if fingerprints := session.run.record.get("fingerprints"):
+        names = [metric.name for metric in session.scorer.metrics]
+        fingerprints["metrics"] = fingerprint_metrics(session.info.outputs, names)
 
 
 @collector_paused()

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
-from medvid.evaluation.metric_choice import find_directions
+from medvid.evaluation.metric_choice import find_directions, metric_names
 from medvid.evaluation.plan import check_other_data
 from medvid.evaluation.staleness import CurrentData, Inputs, check_result, record_evaluation
 from medvid.experiments.compare.grouping import check_comparable
 from medvid.formatting import counted
 from medvid.measuring.ventricle import left_ventricle
 from medvid.reports.show import show_scored
-from medvid.settings.parsing import as_word
+from medvid.settings.parsing import as_word, parse_overrides
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import from_main
 from medvid.system.hashes import hash_of
@@ -57,7 +57,9 @@ class OtherData:
         name = f"{directory.resolve().parent.name}-{directory.name}-{hash_of([model, settings])[:8]}"
         index = self.check(run.info)
         data = CurrentData(index, without_masks(index.outputs))  # masks are compared by their files
-        inputs = Inputs(data=data)
+        named = parse_overrides(settings)["metrics"]
+        metrics = metric_names([named] if isinstance(named, str) else named, run.info.outputs, index.cases)
+        inputs = Inputs(data=data, metrics=metrics, outputs=run.info.outputs)
         folder, is_kept = from_main(create_accelerator(), lambda: _choose_folder(out / FOLDER / name, inputs))
         if not is_kept:
             score_model(directory, self.place, None, folder, settings, show_scored)

@@ -150,3 +150,31 @@ def test_folds_are_not_kept_for_other_unlabelled_videos(data, tmp_path):
     add_video(3)
     with pytest.raises(medvid.DataError, match="other unlabelled videos: 1 are new"):
         cross_validate()
+
+
+@pytest.mark.slow
+def test_an_edited_metric_is_scored_again_unless_it_chose_the_checkpoint(data, tmp_path):
+    factors = {"first": 1.0, "second": 1.0}
+
+    def first(predicted, true):
+        return factors["first"] * float((predicted == true).mean())
+
+    def second(predicted, true):
+        return factors["second"] * float((predicted == true).mean())
+
+    def compare():
+        (row, *_) = medvid.compare(["unet"], data, QUICK, metrics=[first, second], out=tmp_path / "out").rows
+        return float(row["own-first"]), float(row["own-second"])
+
+    before = compare()
+    run = medvid.StoredRun(tmp_path / "out" / "unet" / "seed0")
+    weights = run.model_file.read_bytes()
+    factors["second"] = 0.5
+    assert compare() == pytest.approx((before[0], before[1] / 2), abs=1e-4)
+    assert run.model_file.read_bytes() == weights
+    written = run.model_file.stat().st_mtime_ns
+    compare()
+    assert run.model_file.stat().st_mtime_ns == written
+    factors["first"] = 0.5
+    with pytest.raises(medvid.ConfigError, match="the metric first"):
+        compare()
