@@ -860,7 +860,7 @@ def test_trackers_may_differ(trained):
     out, runs, _ = trained
     said = []
     train_missing(["unet"], None, 2, (*QUICK, "train.trackers=[tensorboard]"), out, said.append)
-    assert [line[:4] for line in said] == ["kept", "kept"]
+    assert [line.split()[0] for line in said] == ["reusing", "kept", "kept"]
     one, other = map(read_finished, runs)
     told = dataclasses.replace(other, settings={**other.settings, "train.trackers": ["tensorboard"]})
     assert len(group_seeds([one, told])) == 1
