@@ -54,7 +54,7 @@ def cross_validate(
         The cross-validation with its pooled ``summary``. As a model, it stands for the mean of its folds.
     """
     with (
-        bring_for(weights, model) if weights else bring_model(model, out=_as_folder(out)) as chosen,
+        bring_for(weights, model, _as_folder(out)) if weights else bring_model(model, out=_as_folder(out)) as chosen,
         bring_components(loss, metrics, callbacks, _as_folder(out)) as words,
     ):
         request = TrainingRequest(

@@ -4,4 +4,6 @@
 on, it is a component like any other. Files hold only that name, so whoever loads them must bring the object again.
 
 ``derivation.py`` makes the spec of an installed model with a changed network, and ``changes.py`` applies the change.
+
+``fingerprints.py`` recognises edits of these objects, and of plugins, by what they compute in ``probes.py``.
 """

@@ -5,7 +5,6 @@ learnt, so they hold from its first step on. A model file keeps one of its netwo
 components have none: its tests keep their results.
 """
 
-import copy
 import dataclasses
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -15,15 +14,18 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import torch
 from torch import nn
 
 from medvid.own import probes
 from medvid.own.probing import copy_for_trial
-from medvid.own.sketches import Probe, Results, isolate, run_probe, take_sketches
-from medvid.own.specs import bring, get_object, is_own, shorten_name
+from medvid.own.sketches import Probe, Results, identify_build, isolate, run_probe, take_sketches
+from medvid.own.specs import bring, get_brought_names, get_object, is_own, shorten_name
 from medvid.own.stored_fingerprints import (
     DIRECTION,
+    FAILURE,
     PROBES,
+    VALUES,
     CodeChange,
     Fingerprint,
     RunFingerprints,
@@ -53,15 +55,17 @@ def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
     Runs and callbacks may change it, and it would then look edited to later folds and calls.
     """
     layers = function.modules() if isinstance(function, nn.Module) else ()
-    buffers = {layer: copy.deepcopy(layer._buffers) for layer in layers if isinstance(layer._buffers, dict)}
+    buffers = [(layer, key, buffer) for layer in layers for key, buffer in layer.named_buffers(recurse=False)]
+    values = [None if nn.parameter.is_lazy(buffer) else buffer.detach().clone() for *_, buffer in buffers]
     _initial_losses[name] = copy_for_trial(function)
     try:
         yield
     finally:
         _initial_losses.pop(name, None)
-        for layer, initial in buffers.items():
-            device = next((buffer.device for buffer in layer.buffers(recurse=False)), None)
-            layer._buffers.update({key: None if value is None else value.to(device) for key, value in initial.items()})
+        for (layer, key, buffer), value in zip(buffers, values, strict=True):
+            if value is not None:
+                buffer.data = value
+                setattr(layer, key, buffer.to(getattr(getattr(layer, key), "device", None)))
 
 
 def is_editable(kind: str, name: str) -> bool:
@@ -120,15 +124,15 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
         return []
     info = ModelInfo.from_dict(stored.model)
     changes = []
-    if stored.network and _is_comparable("model", stored.network, is_resumed):
+    if stored.network and _is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
         has_given_weights = is_own(info.name) and bool(record.get("begun_from"))
         probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
-        changes += _compare("network", stored.network, probe)
+        changes += _compare("network", stored.network, probe, must_run=True)
         if not changes and run.model_file.is_file():
             changes += _compare_model_file(run.model_file)
-    if stored.loss and _is_comparable("loss", stored.loss, is_resumed):
+    if stored.loss and _is_present("loss", stored.loss.name) and _is_comparable("loss", stored.loss, is_resumed):
         probe = partial(_probe_loss, info, stored.loss.name, stored.loss_config, with_initial=not is_resumed)
-        changes += _compare("loss", stored.loss, probe)
+        changes += _compare("loss", stored.loss, probe, must_run=True)
     return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
 
 
@@ -138,8 +142,8 @@ def find_changed_metrics(
     """Like `find_changed_code`, for what `fingerprint_metrics` has returned."""
     changes = []
     for name, fingerprint in read_stored(fingerprints, dict[str, Fingerprint]).items():
-        if _is_comparable("metric", fingerprint, is_resumed):
-            changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs))
+        if _is_present("metric", name) and _is_comparable("metric", fingerprint, is_resumed):
+            changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs), must_run=True)
     return changes
 
 
@@ -253,7 +257,7 @@ def _differs_among_processes(kind: str, name: str) -> bool:
 
 
 def _take_fingerprint(kind: str, name: str, probe: Probe) -> Fingerprint:
-    return Fingerprint(name, _list_versions(kind, name), take_sketches(probe))
+    return Fingerprint(name, _list_versions(kind, name), take_sketches(probe), _identify_machine())
 
 
 def _list_versions(kind: str, name: str) -> tuple[str, ...]:
@@ -271,6 +275,21 @@ def _is_comparable(kind: str, stored: Fingerprint, allows_upgrade: bool) -> bool
     return stored.probes == PROBES and (versions == stored.versions or not allows_upgrade)
 
 
-def _compare(kind: str, stored: Fingerprint, probe: Probe) -> list[CodeChange]:
-    aspect = find_differing_aspect(stored.sketches, run_probe(probe))
+def _is_present(kind: str, name: str) -> bool:
+    """Whether a plugin offers a component, or the running call has brought it. A spec alone may outlive its object."""
+    short = normalise(name.rpartition("/")[2])
+    return short in get_brought_names(kind) or short in registry().names(kind)
+
+
+def _identify_machine() -> str:
+    return f"{identify_build()}, {torch.accelerator.device_count()} accelerators"
+
+
+def _compare(kind: str, stored: Fingerprint, probe: Probe, must_run: bool = False) -> list[CodeChange]:
+    """Return the change, if any. With ``must_run``, it is one too if the code has begun or ceased to fail here."""
+    current = run_probe(probe)
+    aspect = find_differing_aspect(stored.sketches, current)
+    is_like_before = bool(list_computed(current)) == bool(list_computed(stored.sketches))
+    if must_run and not aspect and not is_like_before and stored.machine == _identify_machine():
+        aspect = VALUES if list_computed(current) else FAILURE
     return [CodeChange(kind, stored.name, aspect)] if aspect else []

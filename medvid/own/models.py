@@ -55,7 +55,9 @@ def bring_model(
     return bring("model", name or choose_free_name("model", model, out, row), model)
 
 
-def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:
+def bring_for(
+    stored: os.PathLike[str] | str, model: Network | str | None, out: Path | None = None
+) -> AbstractContextManager[str | None]:
     """Like `bring_model`, under the name that a run, cross-validation or model file has for its network."""
     if isinstance(model, str | None):
         return nullcontext(model)
@@ -65,7 +67,7 @@ def bring_for(stored: os.PathLike[str] | str, model: Network | str | None) -> Ab
     if name and not is_own(name) and not isinstance(model, ModelSpec):
         remedy = "needs what derive returns" if name.startswith(DISTRIBUTION) else "its plugin builds. Leave model out"
         raise ConfigError(f"{os.fspath(stored)} holds {name}, which {remedy}.")
-    return bring_model(model, name)
+    return bring_model(model, name, out)
 
 
 def bring_trained(stored: os.PathLike[str] | str, model: Network | str | None) -> AbstractContextManager[str | None]:

@@ -99,7 +99,7 @@ def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
         seeded_state = _seed_generators()
         try:
             for name, result in probe(perturbation):
-                generator = "" if torch.get_rng_state().equal(seeded_state) else _identify_generator()
+                generator = "" if torch.get_rng_state().equal(seeded_state) else identify_build()
                 for index, item in enumerate(result if isinstance(result, tuple) else (result,)):
                     sketches[f"{name} #{index}" if index else name] = Sketch(_reduce(item), generator=generator)
                 _seed_generators()
@@ -120,7 +120,8 @@ def _seed_generators() -> Tensor:
     return torch.default_generator.manual_seed(0).get_state()
 
 
-def _identify_generator() -> str:
+def identify_build() -> str:
+    """Return what decides the random numbers that PyTorch draws from a seed."""
     return f"{torch.__version__} {sys.platform} {platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
 
 

@@ -15,6 +15,9 @@ LAYOUT, INITIAL = "layout", "initial weights"
 EVALUATION, TRAINING = "evaluation", "training"
 VALUES, DIRECTION = "values", "direction"
 
+FAILURE = "failure"
+"""The aspect of code that gives no results any more."""
+
 PROBES = 1
 """Increase this with any change to the inputs or results of the probes. Fingerprints of other probes are ignored."""
 
@@ -24,6 +27,7 @@ _CLAUSES = {
     TRAINING: "computes something else in training",
     VALUES: "computes something else",
     DIRECTION: "points the other way",
+    FAILURE: "fails on the made-up clips on which it ran before",
     INITIAL: "starts from other weights (if they are random, call torch.manual_seed before you make them)",
 }
 """What is said of a difference in each aspect. Only the first is named, as it may explain the later ones."""
@@ -56,12 +60,14 @@ class Fingerprint(msgspec.Struct, frozen=True):
         name: by which the registry finds it.
         versions: of its plugin, and of the model from which it is derived. A program's code has none.
         sketches: by the names of the results; see `medvid.own.probes`.
+        machine: the build of PyTorch, and the number of GPUs.
         probes: the version of the probes.
     """
 
     name: str
     versions: tuple[str, ...]
     sketches: dict[str, Sketch]
+    machine: str
     probes: int = PROBES
 
 

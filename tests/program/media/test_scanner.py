@@ -63,10 +63,20 @@ def test_each_variant_is_encoded_once_from_its_own_pixels(vtus, tmp_path):
     samples = api.clips(str(vtus()), model="unet", settings={**settings, "cache": str(tmp_path)})._samples
     encoded = []
     cache = CachedFeatures(torch.nn.Linear(1, 1), lambda video: encoded.append(1) or 2 * video, samples.clips, {})
+    encoded.clear()
     for epoch in range(20):
         sample = samples.load(ClipKey(epoch, 0, 0))
         assert torch.equal(cache.read_augmented(sample)["features"], 2 * sample["video"])
     assert len(encoded) == 3
+
+
+def test_an_edited_encoder_does_not_get_the_features_of_the_earlier_one(vtus, tmp_path):
+    samples = api.clips(str(vtus()), model="unet", settings={"preset": "tiny", "cache": str(tmp_path)})._samples
+    sample = samples.load(ClipKey(0, 0, 0))
+    for activation in (torch.relu, torch.tanh):
+        encoder = torch.nn.PReLU()  # the same weights
+        cache = CachedFeatures(encoder, activation, samples.clips, {})
+        assert torch.equal(cache.read_augmented(sample)["features"], activation(sample["video"]))
 
 
 def test_clips_that_skip_the_encoder_are_augmented_afresh(vtus, tmp_path):

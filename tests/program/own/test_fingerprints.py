@@ -109,6 +109,7 @@ def recorded(tmp_path_factory):
         ("torch.zeros(())", "torch.ones(())", "network", "initial weights"),
         ('"weight": 2.0', '"weight": 2.1', "loss", "values"),
         ("1e-5", "1", "loss", "values"),
+        ("logits.sigmoid()", "logits.sigmod()", "loss", "failure"),
         ("step / 100", "step / 200", "loss", "values"),
         ("(p.sum() +", "(p.sum().detach() +", "loss", "values"),
         ("max(1, (true > 0).sum())", "max(1, (predicted > 0).sum())", "metric", "values"),
@@ -137,10 +138,16 @@ def test_other_kernels_and_the_modes_of_the_program_are_no_edit(recorded):
 
 
 def test_random_results_of_another_build_of_pytorch_are_not_compared(recorded, monkeypatch):
-    monkeypatch.setattr(sketches, "_identify_generator", lambda: "another build")
+    monkeypatch.setattr(sketches, "identify_build", lambda: "another build")
     other_draws = run_script("return self.last(", "torch.rand(int(self.training))\n        return self.last(")
     assert find_changes(recorded, other_draws) == []
     assert find_changes(recorded, run_script(".tanh()", ".sin()")) == [("network", "evaluation")]
+
+
+def test_code_that_is_absent_or_needs_the_gpu_of_another_machine_is_not_compared(recorded, monkeypatch):
+    assert fingerprints.find_changed_code(recorded) == []
+    monkeypatch.setattr(fingerprints, "_identify_machine", lambda: "another machine")
+    assert find_changes(recorded, run_script("logits.sigmoid()", "logits.sigmoid().to('meta')")) == []
 
 
 def test_a_resumed_run_needs_no_initial_weights(recorded):

@@ -12,12 +12,15 @@ from torch import Tensor, nn
 
 from medvid.media.fan import find_crop
 from medvid.own.changes import is_changed
+from medvid.own.probe_inputs import make_batch
+from medvid.own.sketches import isolate, sum_buckets
 from medvid.prediction.adaptation import Adaptation
 from medvid.runs.weights import weights_hash
 from medvid.system.bfloat16 import uses_bfloat16
 from medvid.system.cache_folder import BLOCK, find_root
 from medvid.system.clocks import filling_a_cache
 from medvid.system.hashes import hash_of
+from medvid.system.packages import PACKAGES
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Sample
 from medvid_core.data.loader import ClipPlan
@@ -39,7 +42,7 @@ class CachedFeatures:
     An entry holds one window of a video encoder. For an image encoder it holds a clip of a single frame, one of the
     windows of ``clip.windows``, or else a block of frames at a fixed place in the video. Each is computed by itself, so
     it does not depend on the batch that first needed it. The key covers the weights' values, the encoder's settings,
-    the precision, the preprocessing, the file's content and the frame numbers.
+    the precision, the preprocessing, the file's content, the frame numbers, and what a plugin's encoder computes.
 
     Args:
         encoder: the frozen module, in evaluation mode. Its weights may change only through ``load_state_dict``.
@@ -72,10 +75,23 @@ class CachedFeatures:
                 **({"black_out": True} if clips.config.black_out else {}),  # older entries stay valid
                 **({"precision": "bf16"} if clips.feature_precision == "bf16" else {}),  # as in training
                 **({"large layers": "bf16"} if uses_bfloat16(encoder) else {}),  # as in `Predictor`
+                **({"code": self._fingerprint_encoder()} if _is_editable(encode) and not is_changed(encoder) else {}),
                 "normalisation": (clips.spec.mean, clips.spec.std),
                 **settings,
             }
         )
+
+    def _fingerprint_encoder(self) -> str:
+        """Return what the encoder computes for fixed frames, rounded. Other rounding only misses the cache."""
+        clip = replace(self.clips.spec, frames=self.window, size=self.clips.config.size)
+        remembered = vars(self.encoder).setdefault("medvid_fingerprints", {})
+        key = f"{_remembered_hash(self.encoder)} {clip}"
+        if key not in remembered:
+            device = next(self.encoder.parameters()).device
+            with isolate(), torch.no_grad():
+                features = self.encode(make_batch(1, clip, ())["video"].to(device)).cpu()
+            remembered[key] = " ".join(f"{value:.2e}" for value in sum_buckets([("features", features)])[:4].tolist())
+        return str(remembered[key])
 
     def plan(self, pixels: bool = False) -> ClipPlan:
         """Return the plan whose clips hold these features; with ``pixels``, also frames, masks and points.
@@ -166,6 +182,12 @@ class CachedFeatures:
     def _absent(self, video: Tensor) -> Tensor:
         """Return the features of a window beyond the video's end, or of a view that a study lacks."""
         return torch.zeros_like(self._encoded(video))
+
+
+def _is_editable(encode: Callable[[Tensor], Tensor]) -> bool:
+    """Whether a function is not medvid's, so that an edit may give other features for the same weights."""
+    package = str(getattr(encode, "__module__", "")).partition(".")[0]
+    return package.replace("_", "-") not in PACKAGES
 
 
 def _remembered_hash(encoder: nn.Module) -> str:
