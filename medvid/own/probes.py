@@ -15,7 +15,7 @@ from medvid.own.copying import copy_module
 from medvid.own.functions import FunctionLoss
 from medvid.own.probe_inputs import draw_blobs, make_batch, make_examples
 from medvid.own.probing import copy_for_trial
-from medvid.own.sketches import Results, draw_noise, perturb, sum_buckets
+from medvid.own.sketches import LayerGradient, Results, draw_noise, perturb, sum_buckets
 from medvid.own.stored_fingerprints import EVALUATION, INITIAL, LAYOUT, TRAINING, VALUES
 from medvid.system.devices import choose_backends
 from medvid_core.contract import call
@@ -174,7 +174,8 @@ def _probe_training(network: nn.Module, step: int, perturbation: float) -> Resul
     dense_gradients = ((name, gradient.to_dense()) for name, gradient in gradients.items())
     state = network.state_dict(keep_vars=True).items()
     buffers = ((strip_compiled(name), value) for name, value in state if _is_float_buffer(value))
-    yield f"{TRAINING}: {details}", (sum_buckets(tensors), sum_buckets(dense_gradients), sum_buckets(buffers))
+    gradient = LayerGradient(sum_buckets(dense_gradients))
+    yield f"{TRAINING}: {details}", (sum_buckets(tensors), gradient, sum_buckets(buffers))
     yield f"{TRAINING}: learning parameters, step {step}", repr(sorted(gradients))
 
 
@@ -204,6 +205,7 @@ def probe_loss(
     module = getattr(copied, "__wrapped__", copied)
     if isinstance(module, nn.Module):
         _fill_with_noise({name: weight for name, weight in module.cpu().named_parameters() if weight.requires_grad})
+    has_layers = isinstance(module, nn.Module) and any(weight.ndim > 1 for weight in module.parameters())
     clips, clip = (2, like[0]) if like else (_count_clips(outputs), _SCORED_CLIP)
     examples = list(make_examples(clips, clip, outputs))
     for step in _announce_steps(module if find_methods(module).has_stages else copied):
@@ -219,7 +221,8 @@ def probe_loss(
             leaves = _name_float_tensors(inputs)
             gradients += [(f"{index} {name}", leaf.grad) for name, leaf in leaves if leaf.grad is not None]
         details = f"{clips}x{_name_clip(clip)}, {len(tree_leaves(inputs))} outputs, step {step}"
-        yield f"{VALUES}: {details}", (torch.stack(values), sum_buckets(gradients))
+        gradient = sum_buckets(gradients)
+        yield f"{VALUES}: {details}", (torch.stack(values), LayerGradient(gradient) if has_layers else gradient)
 
 
 def _count_clips(outputs: tuple[OutputSpec, ...]) -> int:

@@ -12,6 +12,7 @@ import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 
 import msgspec
 import numpy as np
@@ -36,8 +37,20 @@ _SAFETY = 10
 _LEAST_TOLERANCE = 5e-5
 """It may also differ by this fraction of its norm."""
 
+_KINK_TOLERANCE = 0.03
+"""And a `LayerGradient` by this one. The perturbed pass need not meet a kink that another processor does."""
 
-type Results = Iterator[tuple[str, Tensor | str | tuple[Tensor, ...]]]
+
+@dataclass(frozen=True)
+class LayerGradient:
+    """A gradient through layers. It jumps if rounding moves a single value across the kink of a ReLU."""
+
+    values: Tensor
+
+
+type Result = Tensor | LayerGradient | str
+
+type Results = Iterator[tuple[str, Result | tuple[Result, ...]]]
 """Named results. Each is computed only when it is asked for, so that it starts from the same random state.
 
 The tensors of a tuple come from one computation. They are sketched singly, since their scales differ.
@@ -86,14 +99,14 @@ def take_sketches(probe: Probe) -> dict[str, Sketch]:
     for name, sketch in exact.items():
         if len(sketch.values) == _BUCKETS:
             sensitivity = math.dist(sketch.values, perturbed.get(name, sketch).values)
-            tolerance = _SAFETY * sensitivity + _LEAST_TOLERANCE * math.hypot(*sketch.values)
+            tolerance = sketch.tolerance + _SAFETY * sensitivity
             sketch = msgspec.structs.replace(sketch, tolerance=tolerance)
         sketches[name] = sketch
     return sketches
 
 
 def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
-    """Return a sketch of each result, without a tolerance. An error of the code ends the results."""
+    """Return a sketch of each result, with the least tolerance. An error of the code ends the results."""
     sketches = {}
     with isolate():
         seeded_state = _seed_generators()
@@ -101,17 +114,22 @@ def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
             for name, result in probe(perturbation):
                 generator = "" if torch.get_rng_state().equal(seeded_state) else identify_build()
                 for index, item in enumerate(result if isinstance(result, tuple) else (result,)):
-                    sketches[f"{name} #{index}" if index else name] = Sketch(_reduce(item), generator=generator)
+                    sketches[f"{name} #{index}" if index else name] = _make_sketch(item, generator)
                 _seed_generators()
         except Exception:  # it may need a GPU, or real data; where it is broken, its real use says so
             return sketches
     return sketches
 
 
-def _reduce(result: Tensor | str) -> tuple[float, ...]:
+def _make_sketch(result: Result, generator: str) -> Sketch:
     if isinstance(result, str):
-        return (zlib.crc32(result.encode()),)
-    return tuple(sum_buckets([("", result)]).tolist())
+        return Sketch((zlib.crc32(result.encode()),), generator=generator)
+    if isinstance(result, LayerGradient):
+        values, fraction = result.values, _KINK_TOLERANCE
+    else:
+        values, fraction = result, _LEAST_TOLERANCE
+    buckets = sum_buckets([("", values)]).tolist()
+    return Sketch(tuple(buckets), fraction * math.hypot(*buckets), generator)
 
 
 def _seed_generators() -> Tensor:
