@@ -135,3 +135,15 @@ def test_a_loss_that_fails_on_finite_outputs_is_named(train, spoil, said):
 def test_a_rate_that_is_too_high_is_not_blamed_on_the_loss(train):
     with pytest.raises(medvid.MedvidError, match=r"lower optimizer\.lr \(here 1e\+30\)\.$"):
         train("run", lambda x, y: (x.sigmoid() - y).square().mean() + x.pow(4).mean() / 1e9, RUNAWAY)
+
+
+@pytest.mark.slow
+def test_unreadable_clips_are_left_out_of_the_whole_batch(train, monkeypatch):
+    def drop_clips(batch, lost, real=step.drop_clips):
+        return real(batch, {case_id for case_id in batch["case_id"] if case_id.endswith("a")})
+
+    complete = train("complete", pooled_dice)
+    monkeypatch.setattr(step, "drop_clips", drop_clips)
+    whole = train("whole", pooled_dice)
+    torch.testing.assert_close(train("accumulated", pooled_dice, {"train.accumulate": 4}), whole)
+    assert any(not value.allclose(complete[name]) for name, value in whole.items())
