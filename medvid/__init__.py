@@ -11,7 +11,7 @@ Start with ``run.py``, which is a whole run, and ``apply.py``, which is a whole 
 3. ``training/`` builds the network and its optimiser, and equips the core's training loop.
 4. ``fitting/`` fits what that loop does not, such as probes, decoders and thresholds.
 5. ``prediction/`` takes a video through a trained model. ``prediction/pipeline.py`` shows the way.
-6. ``measuring/`` turns masks and points into clinical values.
+6. ``measuring/`` turns masks into clinical values.
 7. ``evaluation/`` scores a trained model, and analyses the scores.
 8. ``reports/`` writes the pages and the videos.
 

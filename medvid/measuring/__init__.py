@@ -1,1 +1,1 @@
-"""Clinical measurements: the ventricle and its beat, lines between points, and the gate that checks each value."""
+"""Clinical measurements: the ventricle and its beat, and the gate that checks each value."""

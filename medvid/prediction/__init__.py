@@ -7,5 +7,5 @@
    withholds what is known to be wrong (``gate``), and ``measures`` the masks. The `Prediction` is in ``outcome``.
 
 `Predictor.__call__` keeps the masks in memory. The command is `medvid.apply.predict`: it writes them as they come
-(``writing``), into a folder for each case (``case_folders``). The ``streamer`` takes frames one by one.
+(``writing``), into a folder for each case (``case_folders``).
 """

@@ -14,7 +14,6 @@ from medvid.prediction.adapting.form import assume_sectors, read_form
 from medvid.prediction.cautions import _warn_of_pace
 from medvid.prediction.stages.adapting import LiveAdapter
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.streamer import Streamer
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
 from medvid_core.io.tables import read_rows
 from medvid_core.models.info import ModelInfo
@@ -23,6 +22,7 @@ from medvid_deploy.publish.header import public
 from medvid_standard.tools.explain import heat
 from medvid_standard.tools.explain.explain import explain
 from medvid_standard.tools.stream.stream import stream
+from medvid_standard.tools.stream.streamer import Streamer
 
 VIEW = OutputSpec(name="view", task="classification", classes=("a", "b"))
 FORM = assume_sectors(ScannerForm(is_grey=True, spans={"fps": Span(24.87, 25.13, 25.21)}))

@@ -14,7 +14,6 @@ import medvid as api
 from medvid.fitting.layers.base import FittedLayer
 from medvid.planning import choices
 from medvid.prediction import predictor as predicting
-from medvid.prediction.streamer import Streamer
 from medvid.system.bfloat16 import enable_bfloat16, has_bfloat16, uses_bfloat16
 from medvid.training import precision as _precision
 from medvid_core import OutputSpec, create_model, save_model
@@ -22,6 +21,7 @@ from medvid_core.errors import ConfigError
 from medvid_core.plan import Choice
 from medvid_core.training.trainer import Trainer
 from medvid_standard.prepare import CachedFeatures
+from medvid_standard.tools.stream.streamer import Streamer
 
 CPU = torch.device("cpu")
 BOTH = ("train.precision=bf16", "train.feature_precision=bf16")

@@ -30,7 +30,6 @@ from medvid.cohort.concealing import conceal_id
 from medvid.cohort.pseudonyms import key_file
 from medvid.evaluation.findings import Finding
 from medvid.media import text as text_search
-from medvid.media.marks import Marks
 from medvid_core import load_model
 from medvid_core.data.cases import Source
 from medvid_core.data.readers import read_images
@@ -40,6 +39,7 @@ from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.trial import Trial
 from medvid_standard.datasets.layouts import unlabelled
 from medvid_standard.formats import dicom, stored
+from medvid_standard.formats.marks import Marks
 from medvid_standard.prepare.stages import Made, Stage
 
 cv2 = pytest.importorskip("cv2")

@@ -15,11 +15,11 @@ from PIL import Image
 from medvid.cli.main import main
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.stages.judging import Watch
-from medvid.prediction.streamer import Streamer
 from medvid_core import ConfigError, DataError, OutputSpec, create_model, save_model
 from medvid_standard.tools.stream.figures import Latency
 from medvid_standard.tools.stream.live import live_frames
 from medvid_standard.tools.stream.stream import stream
+from medvid_standard.tools.stream.streamer import Streamer
 
 OUTPUTS = (
     OutputSpec(name="view", task="classification", classes=("a", "b", "c")),

@@ -136,7 +136,7 @@ def medvid_poolings() -> list[PoolingSpec]:
         "views": "A weight for each view, fitted on the validation studies.",
         "attention": "A weight for each video from its features, fitted on the validation studies.",
     }
-    module = "medvid.fitting.pooling"
+    module = "medvid_standard.layers.fitted_pooling"
     return [
         PoolingSpec(
             name=name,

@@ -15,7 +15,6 @@ from sklearn.metrics import log_loss
 
 from medvid.fitting.calibration import Aims, with_calibration
 from medvid.prediction.calibration import calibrated
-from medvid.prediction.streamer import Streamer
 from medvid.reports.calibration import calibration_lines
 from medvid_core import CheckpointError, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.io import files
@@ -23,6 +22,7 @@ from medvid_core.io.tables import read_rows
 from medvid_core.models.build import describe, planned
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks.scored_case import ScoredCase
+from medvid_standard.tools.stream.streamer import Streamer
 
 SMALL = ("preset=tiny", "clip.frames=2", "train.epochs=6", "train.evaluate_every=6", "evaluate.overlays=0")
 Z, U = np.random.default_rng(0).normal(0, 1.5, (1500, 3)), np.random.default_rng(1).random((1500, 3))

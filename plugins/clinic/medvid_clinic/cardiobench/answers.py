@@ -12,7 +12,6 @@ from medvid.evaluation.analysis.finished import read_scored
 from medvid.evaluation.mapping.units import unit_by_range
 from medvid.formatting import as_float
 from medvid.measuring import gate
-from medvid.measuring.points import lengths
 from medvid.measuring.quantities import quantity, split_unit
 from medvid.measuring.vocabulary import term
 from medvid.runs.cautions import answers_for
@@ -22,6 +21,7 @@ from medvid_clinic.datasets.echonet_lvh import POINTS
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.io.tables import read_rows
 from medvid_core.runs.stored import StoredRun
+from medvid_standard.metrics.point_distances import lengths
 
 Answers = dict[str, dict[str, Any]]
 """Case id → CardioBench's columns, without the key."""

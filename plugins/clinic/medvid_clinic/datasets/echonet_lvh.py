@@ -15,7 +15,6 @@ from pathlib import Path
 
 from medvid.faults import together
 from medvid.formatting import counted
-from medvid.measuring.points import ENDS
 from medvid_clinic.datasets.reading import open_cases, videos_in
 from medvid_core.data.cases import Case, Index, Point
 from medvid_core.data.readers.formats import format_named
@@ -31,6 +30,7 @@ from medvid_standard.datasets import (
     read_table,
     require_folder,
 )
+from medvid_standard.metrics.point_distances import ENDS
 
 TABLE = "MeasurementsList.csv"
 LAYOUT = f"{TABLE} and Batch1/ to Batch4/ with the videos, as EchoNet-LVH is published"

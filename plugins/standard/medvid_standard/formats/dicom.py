@@ -24,7 +24,6 @@ from medvid.cohort.known_files import PlainInfo, recall
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.media.fan import looked_at
 from medvid.media.files import MOST_DEFLATED, FileVersion, check_limits, check_range, spread
-from medvid.media.marks import Marks
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo, places_of, stacked
 from medvid_core.errors import ConfigError, DataError, UnavailableError, raise_if_unavailable, retry_reads
@@ -47,6 +46,7 @@ from medvid_standard.formats.dicom_pixels import (
 )
 from medvid_standard.formats.dicom_silence import silent
 from medvid_standard.formats.dicom_storage import DECODING_TAGS, DEFLATED, at_pixels, decode, frames_held
+from medvid_standard.formats.marks import Marks
 
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset

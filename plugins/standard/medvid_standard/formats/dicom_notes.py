@@ -6,12 +6,12 @@ from contextlib import suppress
 from pathlib import Path
 
 from medvid.formatting import counted
-from medvid.media.marks import Marks
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, few
 from medvid_standard.formats import dicom, series
 from medvid_standard.formats import dicom_header as header
 from medvid_standard.formats.detect import clip_reader
+from medvid_standard.formats.marks import Marks
 
 SAMPLE = 24
 """Most cases that are looked at as a command starts. ``data check`` looks at all."""

@@ -7,11 +7,11 @@ from functools import partial
 import numpy as np
 
 from medvid.evaluation.gather import remembered
-from medvid.measuring.points import distances, lengths, unit_of
 from medvid_core.arrays import Floats
 from medvid_core.metrics import CaseMetric, ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_standard.metrics.base import OutputMetric, Parts
+from medvid_standard.metrics.point_distances import distances, lengths, unit_of
 
 
 class PointError(CaseMetric):

@@ -9,7 +9,6 @@ from markupsafe import Markup
 from medvid.evaluation.decisions import confusion_of, known_frames, questions
 from medvid.evaluation.gather import together
 from medvid.formatting import joined, number, printable
-from medvid.measuring.points import distances, unit_of
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.colours import palette, to_hex
 from medvid.prediction.order import find_order
@@ -25,6 +24,7 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_standard.metrics.alarms import rate_alarms, trace_alarms
 from medvid_standard.metrics.anomaly import pooled_frames, videos
+from medvid_standard.metrics.point_distances import distances, unit_of
 
 MOST_BANDS = 6
 

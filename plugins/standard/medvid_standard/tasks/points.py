@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from medvid.measuring.points import distances, unit_of
 from medvid.measuring.vocabulary import names_sides
 from medvid_core.arrays import Floats
 from medvid_core.data.cases import Case, Sample
 from medvid_core.metrics import ScoredCase, mean
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Cells, Task, number
+from medvid_standard.metrics.point_distances import distances, unit_of
 from medvid_standard.tasks.clips import short
 
 if TYPE_CHECKING:

@@ -9,7 +9,6 @@ from PIL import Image, ImageDraw
 from pydicom import uid
 
 import medvid_core
-from medvid.media.marks import Marks
 from medvid.media.text import read_shown
 from medvid.prediction.videos import plan_clips
 from medvid.testing.parity import load_module
@@ -23,6 +22,7 @@ from medvid_standard.datasets.media import locate
 from medvid_standard.formats import dicom
 from medvid_standard.formats.dicom_notes import notes
 from medvid_standard.formats.joined import join
+from medvid_standard.formats.marks import Marks
 
 files = load_module(Path(__file__).with_name("test_dicom.py"))
 Y, X = np.mgrid[:240, :320]

@@ -16,7 +16,6 @@ from medvid.prediction.arrays import as_case
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.resemblance import warn_of_length
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.streamer import Streamer
 from medvid.training.feeding.cache import _readers
 from medvid_core import OutputSpec, create_model
 from medvid_core.data.cases import Case, Source
@@ -24,6 +23,7 @@ from medvid_core.io.tables import read_rows
 from medvid_core.models.training_videos import PictureSummary
 from medvid_standard.tools.explain import explain
 from medvid_standard.tools.stream.stream import _describe_row, stream
+from medvid_standard.tools.stream.streamer import Streamer
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b", "c"))
 IMAGES = np.stack([np.random.default_rng(n).integers(0, 30 + 7 * n, (32, 40, 3), np.uint8) for n in range(28)])

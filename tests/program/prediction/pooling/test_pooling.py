@@ -12,13 +12,13 @@ import torch
 from PIL import Image
 
 from medvid.apply import predict
-from medvid.fitting import pooling as fitted
 from medvid.prediction.pooling import bags
 from medvid.prediction.studies import choose_pooling, describe_pooling, merge_into_studies, warn_of_pooling_choice
 from medvid.settings.evaluation import StudyConfig
 from medvid_core import Case, ConfigError, DataError, OutputSpec, load_model
 from medvid_core.io.tables import read_rows
 from medvid_standard.datasets import manifest
+from medvid_standard.layers import fitted_pooling as fitted
 
 NUMBER = OutputSpec(name="y", task="regression", classes=("y",))
 CLASS = OutputSpec(name="y", task="classification", classes=("normal", "ill"))

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from medvid.cohort.contents import Content
-from medvid.media.marks import Marks
 from medvid.media.video import list_keyframes
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.readers import image_size, read_case_masks, read_images
@@ -13,6 +12,7 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.lookalikes import looks_like_mask
 from medvid_standard.formats.dicom_notes import marks_of
+from medvid_standard.formats.marks import Marks
 
 AT_ONCE = 100_000_000
 """Bytes of decoded frames that one thread holds."""

@@ -28,7 +28,6 @@ from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.stages.judging import ALARM, SO_FAR
-from medvid.prediction.streamer import Streamer as Streamer
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, quoted
@@ -44,6 +43,7 @@ from medvid_standard.datasets.media import locate
 from medvid_standard.tools.stream.figures import StreamResult
 from medvid_standard.tools.stream.live import live_frames, open_cine, play_cine
 from medvid_standard.tools.stream.masks import MASKS, OVERLAY, record_lesions, record_masks
+from medvid_standard.tools.stream.streamer import Streamer as Streamer
 
 TABLE, FIGURES = "stream.csv", "latency.json"
 

@@ -10,12 +10,12 @@ import torch
 
 from medvid import Predictor
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.streamer import Streamer
 from medvid_core import OutputSpec, create_model
 from medvid_core.io.tables import read_rows
 from medvid_core.models.training_videos import ScannerForm, Span, VideoForm
 from medvid_standard.tools.stream.live import live_frames
 from medvid_standard.tools.stream.stream import stream
+from medvid_standard.tools.stream.streamer import Streamer
 
 PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b"))
 IMAGES = np.stack([np.random.default_rng(n).integers(40, 90 + 37 * n % 160, (32, 32, 1), np.uint8) for n in range(12)])
