@@ -84,7 +84,7 @@ class OwnNetwork(nn.Module):
                 f"Your network returned one tensor, but the data offer {', '.join(self.tasks)}. Return a dict with "
                 f"these keys, or choose one with the setting {quoted_setting('outputs', [name])}."
             )
-        answer, *others = reversed(heads) if self.reverses_heads and isinstance(returned, list) else heads
+        answer, *others = heads[::-1] if self.reverses_heads and isinstance(returned, list) else heads
         outputs: dict[str, Any] = {name: self._fit(name, answer, video, batch)}
         if not self.training:
             return outputs
