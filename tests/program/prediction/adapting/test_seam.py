@@ -154,6 +154,7 @@ def test_clips_span_the_time_of_training(fps, stride):
 def test_a_model_of_sizes_gets_its_scale_and_a_model_of_ratios_does_not():
     frames, predictor = draw(0)[0], build(VOLUME)
     usual, finer = (predictor(frames, spacing=mm).numbers["edv"] for mm in (1.0, 0.5))
+    assert "matched in pixel spacing" in predictor(frames, spacing=0.5).adaptation.steps
     assert finer == pytest.approx(usual / 4, rel=0.05)
     assert build(replace(VOLUME, classes=("ef",)))(frames, spacing=0.5).adaptation.steps == ()
 
