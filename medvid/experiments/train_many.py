@@ -106,7 +106,7 @@ def train_rows(
     configs = [restore_original_defaults(of_row, say) for of_row in asked]
     check_rows(rows, configs, check_model)
     runs = [(row, *run) for row, of_row in zip(rows, configs, strict=True) for run in of_row.items()]
-    scores_hold = {}
+    scores_hold: dict[Path, bool] = {}
     for row, of_row in zip(rows, configs, strict=True):
         scores_hold |= _check_stored_runs(row, of_row)
     check_video_files(out, index_data(runs[0][2]).cases)

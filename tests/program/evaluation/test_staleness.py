@@ -178,3 +178,13 @@ def test_an_edited_metric_is_scored_again_unless_it_chose_the_checkpoint(data, t
     factors["first"] = 0.5
     with pytest.raises(medvid.ConfigError, match="the metric first"):
         compare()
+
+
+def test_masks_count_even_if_there_are_too_many_to_look_at(data, monkeypatch):
+    for module in ("contents", "fingerprints"):
+        monkeypatch.setattr(f"medvid.cohort.{module}.MOST_MASKS", 2)
+    index = read_inputs(data).data.index
+    before = fingerprint_annotations(index, index.outputs)
+    redraw(data / "masks/b/1.bmp")
+    after = fingerprint_annotations(index, index.outputs)
+    assert [case_id for case_id in before if before[case_id] != after[case_id]] == ["b"]
