@@ -55,7 +55,7 @@ def originals(medvid, tmp_path_factory):
         output = OutputSpec(name="mask", task="segmentation", classes=classes)
         save_model(create_model("unet", outputs=(output,), preset="tiny"), root / "m.safetensors")
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(FrameBlock, "masks", lambda block, c=classes: [(k, truth(k, c)) for k in block.frames])
+            patch.setattr(FrameBlock, "classes", lambda block, index, c=classes: truth(block.frames[index], c))
             medvid("predict", root / "m.safetensors", root / "clips", "--out", root / "out", "--no-video")
     return found
 
@@ -233,7 +233,7 @@ def test_masks_do_not_repeat_a_record_number_from_their_frames(medvid, project, 
     out = root / "concealed"
     words = ["--out", out, "--no-video", "dataset.group_column=MRN"]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(FrameBlock, "masks", lambda block: [(k, truth(k, ONE)) for k in block.frames])
+        patch.setattr(FrameBlock, "classes", lambda block, index: truth(block.frames[index], ONE))
         medvid("predict", root / "m.safetensors", root / "clips/manifest.csv", *words)
     files = sorted(out.rglob("*.*"))
     telling = [file for file in files if b"884001" in file.read_bytes() or "884001" in str(file.relative_to(out))]
