@@ -76,7 +76,8 @@ def is_editable(kind: str, name: str) -> bool:
 def fingerprint_code(info: ModelInfo, loss: str, loss_config: Any, metrics: Sequence[str]) -> dict[str, Any]:
     """Return the entry ``fingerprints`` of a run's record, as plain data; empty if all components are medvid's."""
     config = dataclasses.asdict(loss_config)
-    network_print = loss_print = None
+    network_print: Fingerprint | None = None
+    loss_print: Fingerprint | None = None
     if is_editable("model", info.name):
         network_print = _take_fingerprint("model", info.name, partial(_probe_network, info))
     if is_editable("loss", loss):
@@ -123,7 +124,7 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
     if not stored.model:
         return []
     info = ModelInfo.from_dict(stored.model)
-    changes = []
+    changes: list[CodeChange] = []
     if stored.network and _is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
         has_given_weights = is_own(info.name) and bool(record.get("begun_from"))
         probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
@@ -140,7 +141,7 @@ def find_changed_metrics(
     fingerprints: Mapping[str, Any], outputs: tuple[OutputSpec, ...], is_resumed: bool = False
 ) -> list[CodeChange]:
     """Like `find_changed_code`, for what `fingerprint_metrics` has returned."""
-    changes = []
+    changes: list[CodeChange] = []
     for name, fingerprint in read_stored(fingerprints, dict[str, Fingerprint]).items():
         if _is_present("metric", name) and _is_comparable("metric", fingerprint, is_resumed):
             changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs), must_run=True)
@@ -238,12 +239,12 @@ def _probe_loss(
         yield from probes.probe_layout(module)
     is_self_sufficient = False
     with suppress(Exception):  # it may read further outputs of the network
-        yield from probes.probe_loss(loss, info.outputs, None, perturbation)
+        yield from probes.probe_loss(loss, info.outputs, spec.streams, None, perturbation)
         is_self_sufficient = True
     if not is_self_sufficient or is_editable("model", info.name):
         like = probes.find_training_outputs(build_model(info))
         if not is_self_sufficient or like[1].keys() > {output.name for output in info.outputs}:
-            yield from probes.probe_loss(loss, info.outputs, like, perturbation)
+            yield from probes.probe_loss(loss, info.outputs, spec.streams, like, perturbation)
 
 
 def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:

@@ -57,7 +57,7 @@ def draw_blobs(name: str, clips: int, clip: ClipSpec, channels: int) -> Tensor:
     still = draw_noise(name, (clips, 1, channels, *_BLOB_GRID))
     motion = draw_noise(f"motion of {name}", (clips, clip.frames, channels, *_BLOB_GRID))
     images = F.interpolate((still + 0.3 * motion).flatten(0, 1).double(), clip.size, mode="bilinear")
-    return images.float().unflatten(0, (clips, clip.frames))
+    return torch.unflatten(images.float(), 0, (clips, clip.frames))
 
 
 def _draw_video(name: str, clips: int, clip: ClipSpec, channels: int) -> Tensor:
@@ -125,9 +125,9 @@ def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tens
     noise = 2 * draw_noise("prediction", task.shape(output, tuple(batch["video"].shape)))
     if task.belongs_to == "pixel":
         classes = torch.arange(noise.shape[2]) if noise.shape[2] > 1 else torch.ones(1)
-        is_true = batch["mask"].unsqueeze(2) == classes.reshape(-1, 1, 1)
+        is_true: Tensor = batch["mask"].unsqueeze(2) == classes.reshape(-1, 1, 1)
         return noise + accuracy * (2 * is_true - 1)
-    target = batch["targets" if task.belongs_to == "clip" else "frame_targets"][name]
+    target: Tensor = batch["targets" if task.belongs_to == "clip" else "frame_targets"][name]
     if task.located:
         return target + 0.1 * noise / (1 + accuracy)
     if task.numeric:
@@ -136,6 +136,7 @@ def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tens
     if task.alarms:  # scores may be errors, which are positive
         return noise.abs() + accuracy * target
     if target.shape != noise.shape:
-        compare = torch.eq if noise.shape[-1] == len(output.classes) else torch.gt  # grades have one logit fewer
-        target = compare(target.unsqueeze(-1), torch.arange(noise.shape[-1]))
+        indices, target = torch.arange(noise.shape[-1]), target.unsqueeze(-1)
+        has_grades = len(indices) < len(output.classes)  # logit k then means "above grade k"
+        target = target > indices if has_grades else target == indices
     return noise + accuracy * (2 * target - 1)

@@ -93,8 +93,8 @@ def _fill_with_noise(tensors: Mapping[str, Any]) -> None:
 
 @torch.no_grad()
 def _perturb_parameters(module: nn.Module, perturbation: float) -> None:
-    for weight in module.parameters() if perturbation else ():
-        if weight.is_floating_point():
+    for weight in module.parameters():
+        if perturbation and weight.is_floating_point():
             weight.copy_(perturb(weight, perturbation))
 
 
@@ -191,13 +191,18 @@ def find_training_outputs(network: nn.Module) -> tuple[ClipSpec, dict[str, Any]]
 
 @torch.enable_grad()
 def probe_loss(
-    loss: Loss, outputs: tuple[OutputSpec, ...], like: tuple[ClipSpec, dict[str, Any]] | None, perturbation: float
+    loss: Loss,
+    outputs: tuple[OutputSpec, ...],
+    streams: tuple[str, ...],
+    like: tuple[ClipSpec, dict[str, Any]] | None,
+    perturbation: float,
 ) -> Results:
     """Yield the values of a loss, and its gradients.
 
     Args:
         loss: as it was built.
         outputs: those for which it was built.
+        streams: see `LossSpec.streams`.
         like: from `find_training_outputs`, for a loss that may read further outputs. Only their shapes count.
         perturbation: see `Probe`.
     """
@@ -207,9 +212,10 @@ def probe_loss(
         _fill_with_noise({name: weight for name, weight in module.cpu().named_parameters() if weight.requires_grad})
     has_layers = isinstance(module, nn.Module) and any(weight.ndim > 1 for weight in module.parameters())
     clips, clip = (2, like[0]) if like else (_count_clips(outputs), _SCORED_CLIP)
-    examples = list(make_examples(clips, clip, outputs))
+    examples = list(make_examples(clips, replace(clip, streams=(*clip.streams, *streams)), outputs))
     for step in _announce_steps(module if find_methods(module).has_stages else copied):
-        values, gradients = [], []
+        values = []
+        gradients: list[tuple[str, Tensor]] = []
         for index, (predictions, batch) in enumerate(examples):
             if like:
                 predictions = _complete_outputs(predictions, like[1])
@@ -248,7 +254,8 @@ def _make_leaf(tensor: Tensor, perturbation: float) -> Tensor:
 def _compute_mean_loss(loss: Loss, outputs: Mapping[str, Any], batch: Any) -> Tensor:
     counts = loss.counts(batch)
     results = tree_map_only(Tensor, torch.clone, dict(outputs))  # a loss may work in place, which no leaf allows
-    return torch.stack([total / max(1, counts[term]) for term, total in loss(results, batch).items()]).sum()
+    means = [total / torch.as_tensor(counts[term]).clamp(min=1) for term, total in loss(results, batch).items()]
+    return torch.stack([mean.reshape(()) for mean in means]).sum()
 
 
 def probe_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:

@@ -95,7 +95,7 @@ def take_sketches(probe: Probe) -> dict[str, Sketch]:
     """Return the sketches to store. A second, perturbed pass measures how much the code amplifies rounding."""
     exact = run_probe(probe)
     perturbed = run_probe(probe, _PERTURBATION)
-    sketches = {}
+    sketches: dict[str, Sketch] = {}
     for name, sketch in exact.items():
         if len(sketch.values) == _BUCKETS:
             sensitivity = math.dist(sketch.values, perturbed.get(name, sketch).values)
@@ -107,7 +107,7 @@ def take_sketches(probe: Probe) -> dict[str, Sketch]:
 
 def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
     """Return a sketch of each result, with the least tolerance. An error of the code ends the results."""
-    sketches = {}
+    sketches: dict[str, Sketch] = {}
     with isolate():
         seeded_state = _seed_generators()
         try:
