@@ -99,11 +99,12 @@ def _perturb_parameters(module: nn.Module, perturbation: float) -> None:
 
 
 def _announce_steps(listener: object) -> Iterator[int]:
-    """Yield steps, after telling a network or a loss of each. One that does not listen needs only one."""
+    """Yield steps, after telling a network or a loss of each. One that does not listen needs only one.
+
+    Like any trial, this calls no ``after_step``, which may log or save.
+    """
     methods = find_methods(listener)
-    for step in _STEPS if methods.has_stages else _STEPS[:1]:
-        if step:
-            methods.report_step(step)
+    for step in _STEPS if methods.before_step else _STEPS[:1]:
         methods.announce_step(step, _STEPS[-1] + 1)
         yield step
 

@@ -99,13 +99,13 @@ def test_a_stopped_comparison_goes_on_but_never_with_other_code(compared):
     before = kept.stat().st_mtime_ns, compared.rows[1]["dice:difference"]
     shutil.rmtree(out / "Ours/seed1/fold1")
     with pytest.raises(ConfigError, match="was trained with other code for wide") as refusal:
-        compare(out, lambda network: widen(network))
+        compare(out, lambda network: widen(network) or widen(network))
     assert f"give this row a new name, or remove {out / 'Ours'}." in str(refusal.value)
     with pytest.raises(ConfigError, match="holds 2 folds, not 3"):
         compare(out, folds=3)
     with pytest.raises(ConfigError, match="holds cross-validations"):
         compare(out, folds=None)
-    again = compare(out)
+    again = compare(out, lambda network: widen(network))
     assert (kept.stat().st_mtime_ns, again.rows[1]["dice:difference"]) == before
 
 
