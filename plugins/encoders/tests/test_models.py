@@ -1,6 +1,7 @@
 """Heads, adapters and the feature cache, on small encoders of every kind."""
 
 import copy
+import functools
 import subprocess
 import sys
 from dataclasses import replace
@@ -57,7 +58,8 @@ def case(tmp_path):
 def encoded(monkeypatch):
     """Grows whenever an encoder runs."""
     calls, encode = [], OnEncoder.encode
-    monkeypatch.setattr(OnEncoder, "encode", lambda self, video: calls.append(1) or encode(self, video))
+    spy = functools.wraps(encode)(lambda self, video: calls.append(1) or encode(self, video))
+    monkeypatch.setattr(OnEncoder, "encode", spy)  # it must pass for medvid's own code
     return calls
 
 

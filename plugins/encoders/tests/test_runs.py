@@ -1,6 +1,7 @@
 """From a published file, a folder of clips or a table of studies to a trained model, by the command."""
 
 import csv
+import functools
 import json
 import os
 import shlex
@@ -114,7 +115,8 @@ def test_only_trained_encoders_learn_more_slowly(capsys):
 @pytest.mark.slow
 def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypatch, refused, capsys):
     calls, encode, step = [], OnEncoder.encode, loop.train_step
-    monkeypatch.setattr(OnEncoder, "encode", lambda self, video: calls.append(len(video)) or encode(self, video))
+    spy = functools.wraps(encode)(lambda self, video: calls.append(len(video)) or encode(self, video))
+    monkeypatch.setattr(OnEncoder, "encode", spy)  # it must pass for medvid's own code
     words = (
         "--model",
         "probe",
