@@ -136,7 +136,7 @@ class LossProbe:
         logits = (scales * noise + self._encode(target)).requires_grad_()
         with leave_no_trace(), torch.enable_grad(), suppress(Exception):  # it may need several samples
             whole = form.call(self.function, [logits.clone()], target.clone()).mean()
-            samples = zip(logits.split(1), target.split(1), strict=True)
+            samples = zip(torch.split(logits, 1), torch.split(target, 1), strict=True)
             values = [form.call(self.function, [one.clone()], label.clone()).mean() for one, label in samples]
             divided = torch.stack(values).mean()
             (wanted,), (gradient,) = (torch.autograd.grad(value, logits) for value in (whole, divided))

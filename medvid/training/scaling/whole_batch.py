@@ -226,7 +226,7 @@ def _join(predictions: Sequence[_Prediction], copies: int) -> tuple[_Outputs, Ba
         frames = predictions[0].batch["frame_real"].shape[1]
         for rows in (1, frames):
             if [len(value) for value in values] == [rows * size for size in sizes]:
-                return torch.cat(values).unflatten(0, (-1, rows))[::copies].flatten(0, 1)
+                return torch.unflatten(torch.cat(values), 0, (-1, rows))[::copies].flatten(0, 1)
         raise ConfigError(
             f"Your loss needs the whole batch, but an output {list(values[0].shape)} of the network does not have the "
             "clips on its first axis, so micro-batches cannot be joined. Move that axis to the front, or train in one "
