@@ -104,12 +104,18 @@ class FunctionLoss:
         probe = self._make_probe(outputs[self.output.name].shape)
         return outputs[self.output.name].requires_grad and probe.has_gradient(probe.choose_form())
 
-    def is_divisible(self, batch: Batch) -> bool:
-        """Whether the function is shown to be a mean over clips or frames, so that micro-batches add up to it."""
+    def is_divisible(self, batch: Batch, batch_size: int) -> bool:
+        """Whether the function is shown to be a mean over clips or frames, so that micro-batches add up to it.
+
+        Args:
+            batch: a micro-batch, for its shapes.
+            batch_size: the number of clips in a whole step.
+        """
         if self.takes_batch or find_methods(self.function).has_stages:  # it may become another function
             return False
         probe = self._make_probe(task_of(self.output).shape(self.output, tuple(batch["video"].shape)))
-        return probe.is_mean_of_samples(probe.choose_form())
+        samples_per_clip = 1 if task_of(self.output).belongs_to == "clip" else batch["video"].shape[1]
+        return probe.is_mean_of_samples(probe.choose_form(), batch_size * samples_per_clip)
 
     def _make_probe(self, output_shape: Sequence[int]) -> LossProbe:
         task = task_of(self.output)

@@ -128,9 +128,13 @@ class LossProbe:
             working = [form for form in (plain, *forms) if not math.isnan(self._score(form, self.right))]
         return sorted(working, key=lambda form: not gains.get(form, 0) > 0)
 
-    def is_mean_of_samples(self, form: LossForm) -> bool:
-        """Whether the value and the gradient for a batch are the means of those for its samples."""
+    def is_mean_of_samples(self, form: LossForm, sample_count: int) -> bool:
+        """Whether the value and the gradient for a batch are the means of those for its samples.
+
+        It is tried on at least ``sample_count`` of them, since a loss over the k hardest pixels is a mean of fewer.
+        """
         target = self._make_up_unequal_targets()
+        target = target[torch.arange(max(len(target), sample_count)) % len(target)]
         noise = torch.randn((len(target), *self.sample_shape), generator=torch.Generator().manual_seed(0))
         scales = torch.linspace(0.5, 3, len(target)).reshape(-1, *[1] * len(self.sample_shape))
         logits = (scales * noise + self._encode(target)).requires_grad_()

@@ -170,7 +170,7 @@ def _choose_mask_reading(readings: list[_Reading], true: Tensor, perfect: Tensor
         raise ConfigError(
             f"Your metric {_name(first)} seems to be written for a batch of masks, but gets one mask [H,W], whose rows "
             "it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If you do "
-            "mean rows, reduce the last axis, as in `sum(-1)`."
+            "mean rows or columns, count the axis from the end, as in `sum(-1)` or `sum(-2)`."
         )
     return first
 

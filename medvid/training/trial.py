@@ -165,8 +165,10 @@ def _load_labelled_batch(session: Session, most_clips: int) -> Batch:
         batch = to_device(collate([dataset[key] for key in keys[:most_clips]]), session.accelerator.device)
         if _has_labels(session, batch):
             break
-    is_cut_to_one_clip = session.batches.clips_at_once == 1 < session.batches.batch_size
-    if is_cut_to_one_clip and isinstance(session.loss, FunctionLoss) and not session.loss.is_divisible(batch):
+    batch_size = session.batches.batch_size
+    is_cut_to_one_clip = session.batches.clips_at_once == 1 < batch_size
+    loss = session.loss
+    if is_cut_to_one_clip and isinstance(loss, FunctionLoss) and not loss.is_divisible(batch, batch_size):
         # Such a loss gets the whole batch in training, and may be undefined for a single clip, as a correlation is.
         return _load_labelled_batch(replace(session, batches=replace(session.batches, overlap=1)), most_clips)
     return batch

@@ -73,7 +73,8 @@ class WholeBatchLoss:
     def _check_divisible(self, batch: Batch) -> bool:
         """Try the function at the first divided step, and let all processes agree on the verdict."""
         if self._is_divisible is None:
-            (needs_whole,) = self._session.accelerator.reduce_max([int(not self._function.is_divisible(batch))])
+            is_divisible = self._function.is_divisible(batch, self._session.batches.batch_size)
+            (needs_whole,) = self._session.accelerator.reduce_max([int(not is_divisible)])
             self._is_divisible = not needs_whole
             if needs_whole:
                 self._session.note(

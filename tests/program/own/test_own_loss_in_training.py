@@ -28,6 +28,12 @@ def spread(outputs, batch):
     return errors.flatten(1).mean(1).std() + errors.mean()
 
 
+def hardest_pixels(logits, target):
+    """A mean for up to eight frames of 8 x 8."""
+    errors = nn.functional.binary_cross_entropy_with_logits(logits, target, reduction="none").flatten()
+    return errors.topk(min(len(errors), 512)).values.mean()
+
+
 @pytest.mark.parametrize(
     ("loss", "shape", "is_mean"),
     [
@@ -39,11 +45,12 @@ def spread(outputs, batch):
         (nn.CrossEntropyLoss(ignore_index=0), (3,), False),
         (nn.BCEWithLogitsLoss(reduction="sum"), (1,), False),
         (pooled_dice, (1, 8, 8), False),
+        (hardest_pixels, (1, 8, 8), False),
     ],
 )
 def test_only_a_mean_of_samples_is_added_up(loss, shape, is_mean):
     probe = LossProbe(loss, shape, has_classes=shape[0] > 1)
-    assert probe.is_mean_of_samples(probe.choose_form()) == is_mean
+    assert probe.is_mean_of_samples(probe.choose_form(), 16) == is_mean
 
 
 @pytest.fixture
