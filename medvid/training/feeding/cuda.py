@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader
 
 from medvid.system.cards import is_experimental_enabled
@@ -87,22 +88,15 @@ class CudaFeeder(HostFeeder):
             if parcel is not None and self.augmenter is not None:
                 moved["video"], moved["mask"] = self.augmenter.augment(parcel.open(), parcel.layout)
         current.wait_stream(self.stream)
-        for tensor in _list_tensors(moved):
-            tensor.record_stream(current)
+        for value in tree_leaves(moved):
+            if isinstance(value, Tensor):
+                value.record_stream(current)
         if parcel is not None:
             moved["video"] = moved["video"].expand(-1, -1, 3, -1, -1)
             moved["mask"] = moved["mask"].long()
             if not parcel.layout.groups:
                 keep_original(moved["mask"], parcel.layout.masks.view_tensor(parcel.open())[:, :, 0])
         return moved
-
-
-def _list_tensors(value: object) -> list[Tensor]:
-    """Return the tensors of a batch, or of one of its entries."""
-    if isinstance(value, dict | list):
-        items = value.values() if isinstance(value, dict) else value
-        return [tensor for item in items if not isinstance(item, str | bool) for tensor in _list_tensors(item)]
-    return [value] if isinstance(value, Tensor) else []
 
 
 def _can_capture() -> bool:
