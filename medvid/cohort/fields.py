@@ -249,7 +249,8 @@ def _label_of(output: OutputSpec) -> _Rule:
 
 def _target_of(output: OutputSpec) -> _Rule:
     """Return the rule for the label of a video. That of a multilabel task may be the names of its findings."""
-    task, label = task_of(output), _label_of(output)
+    task = task_of(output)
+    label = _label_of(output)
     several = _tuple_of(label)
     takes_names = task.several and not task.numeric
 

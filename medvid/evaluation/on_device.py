@@ -54,7 +54,8 @@ class FramesOnDevice(ScoredFrames):
     @functools.cached_property
     def pairs(self) -> Integers:
         """For each frame, how many annotated pixels of each class were predicted as which, [T,K,K]."""
-        frames, classes = len(self._maps), self.foreground.stop
+        frames = len(self._maps)
+        classes = self.foreground.stop
         rows = self._mask_on_device.clamp(max=classes).int()  # unlabelled pixels get a row of their own
         rows += (classes + 1) * torch.arange(frames, dtype=torch.int32, device=rows.device).view(-1, 1, 1)
         codes = rows * classes + self._classes_on_device

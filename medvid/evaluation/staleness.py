@@ -258,7 +258,8 @@ def _describe_changed_annotations(
         position = ANNOTATION_KINDS.index(kind)
         changed = []
         for case_id in differing:
-            before, now = stored[case_id].split(",")[position], current[case_id].split(",")[position]
+            before = stored[case_id].split(",")[position]
+            now = current[case_id].split(",")[position]
             if before and now and before != now:
                 changed.append(case_id)
         if changed:

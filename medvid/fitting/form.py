@@ -100,7 +100,8 @@ def summarise_videos(info: ModelInfo, videos: Sequence[Case]) -> PictureSummary:
 
 def record_form(session: Session, videos: Sequence[Case]) -> ScannerForm | None:
     """Return the form of the pictures. A short run looks at few videos, to spend little of its time here."""
-    info, scorer = session.info, session.scorer
+    info = session.info
+    scorer = session.scorer
     chosen = interleave_patients(videos)[: 16 if info.synthetic else MOST_VIDEOS]  # drawing phantoms is slow
     measured = measure_readable(lambda video: measure_video(video, spread_frames(video, 3), info.clip_config()), chosen)
     if not measured:

@@ -199,7 +199,8 @@ def fit_stage(
     """
     device = stage.strength.device
     nn.init.zeros_(stage.strength)
-    stage.revision, stage.is_lesion = torch.ones((), device=device), None
+    stage.revision = torch.ones((), device=device)
+    stage.is_lesion = None
     optimizer = Muon([{"params": list(stage.parameters()), "weight_decay": 0.0}], _LEARNING_RATE, (0.9, 0.99), 0.9)
     take_step: Callable[..., None] = partial(_take_step, stage, optimizer)
     if is_capturable and device.type == "cuda" and is_experimental_enabled():
@@ -214,7 +215,8 @@ def fit_stage(
 
 def _take_step(stage: TemporalStage, optimizer: Muon, rate: Tensor | float, *example: Tensor) -> None:
     """Learn from the tensors of a clean clip, followed by those of the same clip with its disturbance."""
-    clean, disturbed = SegmentedClip(*example[:2]), SegmentedClip(*example[2:])
+    clean = SegmentedClip(*example[:2])
+    disturbed = SegmentedClip(*example[2:])
     real = clean.logits.new_ones(1, len(clean.logits), dtype=torch.bool)
     logits, doubt = stage.correct(disturbed.pictures, disturbed.logits, real)
     loss = _compare_masks(logits, clean.logits.softmax(1))

@@ -124,7 +124,8 @@ class _Rebinder:
             elif isinstance(duplicate, list):
                 self._rebind_entries(duplicate, enumerate(duplicate))
             elif isinstance(duplicate, functools.partial):
-                function, arguments = self._rebind(duplicate.func), self._rebind(duplicate.args)
+                function = self._rebind(duplicate.func)
+                arguments = self._rebind(duplicate.args)
                 state = (function, arguments, duplicate.keywords, vars(duplicate))
                 duplicate.__setstate__(state)  # type: ignore[attr-defined]
             elif isinstance(duplicate, Tensor):

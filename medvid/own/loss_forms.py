@@ -78,8 +78,11 @@ class LossProbe:
         self.function = copy_for_trial(function)
         if isinstance(self.function, nn.Module):
             self.function.cpu()
-        self.sample_shape, self.has_classes, self.is_numeric = sample_shape, has_classes, is_numeric
-        self.classes, self.is_mask = sample_shape[0], len(sample_shape) > 1
+        self.sample_shape = sample_shape
+        self.has_classes = has_classes
+        self.is_numeric = is_numeric
+        self.classes = sample_shape[0]
+        self.is_mask = len(sample_shape) > 1
         self.levels = self.classes if has_classes else 2
         count = 3 if self.classes == 2 else 2  # a wrong form must not fit by broadcasting
         shape = (count, *(sample_shape[1:] if has_classes else sample_shape))
@@ -109,7 +112,9 @@ class LossProbe:
 
     def _list_working_forms(self) -> list[LossForm]:
         """Return the plain form if the loss works with it, and then first those in which it prefers right answers."""
-        plain, squeezed, is_single = LossForm(), LossForm("squeezed"), self.is_mask and self.classes == 1
+        plain = LossForm()
+        squeezed = LossForm("squeezed")
+        is_single = self.is_mask and self.classes == 1
         gain = self._measure_gain(plain)
         # The softmax of a single channel is constant, and MONAI's losses skip it.
         has_softmax = any(getattr(part, "softmax", None) is True for part in self._list_monai_parts())

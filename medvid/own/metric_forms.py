@@ -131,7 +131,8 @@ class MetricCall:
 
     def _find_readings(self, forms: list[Form], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> list[_Reading]:
         """Return the forms in which the function tells a perfect answer from a poor one, and the first if it works."""
-        function, is_sklearn = self.function, is_from("sklearn", self.function)
+        function = self.function
+        is_sklearn = is_from("sklearn", self.function)
         readings: dict[Form, _Reading] = {}
         errors = []
         for form, takes_arrays in itertools.product(forms, [True] if is_sklearn else [False, True]):
@@ -305,7 +306,8 @@ def _give_stack(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
 
 
 def _give_channels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
-    count, masks = len(probabilities), torch.stack(_give_classes(probabilities, true))
+    count = len(probabilities)
+    masks = torch.stack(_give_classes(probabilities, true))
     channels = masks[:, None].float() if count == 1 else encode_one_hot(masks, count)
     return channels[:1], channels[1:]
 

@@ -51,7 +51,8 @@ def _add_checksum(name: str, component: Any) -> str:
     """Return the name that releases up to 0.9.0 have stored. Their runs have no fingerprints, so it stands in."""
     parts: list[object] = [component, _select_plain(getattr(component, "__dict__", {})), _hash_weights(component)]
     if inspect.isfunction(component):
-        used, code = inspect.getclosurevars(component), component.__code__
+        used = inspect.getclosurevars(component)
+        code = component.__code__
         parts += [component.__defaults__, used.nonlocals, _select_plain(used.globals), code.co_names]
         parts += [constant for constant in code.co_consts if isinstance(constant, int | float | str)]
         with suppress(OSError):  # code that was typed into a console has no source

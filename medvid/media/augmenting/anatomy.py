@@ -33,7 +33,8 @@ class Deformation(NamedTuple):
     @staticmethod
     def draw(labels: Sequence[int], random: Random) -> Deformation:
         """Draw the change for one of these classes."""
-        grids, label = draw_grid(4, random, 2), _draw_label(labels, random)
+        grids = draw_grid(4, random, 2)
+        label = _draw_label(labels, random)
         if label == _NO_LABEL:
             return Deformation(grids, label, np.zeros((2, 1, 1)))
         return Deformation(grids, label, random.uniform(-0.3, 0.9) * random.uniform(0.5, 1.2, (2, 1, 1)))
@@ -58,7 +59,8 @@ class Contraction(NamedTuple):
     @staticmethod
     def draw(labels: Sequence[int], largest_loss: float, random: Random) -> Contraction:
         """Draw the change for one of these classes."""
-        grids, label = draw_grid(4, random, 2), _draw_label(labels, random)
+        grids = draw_grid(4, random, 2)
+        label = _draw_label(labels, random)
         if label == _NO_LABEL:
             return Contraction(grids, label, 1.0, np.zeros((2, 1, 1)))
         return Contraction(grids, label, random.uniform(1 - largest_loss, 1.2), random.uniform(0.7, 1.0, (2, 1, 1)))
@@ -174,7 +176,9 @@ class RefillSector(NamedTuple):
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips."""
-        xp, frames, masks = ops.xp, pixels.frames, pixels.masks
+        xp = ops.xp
+        frames = pixels.frames
+        masks = pixels.masks
         is_shown = ops.erode(ops.find_lit_pixels(pixels))
         weights = ops.to_float(is_shown)
         sigma = 0.04 * max(pixels.size)

@@ -43,7 +43,8 @@ class Tone(NamedTuple):
 
     def apply(self, pixels: Pixels, ops: Operations) -> Pixels:
         """Return the changed clips. The contrast changes around the mean of the frames that share a factor."""
-        frames, scale = pixels.frames, self.brightness / 255
+        frames = pixels.frames
+        scale = self.brightness / 255
         axes = CLIP_AXES if self.brightness.shape[1] == 1 else CLIP_AXES[1:]
         mean = (scale * frames[..., ::8, ::8]).clip(0, 1).mean(axis=axes, keepdims=True)
         levels = (scale * ops.count_to(256, frames)).clip(0, 1)
