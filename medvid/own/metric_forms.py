@@ -171,7 +171,7 @@ def _choose_mask_reading(readings: list[_Reading], true: Tensor, perfect: Tensor
         raise ConfigError(
             f"Your metric {_name(first)} seems to be written for a batch of masks, but gets one mask [H,W], whose rows "
             "it would score as images. Let it begin with `predicted, true = predicted[None], true[None]`. If you do "
-            "mean rows or columns, count the axis from the end, as in `sum(-1)` or `sum(-2)`."
+            "mean rows, count the axis from the end, as in `sum(-1)`."
         )
     return first
 
@@ -202,17 +202,27 @@ def _treats_axes_alike(reading: _Reading, true: Tensor, poor: list[Tensor]) -> b
 
 
 def _is_for_batches(reading: _Reading, true: Tensor, poor: list[Tensor]) -> bool:
-    """Whether the function gives the mean or the sum of its values for a batch of masks in this form."""
+    """Whether the function gives the mean or the sum of its values for a batch of masks in this form.
+
+    A function for columns adds up the masks of a batch instead, so that opposite mistakes cancel. If it only counts
+    pixels, they do not, but then it is a mean over the columns, which a wider background changes.
+    """
     if reading.form not in (_give_channels, _give_stack):
         return False
 
-    def give_all(_: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
-        predictions, truths = zip(*(reading.form(answer, true) for answer in poor), strict=True)
-        return torch.cat(predictions), torch.cat(truths)
+    def score(predicted: Tensor, true: Tensor) -> float:
+        return replace(reading, form=lambda predicted, true: (predicted, true)).try_to_score(predicted, true)
 
-    total = sum(reading.try_to_score(answer, true) for answer in poor)
-    together = replace(reading, form=give_all).try_to_score(poor[0], true)
-    return any(math.isclose(together, wanted, rel_tol=_ROUNDING) for wanted in (total / len(poor), total))
+    pairs = [reading.form(answer, true) for answer in poor]
+    last_predicted, last_true = pairs[-1]
+    pairs += [(last_true, last_predicted), (last_true, last_true)]
+    total = sum(score(*pair) for pair in pairs)
+    predictions, truths = (torch.cat(masks) for masks in zip(*pairs, strict=True))
+    together = score(predictions, truths)
+    if math.isclose(together, total / len(pairs), rel_tol=_ROUNDING):
+        return True
+    widened = (torch.cat([masks, masks[..., :1]], -1) for masks in (predictions, truths))
+    return all(math.isclose(value, total, rel_tol=_ROUNDING) for value in (together, score(*widened)))
 
 
 def _score_known_masks(reading: _Reading, true: Tensor, perfect: Tensor) -> list[float]:

@@ -48,6 +48,30 @@ def test_a_metric_that_means_rows_or_columns_gets_the_mask():
     assert MetricCall(lambda a, b: (a.sum(1) - b.sum(1)).abs().float().mean(), ONE)(predicted, true) == 0.5
 
 
+@pytest.mark.parametrize("output", [ONE, THREE])
+@pytest.mark.parametrize(
+    "metric",
+    [
+        lambda predicted, true: (predicted.sum(0) - true.sum(0)).abs().float().mean(),
+        lambda predicted, true: (predicted.sum(0) - true.sum(0)).abs().sum(),
+        lambda predicted, true: (predicted.sum(0) - true.sum(0)).abs().max(),
+        lambda predicted, true: (predicted.sum(0) - true.sum(0)).float().mean(),
+        lambda predicted, true: (predicted.float().mean(0) - true.float().mean(0)).abs().mean(),
+        lambda predicted, true: (predicted != true).sum(0).float().mean(),
+        lambda predicted, true: dice(predicted > 0, true > 0, 0),
+    ],
+)
+def test_a_metric_of_columns_gets_the_mask(metric, output):
+    predicted, true = draw_square(14).roll(1, 0) + draw_square(3).roll(2, 0), draw_square(2)
+    probabilities = F.one_hot(predicted, max(2, len(output.classes))).movedim(-1, 0)[-len(output.classes) :].float()
+    assert MetricCall(metric, output)(probabilities, true) == pytest.approx(float(metric(predicted, true)))
+
+
+def test_a_sum_of_dice_over_a_batch_scores_whole_masks():
+    call = MetricCall(lambda a, b: sum(dice(one, other, None) for one, other in zip(a, b, strict=True)), ONE)
+    assert call(draw_square(4)[None].float(), draw_square(2)) == pytest.approx(0.5)
+
+
 def test_an_unknown_metric_for_batches_is_refused_and_the_advice_works():
     def area_error(predicted, true):
         return (predicted - true).flatten(1).sum(1).abs().float().mean()
