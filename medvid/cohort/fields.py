@@ -91,13 +91,18 @@ def _list_case_rules(outputs: Sequence[OutputSpec]) -> dict[str, _Rule]:
         "frames": _INTEGER,
         "streams": _mapping_of(_SOURCE),
         "labelled": _optional(_tuple_of(_INTEGER)),
-        "model_labelled": _tuple_of(_INTEGER),
+        **dict.fromkeys(("model_labelled", "source_frames", "unknown_classes"), _tuple_of(_INTEGER)),
         "split": _optional(_NAME),
-        **dict.fromkeys(("study_id", "stratum", "modality", "view", "visit_time"), _TEXT),
+        **dict.fromkeys(("study_id", "stratum", "modality", "shows", "view", "visit_time"), _TEXT),
+        **dict.fromkeys(("study_uid", "recording", "public_name"), _TEXT),
+        **dict.fromkeys(("has_changing_scale", "has_playback_rate", "is_still"), _FLAG),
         "fps": _optional(_NUMBER),
         "spacing": _optional(_tuple_of(_NUMBER, length=2)),
         "pixel_aspect": _NUMBER,
         "times_s": _tuple_of(_NUMBER),
+        "regions": _tuple_of(_REGION),
+        "points": _mapping_of(_mapping_of(_tuple_of(_POINT), keys=_FRAME_NUMBER)),
+        "history": _mapping_of(_tuple_of(_VISIT)),
         "aliases": _tuple_of(_NAME),
         "metadata": _mapping_of(_TEXT),
         "targets": _labels_by_output(targets),
@@ -146,10 +151,24 @@ def _to_text(value: Any) -> str:
     return "" if _is_missing(value) else str(value)
 
 
+def _to_flag(value: Any) -> bool:
+    if (number := _to_number(value)) not in (0, 1):
+        raise _build_error(value)
+    return bool(number)
+
+
+def _to_frame_number(value: Any) -> int:
+    """Return the number of a frame, which JSON gives as text if it is a key."""
+    return int(value) if isinstance(value, str) and value.isdecimal() else _to_integer(value)
+
+
 _NAME = _Rule("a text or a whole number", _have_types(str), _to_name)
 _TEXT = _Rule("a text", _have_types(str), _to_text)
 _INTEGER = _Rule("a whole number", _have_types(int), _to_integer)
 _NUMBER = _Rule("a number", _have_types(int, float), _to_number)
+_NUMBER_OR_NAN = _NUMBER._replace(convert=lambda value: math.nan if value is None else _to_number(value))
+_FRAME_NUMBER = _Rule("the number of a frame", _have_types(int), _to_frame_number)
+_FLAG = _Rule("True or False", _have_types(bool), _to_flag)
 
 
 def _instance_of(kind: type) -> _Rule:
@@ -188,22 +207,46 @@ def _tuple_of(rule: _Rule, length: int | None = None) -> _Rule:
     return _Rule(f"a tuple of {f'{length} ' if length else ''}items, each {rule.wanted}", accepts, convert)
 
 
+def _record_of(wanted: str, *rules: _Rule) -> _Rule:
+    """Return the rule for a tuple in which each position has its own meaning."""
+    any_items = _tuple_of(_Rule("anything", lambda _: True, lambda value: value), length=len(rules))
+
+    def accepts(records: Collection[Any]) -> bool:
+        if not any_items.accepts(records):
+            return False
+        return all(rule.accepts([record[index] for record in records]) for index, rule in enumerate(rules))
+
+    def convert(record: Any) -> tuple[Any, ...]:
+        if isinstance(record, set):  # it has no order
+            raise _build_error(record)
+        return tuple(rule.convert(item) for rule, item in zip(rules, any_items.convert(record), strict=True))
+
+    return _Rule(wanted, accepts, convert)
+
+
+_POINT = _record_of("a pair of numbers (x, y)", _NUMBER_OR_NAN, _NUMBER_OR_NAN)
+_VISIT = _record_of("a pair of numbers (seconds, value)", _NUMBER, _NUMBER_OR_NAN)
+_REGION = _record_of(
+    "(top, left, bottom, right) in whole pixels, followed by mm per row and column", *[_INTEGER] * 4, _NUMBER, _NUMBER
+)
+
+
 def _are_mappings(values: Collection[Any]) -> bool:
     return all(issubclass(kind, Mapping) for kind in set(map(type, values)))
 
 
-def _mapping_of(rule: _Rule) -> _Rule:
+def _mapping_of(rule: _Rule, keys: _Rule = _NAME) -> _Rule:
     def accepts(mappings: Collection[Any]) -> bool:
-        if not _are_mappings(mappings) or not _NAME.accepts(list(chain.from_iterable(mappings))):
+        if not _are_mappings(mappings) or not keys.accepts(list(chain.from_iterable(mappings))):
             return False
         return rule.accepts([value for mapping in mappings for value in mapping.values()])
 
-    def convert(mapping: Any) -> dict[str, Any]:
+    def convert(mapping: Any) -> dict[Any, Any]:
         if not isinstance(mapping, Mapping):
             raise _build_error(mapping)
-        return {_to_name(key): rule.convert(value) for key, value in mapping.items()}
+        return {keys.convert(key): rule.convert(value) for key, value in mapping.items()}
 
-    return _Rule(f"a dict whose values are {rule.wanted}", accepts, convert)
+    return _Rule(f"a dict from {'a name' if keys is _NAME else keys.wanted} to {rule.wanted}", accepts, convert)
 
 
 def _are_sources(values: Collection[Any]) -> bool:
