@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from medvid.own.specs import choose_name, get_brought_names, is_own
+from medvid.own.specs import choose_name, get_brought_names, is_own, number_name
 from medvid.settings.parsing import read_config_file
 from medvid_core.runs.stored import StoredRun
 
@@ -36,7 +36,7 @@ def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Pa
         return earlier
     same = [name for name, other in brought.items() if other is component]
     kept = [name for name in names if name in same] + [name for name in names if name not in brought]
-    numbered = itertools.chain([plain], (f"{plain}--{number}" for number in itertools.count(2)))
+    numbered = (number_name(plain, number) for number in itertools.count(1))
     unused = (name for name in numbered if name not in brought and name not in stored)
     return next(itertools.chain(kept, same, unused))
 

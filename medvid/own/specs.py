@@ -18,6 +18,9 @@ PREFIX = "own-"
 DISTRIBUTION = "python/"
 """What the full name of every brought object begins with."""
 
+_SUFFIX = r"--\d+|-[0-9a-f]{6}"
+"""What tells a network or loss from its namesakes: a number or, up to 0.9.0, a checksum."""
+
 _ADAPTERS = {
     "model": "medvid.own.network:build_network",
     "loss": "medvid.own.functions:FunctionLoss",
@@ -54,7 +57,17 @@ def choose_name(thing: Any) -> str:
 
 def shorten_name(name: str) -> str:
     """Return a name for a table: without its distribution, and without what tells it from namesakes."""
-    return re.sub(rf"^{PREFIX}(.+?)(--\d+|-[0-9a-f]{{6}})?$", r"\1", name.rpartition("/")[2])
+    return re.sub(rf"^{PREFIX}(.+?)({_SUFFIX})?$", r"\1", name.rpartition("/")[2])
+
+
+def number_name(plain: str, number: int) -> str:
+    """Return the name of one of several namesakes, counted from 1.
+
+    The first gets its number only if `shorten_name` would otherwise not give the plain name back, as for
+    ``unet_128128``. So whatever that function takes off has been added by medvid.
+    """
+    is_unambiguous = PREFIX + shorten_name(plain) == plain
+    return plain if number == 1 and is_unambiguous else f"{plain}--{number}"
 
 
 def name_with_options(thing: Any) -> str:

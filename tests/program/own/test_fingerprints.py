@@ -271,6 +271,16 @@ def test_namesakes_are_numbered_and_rows_keep_their_names(tmp_path):
     assert naming.choose_free_name("model", other, tmp_path, tmp_path / "C") == "own-lambda--3"
 
 
+@pytest.mark.parametrize("label", ["unet_128128", "unet_facade", "unet_2", "decade"])
+def test_a_table_shows_the_whole_name_whichever_release_has_stored_it(tmp_path, label):
+    module = type(label, (nn.Identity,), {})()
+    earlier = naming._add_checksum(specs.choose_name(module), module)
+    write_run(tmp_path / "fold0", earlier)
+    with bring_model(module) as new, bring_model(module, out=tmp_path) as continued:
+        assert continued == earlier
+        assert specs.shorten_name(new) == specs.shorten_name(continued) == label.replace("_", "-")
+
+
 def test_the_name_in_a_folder_of_an_earlier_release_is_kept_unless_the_module_differs(tmp_path):
     module = nn.Dropout(0.1)
     write_run(tmp_path / "fold0", "own-dropout-bbc5fd")
