@@ -20,6 +20,7 @@ from medvid.formatting import counted
 from medvid.own.copying import copy_module
 from medvid.own.layers import MAIN_KEYS, AsVolume, FrameByFrame, unpack_result
 from medvid.own.probing import find_leaves, quote_error
+from medvid.own.schedules import ScheduledAttributes, decode_attributes, encode_attributes
 from medvid.own.specs import get_object
 from medvid.settings.parsing import quoted_setting
 from medvid_core.contract import Outputs, handmade, require
@@ -41,6 +42,9 @@ AUXILIARY = "auxiliary"
 _LAST_HEAD_FIRST = "last_head_first"
 """The buffer by which weights say that they were trained with the last head as the answer. Up to 0.9.0, none were."""
 
+_SCHEDULED = "scheduled_attributes"
+"""The entry of a ``state_dict`` that holds the `ScheduledAttributes`, if there are any."""
+
 _WRAPPER_ADVICE = (
     "It must take a video [B,T,C,H,W]. Wrap a network for pictures in medvid.FrameByFrame, and one for [B,C,T,H,W] in "
     "medvid.AsVolume. "
@@ -58,6 +62,9 @@ class OwnNetwork(nn.Module):
         self.takes_batch = list(read_signature(network.forward).parameters)[:1] == ["batch"]
         self.single_structures = {output.name for output in outputs if len(output.classes) == 1}
         self.fixed_layers = _find_fixed_layers(network)
+        self.scheduled = ScheduledAttributes(network)
+        self.register_state_dict_post_hook(_store_scheduled)  # type: ignore[no-untyped-call]
+        self.register_load_state_dict_pre_hook(_restore_scheduled)  # type: ignore[no-untyped-call]
         self.reverses_heads = _lists_answer_last(network)
         if self.reverses_heads:
             self.register_buffer(_LAST_HEAD_FIRST, torch.tensor(1))
@@ -117,10 +124,30 @@ class _StagedNetwork(OwnNetwork):
     """Passes the steps on to a user's network that trains in stages."""
 
     def before_step(self, step: int, steps: int) -> None:
-        find_methods(self.network).announce_step(step, steps)
+        if step == 0:  # a run that starts from trained weights begins its schedule anew
+            self.scheduled.write({})
+        with self.scheduled.record():
+            find_methods(self.network).announce_step(step, steps)
 
     def after_step(self, step: int) -> None:
-        find_methods(self.network).report_step(step)
+        with self.scheduled.record():
+            find_methods(self.network).report_step(step)
+
+
+def _store_scheduled(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    if attributes := network.scheduled.read():
+        state[prefix + _SCHEDULED] = encode_attributes(attributes)
+
+
+def _restore_scheduled(network: OwnNetwork, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    entry = state.pop(prefix + _SCHEDULED, None)
+    network.scheduled.write({} if entry is None else decode_attributes(entry))
+
+
+def copy_scheduled_attributes(network: nn.Module, duplicate: nn.Module | None) -> None:
+    """Give a copy of a user's network, such as its moving average, the attributes that the steps have set."""
+    if isinstance(network, OwnNetwork) and isinstance(duplicate, OwnNetwork):
+        duplicate.scheduled.write(network.scheduled.read())
 
 
 def _lists_answer_last(network: nn.Module) -> bool:

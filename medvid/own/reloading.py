@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from medvid.own.network import set_to_evaluation
 from medvid.own.probing import leave_no_trace
+from medvid.own.schedules import read_attributes
 from medvid_core.data.cases import Batch
 from medvid_core.errors import few
 from medvid_core.models.build import describe
@@ -45,6 +46,21 @@ def _are_close(expected: dict[str, Tensor], actual: dict[str, Tensor]) -> bool:
         if not torch.allclose(actual[name], output, rtol=0, atol=_TOLERANCE * scale + 1e-6, equal_nan=True):
             return False
     return True
+
+
+def summarise_unsaved_state(network: nn.Module) -> list[object]:
+    """Return a cheap summary of the attributes outside the ``state_dict``, which changes when they are set."""
+    summary: list[object] = [read_attributes(network)]
+    for layer in network.modules():
+        unsaved_buffers = [layer._buffers.get(name) for name in sorted(layer._non_persistent_buffers_set)]
+        for value in (*vars(layer).values(), *unsaved_buffers):
+            if isinstance(value, Tensor):
+                summary.append((id(value), 0 if value.is_inference() else value._version))
+            elif isinstance(value, list | tuple):
+                summary.append([item if isinstance(item, int | float | str) else id(item) for item in value])
+            elif callable(value):
+                summary.append(id(value))
+    return summary
 
 
 def describe_unsaved_state(network: nn.Module, rebuilt: nn.Module) -> str:

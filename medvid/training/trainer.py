@@ -14,6 +14,7 @@ from medvid.fitting.session import Session
 from medvid.media.thinning import thin_videos
 from medvid.own.divergence import LossWatch, advise_on_divergence
 from medvid.own.functions import FunctionLoss
+from medvid.own.network import copy_scheduled_attributes
 from medvid.reports.live import LiveReport
 from medvid.settings.run import RunConfig
 from medvid.system.devices import cuda_kernels
@@ -28,6 +29,7 @@ from medvid.training.scaling.strategies import DataParallel
 from medvid.training.scaling.whole_batch import WholeBatchLoss
 from medvid.training.start import Start
 from medvid.training.teaching.teacher import MeanTeacher
+from medvid.training.trial import ReloadingCheck
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.losses.base import Loss, segmentation_output
@@ -128,6 +130,14 @@ def build_trainer(
         loss = watch = LossWatch(loss, lone)
         explain_divergence = watch.explain_divergence
     is_function = isinstance(session.loss, FunctionLoss)
+    listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageFollower(session))
+    check_reloading = ReloadingCheck(session)
+
+    def after_saving() -> None:
+        check_reloading()
+        if pace:
+            pace.skip_pause()
+
     return replace(
         lone,
         model=model,
@@ -138,12 +148,22 @@ def build_trainer(
         scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
         observers=Observers(session.registry, {**trackers, **own}, enabled=session.run.main),
         workers=count_workers(session, lone.dataset.clips),
-        listeners=[find_methods(part) for part in (session.network, inspect.unwrap(session.loss), strategy)],
+        listeners=[find_methods(listener) for listener in listeners],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
         run_accumulation=WholeBatchLoss(session) if is_function else lone.run_accumulation,
         explain_divergence=explain_divergence,
-        after_saving=pace.skip_pause if pace else lambda: None,
+        after_saving=after_saving,
     )
+
+
+class _AverageFollower:
+    """Gives the moving average the attributes that the network's own methods have set, as it gets the buffers."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    def after_step(self, step: int) -> None:
+        copy_scheduled_attributes(self._session.network, self._session.average)
 
 
 def _allow_unknown_classes(session: Session) -> Loss:

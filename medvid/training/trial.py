@@ -27,7 +27,7 @@ from medvid.own.probing import (
     leave_no_trace,
     quote_error,
 )
-from medvid.own.reloading import compare_networks, describe_unsaved_state
+from medvid.own.reloading import compare_networks, describe_unsaved_state, summarise_unsaved_state
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.system.devices import choose_backends, cuda_kernels
@@ -40,6 +40,7 @@ from medvid_core.errors import CheckpointError, ConfigError, MedvidError, Plugin
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics.base import Metric
 from medvid_core.models.build import build_model, load_model
+from medvid_core.training.checkpoint import suggest_weights_option
 
 _BATCHES_TO_TRY = 10
 """How many batches are searched for one that has a label."""
@@ -130,6 +131,49 @@ def _try_rebuilding(session: Session, network: nn.Module, batch: Batch) -> None:
             "Your network could not be saved: built again and given the same weights, it computes something else. "
             + describe_unsaved_state(network, rebuilt)
         )
+
+
+class ReloadingCheck:
+    """Stops a run at the first checkpoint from which its network cannot be rebuilt, and not only after its last step.
+
+    It tries that once training has changed an attribute, and then each time that the number of steps has doubled.
+    Every process does so alone, on the same batch.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._is_needed = not (session.info.name.partition("/")[0] in PACKAGES or session.config.train.shard)
+        self._checked_state = summarise_unsaved_state(session.network) if self._is_needed else None
+        self._checked_step = 0
+
+    def __call__(self) -> None:
+        """Call it after a checkpoint is written. ConfigError: the network could not be saved."""
+        session, step = self._session, self._session.state.step
+        if not self._is_needed or session.stop.asked or not 2 * self._checked_step <= step < session.batches.last_step:
+            return
+        if summarise_unsaved_state(session.network) == self._checked_state:
+            return
+        fault = self._find_fault()
+        self._checked_state = summarise_unsaved_state(session.network)
+        self._checked_step = step
+        if fault:
+            option = suggest_weights_option(session.run.directory)
+            advice = f" Its weights are kept, and a new run can start from them: {option}" if option else ""
+            raise ConfigError(
+                f"Training stops at step {step}, because your network could not be saved: built again and given the "
+                f"same weights, it computes something else. {fault}{advice}"
+            )
+
+    def _find_fault(self) -> str:
+        session, device = self._session, self._session.accelerator.device
+        with leave_no_trace(), suppress(Exception):  # such as a lack of memory; the model file is checked in any case
+            network = copy_module(session.network)
+            rebuilt = build_model(session.info).to(device)
+            rebuilt.load_state_dict(network.state_dict())
+            choose_backends(rebuilt, device, session.config.train.precision)
+            if compare_networks(network, rebuilt, _load_labelled_batch(session, 1)) is False:
+                return describe_unsaved_state(network, rebuilt)
+        return ""
 
 
 def find_fault_of_model_file(session: Session) -> str:

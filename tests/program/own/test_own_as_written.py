@@ -110,10 +110,52 @@ class Annealed(FrameByFrame):
         return super().forward(video) / self.temperature
 
 
+def test_what_the_steps_have_set_is_loaded_with_the_weights_of_that_step():
+    class Switched(Annealed):
+        def after_step(self, step):
+            self.network.gain = np.float32(2)
+
+    network, loaded = adapt(Switched()), adapt(Switched())
+    initial = network.state_dict()
+    network.before_step(2, 9)
+    network.after_step(3)
+    loaded.load_state_dict(network.state_dict())
+    assert (loaded.network.temperature, loaded.network.network.gain) == (0.25, 2)
+    network.load_state_dict(initial)
+    assert network.network.temperature == 1
+    assert network.state_dict().keys() == initial.keys()
+    loaded.before_step(0, 9)  # a new run from these weights
+    assert not hasattr(loaded.network.network, "gain")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ema", [0, 0.5])
+def test_an_annealed_network_is_averaged_and_saved_as_it_was_trained(vtus, tmp_path, ema):
+    run = medvid.train(Annealed(), vtus(), {**QUICK, "train.ema": ema}, out=tmp_path / "run")
+    assert medvid.load_model(run, Annealed()).network.temperature == 1 / (run.record["best"]["step"] + 1)
+
+
+class Counting(FrameByFrame):
+    def __init__(self):
+        super().__init__(nn.Conv2d(3, 1, 1))
+        self.calls = 0
+
+    def forward(self, video):
+        self.calls += self.training
+        return super().forward(video) + self.calls // 2
+
+
+@pytest.mark.slow
+def test_a_network_that_cannot_be_saved_stops_at_an_early_checkpoint_and_keeps_its_weights(vtus, tmp_path):
+    with pytest.raises(ConfigError, match=r"stops at step \d,.*differ in network\.calls.*best\.safetensors"):
+        medvid.train(Counting(), vtus(), {**QUICK, "train.max_steps": 50}, out=tmp_path / "run")
+    assert (tmp_path / "run" / StoredRun.BEST).is_file()
+
+
 @pytest.mark.slow
 def test_a_run_whose_file_computes_something_else_gives_no_score(vtus, tmp_path):
-    with pytest.raises(ConfigError, match=r"differ in network\.temperature.*register_buffer.*not scored"):
-        medvid.train(lambda: Annealed(), vtus(), QUICK, out=tmp_path / "run")
+    with pytest.raises(ConfigError, match=r"differ in network\.calls.*register_buffer.*not scored"):
+        medvid.train(Counting(), vtus(), {**QUICK, "train.evaluate_every": 99}, out=tmp_path / "run")
     run = StoredRun(tmp_path / "run")
     assert not run.model_file.exists()
     assert not run.record.get("results")
