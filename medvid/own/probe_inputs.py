@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -11,12 +12,18 @@ from torch import Tensor
 from medvid.own.sketches import draw_noise
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.specs import ClipSpec, OutputSpec
-from medvid_core.tasks import task_of
+from medvid_core.tasks import masks_of, task_of
 
 _FPS = 25.0
 
 _BLOB_GRID = (5, 5)
 """Frames and masks are smooth between so many random values."""
+
+_AREA_GROWTH = 1.25
+"""From one frame to the next; see `_make_growing_batch`."""
+
+type Example = tuple[dict[str, Tensor], dict[str, Any]]
+"""Predictions, and their batch."""
 
 
 def make_batch(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec], is_empty: bool = False) -> dict[str, Any]:
@@ -110,13 +117,45 @@ def _to_unit(output: OutputSpec, standardised: Tensor) -> Tensor:
     return torch.tensor(output.center) + torch.tensor(output.scale) * standardised
 
 
-def make_examples(
-    clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]
-) -> Iterator[tuple[dict[str, Tensor], dict[str, Any]]]:
-    """Yield predictions with their batch: poor ones, good ones, and confident ones where there is nothing to find."""
+def make_examples(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
+    """Yield poor and good predictions, confident ones where there is nothing to find, and some of small structures."""
     for accuracy, is_empty in ((0.0, False), (3.0, False), (12.0, True)):
         batch = make_batch(clips, clip, outputs, is_empty)
-        yield {output.name: _predict(output, batch, accuracy) for output in outputs}, batch
+        yield _predict_all(outputs, batch, accuracy), batch
+    if masks_of(outputs):
+        batch = _make_growing_batch(clips, clip, outputs)
+        yield _predict_all(outputs, batch, 3.0), batch
+
+
+def make_edge_cases(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> Iterator[Example]:
+    """Yield what metrics have special rules for: only misses, only false alarms, and structures of any size."""
+    full = make_batch(clips, clip, outputs)
+    empty = make_batch(clips, clip, outputs, is_empty=True)
+    yield _predict_all(outputs, empty, 12.0), full
+    yield _predict_all(outputs, full, 12.0), empty
+    if masks_of(outputs):
+        batch = _make_growing_batch(clips, replace(clip, frames=12, size=(64, 64)), outputs)
+        shifted = {**batch, "mask": batch["mask"].roll(1, dims=-1)}
+        yield _predict_all(outputs, shifted, 12.0), batch
+
+
+def _make_growing_batch(clips: int, clip: ClipSpec, outputs: Sequence[OutputSpec]) -> dict[str, Any]:
+    """Return a batch with one disc in each frame. It begins as one pixel and grows, so that limits on areas show."""
+    batch = make_batch(clips, clip, outputs)
+    masks = masks_of(outputs)
+    assert masks is not None
+    rows, columns = (torch.arange(side) - side // 2 for side in clip.size)
+    distances = rows.unsqueeze(1) ** 2 + columns**2
+    ranks = distances.flatten().argsort(stable=True).argsort().reshape(clip.size)
+    frame_index = torch.arange(clips * clip.frames).reshape(clips, clip.frames, 1, 1)
+    areas = _AREA_GROWTH ** frame_index.double()
+    classes = 1 + frame_index % max(1, len(masks.classes) - 1)
+    batch["mask"] = classes * (ranks < areas)
+    return batch
+
+
+def _predict_all(outputs: Sequence[OutputSpec], batch: dict[str, Any], accuracy: float) -> dict[str, Tensor]:
+    return {output.name: _predict(output, batch, accuracy) for output in outputs}
 
 
 def _predict(output: OutputSpec, batch: dict[str, Any], accuracy: float) -> Tensor:

@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from medvid.own.changes import is_changed
 from medvid.own.copying import copy_module
 from medvid.own.functions import FunctionLoss
-from medvid.own.probe_inputs import draw_blobs, make_batch, make_examples
+from medvid.own.probe_inputs import draw_blobs, make_batch, make_edge_cases, make_examples
 from medvid.own.probing import copy_for_trial
 from medvid.own.sketches import LayerGradient, Results, draw_noise, perturb, sum_buckets
 from medvid.own.stored_fingerprints import EVALUATION, INITIAL, LAYOUT, TRAINING, VALUES
@@ -264,7 +264,9 @@ def probe_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...], perturbation
     scored = tuple(output for output in outputs if output.task in spec.tasks)
     metric = call(spec.build, "outputs", scored)
     metric.name = spec.name
-    for index, (predictions, batch) in enumerate(make_examples(_count_clips(scored), _SCORED_CLIP, scored)):
+    clips = _count_clips(scored)
+    examples = [*make_examples(clips, _SCORED_CLIP, scored), *make_edge_cases(clips, _SCORED_CLIP, scored)]
+    for index, (predictions, batch) in enumerate(examples):
         with suppress(Exception):  # a metric may refuse labels of only one class
             summary = metric({name: perturb(values, perturbation) for name, values in predictions.items()}, batch)
             defined = {column: value for column, value in summary.items() if math.isfinite(value)}

@@ -181,6 +181,52 @@ def test_the_options_of_a_loss_show_for_any_task(output, old, new):
     assert not have_same_code(record(old), record(new))
 
 
+def score_overlap(predicted, true, miss=0.0, false_alarm=0.0, least_predicted=0, least_true=0):
+    predicted, true = predicted > 0, true > 0
+    if predicted.sum() < least_predicted or true.sum() < least_true:
+        return 0.0 if true.any() else 1.0
+    if predicted.any() != true.any():
+        return miss if true.any() else false_alarm
+    return (predicted & true).sum() / (predicted | true).sum() if true.any() else 1.0
+
+
+@pytest.mark.parametrize("classes", [("lesion",), ("background", "wall", "cavity")])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ({}, {"miss": np.nan}),
+        ({}, {"false_alarm": 0.1}),
+        ({"least_predicted": 10}, {"least_predicted": 20}),
+        ({"least_true": 1500}, {"least_true": 2000}),
+    ],
+)
+def test_a_metric_s_rules_for_misses_false_alarms_and_sizes_show(classes, old, new):
+    outputs = (replace(MASK, classes=classes),)
+
+    def bring(options):
+        return specs.bring("metric", "own-trial", lambda predicted, true: score_overlap(predicted, true, **options))
+
+    with bring(old):
+        stored = fingerprints.fingerprint_metrics(outputs, ["own-trial"])
+        assert fingerprints.find_changed_metrics(stored, outputs) == []
+    with bring(new):
+        assert [change.aspect for change in fingerprints.find_changed_metrics(stored, outputs)] == ["values"]
+
+
+def test_a_loss_s_limit_on_the_weight_of_a_small_structure_shows():
+    def record(limit):
+        def loss(logits, target):
+            weight = (1 - target).sum() / target.sum().clamp(min=1)
+            return F.binary_cross_entropy_with_logits(logits, target, pos_weight=weight.clamp(max=limit))
+
+        with specs.bring("loss", "own-trial", loss):
+            info = planned("unet", [MASK], "tiny", {})
+            return {"fingerprints": fingerprints.fingerprint_code(info, "own-trial", NoSettings(), [])}
+
+    assert have_same_code(record(50), record(50))
+    assert not have_same_code(record(50), record(100))
+
+
 def test_our_own_components_have_no_fingerprints():
     assert fingerprints.fingerprint_code(planned("unet", [MASK], "tiny", {}), "dice-ce", NoSettings(), ["dice"]) == {}
 
