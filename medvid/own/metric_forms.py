@@ -34,6 +34,9 @@ _SMOOTHING = 0.02
 _BAR_LENGTH = 24
 """Of the structures in the made-up masks, in pixels."""
 
+_CERTAIN = 20.0
+"""A logit whose probability is 1 in float32."""
+
 _SCORES = "score|prob"
 """Found in the name of an argument that takes probabilities."""
 
@@ -93,21 +96,24 @@ class MetricCall:
     def __init__(self, function: Any, output: OutputSpec) -> None:
         self.function = function
         self.classes = max(2, len(output.classes))
-        self.failure: Exception | None = None
         self.is_mask, self.rewards_misses = task_of(output).belongs_to == "pixel", False
         self._exchanges_classes = _needs_other_order(function, output)
         forms = _list_mask_forms(function) if self.is_mask else _list_answer_forms(function, output)
         true, perfect, poor = _make_up_masks(output) if self.is_mask else _make_up_answers(output)
         with leave_no_trace():
-            readings = self._find_readings(forms, true, perfect, poor)
-            if not readings:
+            readings, self.failure = _find_readings(function, forms, true, perfect, poor)
+            is_of_library = any(is_from(library, function) for library in ("sklearn", "monai", "torchmetrics"))
+            if self.is_mask and not is_of_library and (of_logits := _read_as_logits(function, readings, output)):
+                self.reading, self.failure = of_logits, None
+            elif not readings:
                 self.reading = _Reading(function, forms[0], is_from("sklearn", function))
-            elif is_from("sklearn", function) or is_from("monai", function) or is_from("torchmetrics", function):
+            elif is_of_library:
                 self.reading = readings[0]
             elif self.is_mask:
                 self.reading = _choose_mask_reading(readings, true, perfect, poor)
                 _refuse_binary_overlap(self.reading, true, perfect)
             else:
+                readings = _drop_broadcasting(readings, true, poor[0])
                 self.reading = _choose_answer_reading(readings, forms[0], true, perfect)
             self.higher_is_better = self.reading.higher_is_better
             self.takes_decisions = not self.reading.form(perfect, true)[0].is_floating_point()
@@ -129,30 +135,58 @@ class MetricCall:
                 raise
             return math.nan
 
-    def _find_readings(self, forms: list[Form], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> list[_Reading]:
-        """Return the forms in which the function tells a perfect answer from a poor one, and the first if it works."""
-        function = self.function
-        is_sklearn = is_from("sklearn", self.function)
-        readings: dict[Form, _Reading] = {}
-        errors = []
-        for form, takes_arrays in itertools.product(forms, [True] if is_sklearn else [False, True]):
-            if form in readings:
-                continue
-            reading = _Reading(function, form, takes_arrays)
-            try:
-                values = [reading.score(poor[0], true)]
-            except Exception as error:  # libraries refuse a shape with any kind of error
-                errors.append(error)
-                continue
-            best = reading.try_to_score(perfect, true)
-            values += [reading.try_to_score(answer, true) for answer in poor[1:]]
-            verdicts = frozenset(best > value for value in values if abs(best - value) > 0)
-            if verdicts or (form is forms[0] and not math.isnan(values[0]) and not is_from("monai", function)):
-                readings[form] = replace(reading, verdicts=verdicts)
-        if errors and not readings:
-            # The errors of the last forms say more: scikit-learn names a missing option once the shapes are right.
-            self.failure = errors[-1 if is_sklearn else 0]
-        return list(readings.values())
+
+def _find_readings(
+    function: Any, forms: list[Form], true: Tensor, perfect: Tensor, poor: list[Tensor]
+) -> tuple[list[_Reading], Exception | None]:
+    """Return the forms in which a function tells a perfect answer from a poor one, and the first if it works.
+
+    If there are none, its error comes with them.
+    """
+    is_sklearn = is_from("sklearn", function)
+    readings: dict[Form, _Reading] = {}
+    errors = []
+    for form, takes_arrays in itertools.product(forms, [True] if is_sklearn else [False, True]):
+        if form in readings:
+            continue
+        reading = _Reading(function, form, takes_arrays)
+        try:
+            values = [reading.score(poor[0], true)]
+        except Exception as error:  # libraries refuse a shape with any kind of error
+            errors.append(error)
+            continue
+        best = reading.try_to_score(perfect, true)
+        values += [reading.try_to_score(answer, true) for answer in poor[1:]]
+        verdicts = frozenset(best > value for value in values if abs(best - value) > 0)
+        if verdicts or (form is forms[0] and not math.isnan(values[0]) and not is_from("monai", function)):
+            readings[form] = replace(reading, verdicts=verdicts)
+    if errors and not readings:
+        # The errors of the last forms say more: scikit-learn names a missing option once the shapes are right.
+        return [], errors[-1 if is_sklearn else 0]
+    return list(readings.values()), None
+
+
+def _read_as_logits(function: Any, readings: list[_Reading], output: OutputSpec) -> _Reading | None:
+    """Return the reading of a metric that applies its own sigmoid, softmax or argmax; None if it is no such metric.
+
+    That is one which reaches the end of its scale for a perfect mask only if it is given logits.
+    """
+    true, perfect, poor = _make_up_masks(output)
+
+    def is_exact(reading: _Reading) -> bool:
+        ends = {True: (1, 100), False: (0,), None: ()}[reading.higher_is_better]
+        best = reading.try_to_score(perfect, true)
+        return any(abs(best - end) < _SMOOTHING * max(1, end) for end in ends)
+
+    if any(map(is_exact, readings)):
+        return None
+    takes_masks = any(reading.form is _give_classes and _treats_axes_alike(reading, true, poor) for reading in readings)
+    forms: list[Form] = [_give_logits_and_stack, _give_logits_and_mask, _give_logits_and_channels]
+    for reading in _find_readings(function, forms, true, perfect, poor)[0]:
+        is_plausible = is_exact(reading) and _treats_axes_alike(reading, true, poor)
+        if is_plausible and (not takes_masks or _gives_known_answers(reading, true, perfect)):
+            return reading
+    return None
 
 
 def _choose_mask_reading(readings: list[_Reading], true: Tensor, perfect: Tensor, poor: list[Tensor]) -> _Reading:
@@ -239,6 +273,19 @@ def _gives_known_answers(reading: _Reading, true: Tensor, perfect: Tensor) -> bo
     return abs(empty - wrong) < tolerance and min(abs(best), abs(empty)) < tolerance
 
 
+def _drop_broadcasting(readings: list[_Reading], true: Tensor, predicted: Tensor) -> list[_Reading]:
+    """Leave out the readings that compare each prediction with all labels, as [N] beside [N,1] does.
+
+    They give the same value if the predictions are shuffled. If all readings do, that is meant, as for a mean bias.
+    """
+
+    def heeds_order(reading: _Reading) -> bool:
+        values = [reading.try_to_score(predicted.roll(shift, 0), true) for shift in range(4)]
+        return not np.allclose(values, values[0], rtol=_ROUNDING, atol=_ROUNDING, equal_nan=True)
+
+    return list(filter(heeds_order, readings)) or readings
+
+
 def _choose_answer_reading(readings: list[_Reading], documented: Form, true: Tensor, perfect: Tensor) -> _Reading:
     """Return the documented reading, or else the first that tells answers apart, unless others disagree with it."""
     telling = [reading for reading in readings if reading.verdicts]
@@ -322,6 +369,21 @@ def _give_channels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]
     return channels[:1], channels[1:]
 
 
+def _give_logits_and_mask(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    channels = encode_one_hot(to_classes(probabilities[None]), max(2, len(probabilities)))
+    return _CERTAIN * (2 * channels[0] - 1), true
+
+
+def _give_logits_and_stack(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    logits, _ = _give_logits_and_mask(probabilities, true)
+    return logits[None], true[None]
+
+
+def _give_logits_and_channels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
+    predicted, true = _give_channels(probabilities, true)
+    return _CERTAIN * (2 * predicted - 1), true
+
+
 def _list_mask_forms(function: Any) -> list[Form]:
     def give_pixels(probabilities: Tensor, true: Tensor) -> tuple[Tensor, Tensor]:
         if _takes_scores(function):
@@ -359,6 +421,9 @@ def _list_answer_forms(function: Any, output: OutputSpec) -> list[Form]:
     forms: list[Form] = [lambda predicted, true: (predicted, true)]
     if task.exclusive and len(task.labels(output)) == count and is_from("sklearn", function):
         forms = [lambda predicted, true: (predicted / predicted.sum(1, keepdim=True), true)]  # it checks in float64
+    if task.numeric and not task.exclusive and count == 1:  # one number for each case, without an axis of its own
+        forms.append(lambda predicted, true: (predicted.squeeze(-1), true.squeeze(-1)))
+        forms.append(lambda predicted, true: (predicted, true.squeeze(-1)))
     if task.exclusive and count == 2 and (_takes_scores(function) or not is_from("sklearn", function)):
         forms.append(lambda predicted, true: (predicted[:, -1], true))
     if (task.exclusive or task.several) and not task.numeric and not _takes_scores(function):

@@ -1,5 +1,6 @@
 """A loss or metric is called only in a form in which it gives the known answers."""
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -80,6 +81,40 @@ def test_an_unknown_metric_for_batches_is_refused_and_the_advice_works():
         MetricCall(area_error, ONE)
     advised = MetricCall(lambda predicted, true: area_error(predicted[None], true[None]), ONE)
     assert advised(draw_square(14)[None].float(), draw_square(2)) == 8
+
+
+@pytest.mark.parametrize(
+    ("metric", "output", "wanted"),
+    [
+        (lambda logits, true: dice(logits.sigmoid(), true, None), ONE, 0.5),
+        (lambda logits, true: dice(logits.argmax(1), true, (1, 2)), ONE, 0.5),
+        (lambda logits, true: dice(logits.argmax(1) == 1, (true == 1).long(), None), THREE, 0.5),
+        (lambda logits, true: dice(logits.softmax(1)[:, 1], true == 1, None), THREE, 0.5),
+        (lambda logits, true: (logits.argmax(1) == true).float().mean(), THREE, 15 / 16),
+        (lambda logits, true: (logits.argmax(0) == true).float().mean(), THREE, 15 / 16),
+    ],
+)
+def test_a_metric_with_its_own_activation_gets_logits(metric, output, wanted):
+    probabilities = F.one_hot(draw_square(4), max(2, len(output.classes))).movedim(-1, 0)[-len(output.classes) :]
+    call = MetricCall(metric, output)
+    assert call(probabilities.float(), draw_square(2)) == pytest.approx(wanted, abs=1e-5)
+    assert call.higher_is_better
+
+
+@pytest.mark.parametrize(
+    "metric",
+    [
+        lambda predicted, true: (predicted - true).abs().mean(),
+        lambda predicted, true: (predicted.squeeze() - true).abs().mean(),
+        lambda predicted, true: (predicted[:, 0] - true).abs().mean(),
+        lambda predicted, true: (predicted - true.flatten()).abs().mean(),
+        lambda predicted, true: np.corrcoef(predicted, true)[0, 1],
+        lambda predicted, true: predicted.mean() - true.mean(),
+    ],
+)
+def test_a_metric_of_one_number_compares_each_case_with_its_own_label(metric):
+    true = torch.tensor([[10.0], [30.0], [70.0]])
+    assert MetricCall(metric, SIZE)(true + 1, true) == pytest.approx(1, abs=1e-5)
 
 
 def test_a_binary_overlap_is_refused_for_several_classes():
