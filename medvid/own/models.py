@@ -15,6 +15,7 @@ from medvid.own.fingerprints import fingerprint_model, require_same_network
 from medvid.own.naming import choose_free_name
 from medvid.own.network import Network, OwnNetwork, describe_unclear_heads, make_trial_batch, set_to_evaluation
 from medvid.own.probing import describe_foreign_parameters, describe_probabilities
+from medvid.own.reloading import require_tensor_state
 from medvid.own.specs import DISTRIBUTION, bring, is_own
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
@@ -132,6 +133,8 @@ def save_model(
     be wrapped by ``torch.compile``, ``DataParallel``, ``DistributedDataParallel`` or ``AveragedModel``.
     """
     network = adapt(model)
+    if isinstance(network, nn.Module):
+        require_tensor_state(network)
     build.save_model(network, path, {**fingerprint_model(network), **(extra or {})}, base)
 
 

@@ -12,7 +12,7 @@ from medvid.own.network import set_to_evaluation
 from medvid.own.probing import leave_no_trace
 from medvid.own.schedules import read_attributes
 from medvid_core.data.cases import Batch
-from medvid_core.errors import few
+from medvid_core.errors import ConfigError, few
 from medvid_core.models.build import describe
 
 _TOLERANCE = 1e-3
@@ -46,6 +46,15 @@ def _are_close(expected: dict[str, Tensor], actual: dict[str, Tensor]) -> bool:
         if not torch.allclose(actual[name], output, rtol=0, atol=_TOLERANCE * scale + 1e-6, equal_nan=True):
             return False
     return True
+
+
+def require_tensor_state(network: nn.Module) -> None:
+    """Raise a ConfigError if a ``state_dict`` holds what a model file cannot."""
+    if others := [name for name, value in network.state_dict().items() if not isinstance(value, Tensor)]:
+        raise ConfigError(
+            f"A model file holds only tensors, unlike {few(others)} in the state_dict of your network. Let "
+            "get_extra_state return a tensor, or keep the values with self.register_buffer(NAME, TENSOR)."
+        )
 
 
 def summarise_unsaved_state(network: nn.Module) -> list[object]:

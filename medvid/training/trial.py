@@ -27,7 +27,7 @@ from medvid.own.probing import (
     leave_no_trace,
     quote_error,
 )
-from medvid.own.reloading import compare_networks, describe_unsaved_state, summarise_unsaved_state
+from medvid.own.reloading import compare_networks, describe_unsaved_state, require_tensor_state, summarise_unsaved_state
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.system.devices import choose_backends, cuda_kernels
@@ -120,6 +120,7 @@ def _try_step(session: Session, most_clips: int) -> list[str]:
 
 def _try_rebuilding(session: Session, network: nn.Module, batch: Batch) -> None:
     """Refuse a network now whose model file would fail `find_fault_of_model_file` after training."""
+    require_tensor_state(network)
     rebuilt = build_model(session.info).to(session.accelerator.device)
     with _explain_failure("Your network, when it is built again, cannot take its own weights"):
         rebuilt.load_state_dict(network.state_dict())

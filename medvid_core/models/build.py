@@ -103,7 +103,7 @@ def _describe_layer(layer: nn.Module) -> object:
     if "BatchNorm" in type(layer).__name__:  # it may have been frozen or synchronised
         return tuple(getattr(getattr(layer, name, None), "shape", None) for name in ("weight", "running_mean"))
     shapes = frozenset((name, weight.shape) for name, weight in layer.named_parameters(recurse=False))
-    return type(layer).__name__, shapes, frozenset(layer._buffers.keys() - layer._non_persistent_buffers_set)
+    return type(layer).__name__, shapes, frozenset(layer._buffers.keys()) - layer._non_persistent_buffers_set
 
 
 def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "full", **config: Any) -> nn.Module:

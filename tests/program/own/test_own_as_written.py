@@ -73,9 +73,18 @@ class ShallowFirst(Network):
         return [features[:, :1], self.head(features)]
 
 
+class Versioned(Network):
+    def get_extra_state(self):
+        return {"version": 1}
+
+    def set_extra_state(self, state):
+        pass
+
+
 @pytest.mark.parametrize(
     ("build", "said"),
     [
+        (lambda: FrameByFrame(Versioned()), r"only tensors, unlike network\.network\._extra_state"),
         (use_closure_in_class, r"neither trained nor saved.*self\.layer, not a global variable or a closure"),
         (lambda: FrameByFrame(RandomFeatures()), r"differ in network\.network\.offset\..*register_buffer"),
         (lambda: FrameByFrame(ShallowFirst()), "cannot tell which is the answer.*'out'"),
@@ -175,6 +184,14 @@ def test_a_module_is_saved_from_within_wrappers(vtus, tmp_path):
     ):
         medvid.save_model(wrapped, file)
         assert load_file(file)["network.network.bias"].item() == expected
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_a_scripted_network_is_trained_and_saved(vtus, tmp_path):
+    module = FrameByFrame(torch.jit.script(nn.Sequential(nn.Conv2d(3, 1, 1), nn.BatchNorm2d(1))))
+    run = medvid.train(module, vtus(), QUICK, out=tmp_path / "run")
+    assert not torch.equal(*(next(network.parameters()) for network in (module, medvid.load_model(run, module))))
 
 
 def test_dropout_that_is_switched_on_stays_on(vtus):
