@@ -4,7 +4,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
@@ -79,9 +79,13 @@ def cross_validate(
 
 @dataclass(frozen=True)
 class Comparison:
-    """The folder that `compare` has written. A notebook shows its tables, and so does ``print``."""
+    """The folder that `compare` has written. A notebook shows its tables, and so does ``print``.
+
+    ``printed`` is the text that the call has not shown. It says how many runs were reused.
+    """
 
     path: Path
+    printed: str = field(default="", repr=False, compare=False)
 
     @property
     def rows(self) -> list[dict[str, str]]:
@@ -154,7 +158,8 @@ def compare(
         }
         named = [f"{name}={path}".removeprefix("=") for name, paths in runs.items() for path in paths]
         work = partial(train_and_compare, request, options, folder)
-        return Comparison(run_as_command("compare", work, flags, [*named, *given], device, verbose).path)
+        stored = run_as_command("compare", work, flags, [*named, *given], device, verbose)
+        return Comparison(stored.path, stored.printed)
 
 
 def _sort_rows(models: object, has_data: bool, out: Path, stack: ExitStack) -> tuple[dict[str, list[Path]], list[Row]]:

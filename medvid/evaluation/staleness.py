@@ -26,6 +26,7 @@ from medvid.evaluation.analysis.finished import read_settings
 from medvid.media.fan import fan_mask
 from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
 from medvid.own.specs import is_own, shorten_name
+from medvid.own.stored_fingerprints import LAYOUT
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.hashes import hash_of
@@ -117,6 +118,8 @@ def check_result(directory: Path, inputs: Inputs) -> bool:
     first_metric = next(iter(run.record.get("metrics", ())), "")  # it has chosen the checkpoint
     for edit in changes:
         if edit.kind != "metric" or edit.name == first_metric:
+            if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # what it has learnt does not fit
+                advice = "Undo the change, or start a new run."
             raise ConfigError(f"{directory} {_describe_edit(edit.name)} Now {edit}. {advice}")
     return not changes
 
@@ -153,7 +156,7 @@ def _hash_labels(data: CurrentData) -> str:
 def _advise_new_series(directory: Path) -> str:
     seed = next((folder for folder in (directory, directory.parent) if re.fullmatch(r"seed\d+", folder.name)), None)
     if seed is None:
-        return "Choose another --out, or remove this run to train it again."
+        return "Choose another --out, or remove this run and all others from before the change to train them again."
     return f"Choose another --out. Or keep the other rows: give this row a new name, or remove {seed.parent}."
 
 
@@ -276,7 +279,7 @@ def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
             "ones. New runs score all masks with evaluate.model_labelled=true."
         )
     other_key = "" if run.synthetic else describe_other_key(record.get("key_fingerprint"), key_fingerprint())
-    return f"was trained on different data: cases, their patients or their annotations have changed since.{other_key}"
+    return f"was trained on different data: cases, their order, patients or annotations have changed since.{other_key}"
 
 
 def describe_other_key(one: str | None, other: str | None) -> str:

@@ -21,8 +21,8 @@ from medvid_core.errors import few
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 
-_LOCATION_KEYS = ("dataset.root", "split.file", "cache", "train.cache_gb")
-"""Settings that say where files are, and how much room they may take."""
+_MACHINE_KEYS = ("dataset.root", "split.file", "cache", "train.cache_gb", "train.workers")
+"""Settings that change no result: where files are, how much room they may take, and how many processes read them."""
 
 
 def restore_original_defaults(
@@ -71,9 +71,9 @@ def restore_original_defaults(
 
 
 def compose_for_resuming(directory: Path, composed: ResolvedConfig) -> ResolvedConfig:
-    """Return the settings of a stopped run, with the locations and the precision that the command gives today."""
+    """Return the settings of a stopped run, with the locations, workers and precision that the command gives today."""
     settings = composed.settings
-    keys = (*_LOCATION_KEYS, *_list_float32_overrides(directory, composed))
+    keys = (*_MACHINE_KEYS, *_list_float32_overrides(directory, composed))
     return _compose_stored(directory, {key: settings[key] for key in keys})
 
 
@@ -88,7 +88,7 @@ def _compose_stored(directory: Path, overrides: Mapping[str, Any]) -> ResolvedCo
 
 def _list_ignored_keys(directory: Path, composed: ResolvedConfig) -> set[str]:
     """Return the settings in which the command may differ from a stored run."""
-    return {*_LOCATION_KEYS, "train.trackers", *_list_float32_overrides(directory, composed)}
+    return {*_MACHINE_KEYS, "train.trackers", *_list_float32_overrides(directory, composed)}
 
 
 def _list_float32_overrides(directory: Path, composed: ResolvedConfig) -> list[str]:

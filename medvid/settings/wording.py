@@ -4,6 +4,7 @@ import re
 
 _OPTION = re.compile(
     r"""medvid-run train --resume (?P<run>(?:"[^"]*"|'[^']*'|\S)+)|medvid-run .*?(?=\. |$)"""  # others stay as they are
+    r"""|--weights (?P<file>"[^"]*\.safetensors"|'[^']*\.safetensors'|\S+\.safetensors)"""
     r"|(?<![\w/\\.-])--(?P<name>model|data|config|out|resume|weights|source|device|split|by|folds|seeds)(?![\w/\\-])"
     r"(?: (?P<value>[A-Z]{3,}|auto|cpu|cuda(?::\d+)?|mps|random|encoder|other-task|train|val|test|all)\b)?",
     re.MULTILINE,
@@ -19,9 +20,11 @@ def in_python(message: str) -> str:
     """Return a message of ``train`` or ``evaluate`` with the arguments of the function in place of the options."""
 
     def reworded(found: re.Match[str]) -> str:
-        run, name, value = found.group("run", "name", "value")
+        run, file, name, value = found.group("run", "file", "name", "value")
         if run:
-            return "medvid.train(resume={!r})".format(re.sub(r"""(["'])(.*?)\1""", r"\2", run))
+            return f"medvid.train(resume={_unquote(run)!r})"
+        if file:
+            return f"weights={_unquote(file)!r}"
         if value:
             return f"{name}={value if value.isupper() else repr(value)}"
         return f"`{name}`" if name else found[0]
@@ -29,3 +32,7 @@ def in_python(message: str) -> str:
     for phrase, instead in _PHRASES.items():
         message = message.replace(phrase, instead)
     return _OPTION.sub(reworded, message)
+
+
+def _unquote(word: str) -> str:
+    return re.sub(r"""(["'])(.*?)\1""", r"\2", word)

@@ -215,8 +215,11 @@ def _why_not(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeE
         return "its outputs or settings differ. To take only the encoder, add --source encoder"
     if not str(error).startswith("Error(s) in loading state_dict"):  # the network has its own explanation
         return str(error)
-    remedy = "Leave out --model and the model.… settings, so that the file's apply."
     misfits = compare(model, tensors, source="", dead={}).problems(EXAMPLES)
+    if is_own(describe(model).name):
+        remedy = "Give the network that they were trained in, or leave out --weights."
+        return "\n".join([f"its layers or outputs differ. {remedy}", *misfits])
+    remedy = "Leave out --model and the model.… settings, so that the file's apply."
     return "\n".join([f"its outputs or settings differ. {remedy}", *misfits])
 
 

@@ -349,7 +349,8 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
     try:
         model.load_state_dict({names.get(name.replace("_orig_mod.", ""), name): tensors[name] for name in tensors})
     except RuntimeError as error:
-        raise CheckpointError(f"The weights in {path} do not fit the model they name: {error}") from error
+        advice = "If you have edited the network, restore its code or train it again."
+        raise CheckpointError(f"The weights in {path} do not fit the model they name: {error}\n{advice}") from error
     return model.eval()
 
 

@@ -18,7 +18,15 @@ from medvid_core.tasks import task_of
 
 _LONGEST_LABEL = 60
 
-NOT_OF_THE_RECIPE = ("seed", "dataset.root", "cache", "train.cache_gb", "split.keep_ids", "train.trackers")
+NOT_OF_THE_RECIPE = (
+    "seed",
+    "dataset.root",
+    "cache",
+    "train.cache_gb",
+    "train.workers",
+    "split.keep_ids",
+    "train.trackers",
+)
 """Runs that differ only in these settings are repetitions of each other."""
 
 

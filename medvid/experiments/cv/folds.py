@@ -169,8 +169,8 @@ def _read_contents(
     if changed and trained:
         raise DataError(
             f"The masks of {len(changed)} case(s), e.g. {changed[0]!r}, are not those on which {trained} was trained, "
-            "and results on different masks cannot be pooled. If the files or the settings were changed, restore them. "
-            "If not, this release of medvid reads them differently: choose another --out."
+            "and results on different masks cannot be pooled. Choose another --out, or restore the files and the "
+            "settings. If these are unchanged, this release of medvid reads the masks differently."
         )
     if found != kept:
         out.mkdir(parents=True, exist_ok=True)

@@ -180,6 +180,16 @@ def test_an_edited_metric_is_scored_again_unless_it_chose_the_checkpoint(data, t
         compare()
 
 
+@pytest.mark.slow
+def test_other_workers_train_nothing_and_a_comparison_says_so(data, tmp_path):
+    def compare(workers, seeds):
+        settings = [word for word in QUICK if "workers" not in word] + workers
+        return medvid.compare(["unet"], data, settings, seeds=seeds, out=tmp_path / "out")
+
+    assert "reusing" not in compare([], seeds=1).printed
+    assert "reusing  1 of 2 runs" in compare(["train.workers=0"], seeds=2).printed
+
+
 def test_masks_count_even_if_there_are_too_many_to_look_at(data, monkeypatch):
     for module in ("contents", "fingerprints"):
         monkeypatch.setattr(f"medvid.cohort.{module}.MOST_MASKS", 2)

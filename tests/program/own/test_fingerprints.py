@@ -353,3 +353,15 @@ def test_a_run_is_refused_by_an_edited_network_in_every_use(tmp_path, monkeypatc
             use()
     medvid.load_model(run / StoredRun.BEST, rewritten)
     medvid.train(edited, None, QUICK, weights=run.model_file, out=tmp_path / "as advised")
+
+
+@pytest.mark.slow
+def test_no_refusal_of_other_layers_advises_the_old_weights(tmp_path):
+    run = medvid.train(run_script()["build"], None, QUICK, out=tmp_path / "run")
+    edited = run_script("nn.Conv2d(3, 8, 3, padding=1)", "nn.Conv2d(3, 8, 5, padding=2)")["build"]
+    with pytest.raises(MedvidError, match=r"other names or shapes\. Undo the change, or start a new run\.$"):
+        medvid.train(edited, resume=run)
+    with pytest.raises(CheckpointError, match="restore its code or train it again"):
+        medvid.load_model(run, edited)
+    with pytest.raises(CheckpointError, match="Give the network that they were trained in, or leave out `weights`"):
+        medvid.train(edited, None, QUICK, weights=run.model_file, out=tmp_path / "other")
