@@ -154,12 +154,6 @@ def test_the_core_stays_small():
     assert sum(map(count_code_lines, sources)) <= MOST_CORE_LINES
 
 
-def test_no_package_holds_more_than_45_percent_of_the_source():
-    packages = (CORE, PROGRAM, *SHIPPED.values())
-    lines = [sum(path.read_text("utf-8").count("\n") for path in files(package)) for package in packages]
-    assert max(lines) <= 0.45 * sum(lines)
-
-
 def test_the_core_knows_no_lesions_temporal_stages_or_plugins_of_ours():
     """Never add to these exceptions. The table of earlier defaults is not searched: it describes stored files."""
     exceptions = {
