@@ -35,7 +35,7 @@ class RowCache(UserDict[str, CaseRow]):
     Args:
         folder: of the evaluation. Call `forget` once its tables are written.
         asked: everything that determines the rows. Those of an evaluation that asked for something else are dropped.
-        cases: to be scored. The row of a case whose recording or masks have changed is dropped, too.
+        cases: to be scored. The row of a case whose recording, masks or scale have changed is dropped, too.
         accelerator: the processes, each of which must come here.
 
     Raises:
@@ -71,7 +71,8 @@ class RowCache(UserDict[str, CaseRow]):
 
 def _version(case: Case) -> str:
     """Return a hash of a case, and of the size and time of each of its files."""
-    return hash_of([case.case_id, case.recording, CaseFiles(case, fan_mask(case)).hash_times()])[:16]
+    scales = [case.spacing, case.stated_timing[0], case.view]
+    return hash_of([case.case_id, case.recording, scales, CaseFiles(case, fan_mask(case)).hash_times()])[:16]
 
 
 def forget(folder: Path) -> None:

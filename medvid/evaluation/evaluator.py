@@ -33,6 +33,7 @@ from medvid.evaluation.subgroups import find_test_sets
 from medvid.evaluation.tables import write_tables
 from medvid.faults import describe_failures
 from medvid.formatting import counted
+from medvid.own.fingerprints import fingerprint_metrics
 from medvid.prediction.alarm_rule import describe_alarms
 from medvid.prediction.cautions import (
     Unlikeness,
@@ -232,7 +233,8 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
     if remark := own_alarms(scorer.metrics, scorer.others, alarms, plan.part):
         notes.append(remark)
     requested = _record(plan, loaded, scorer)
-    determining = {"by": registry().distributions, **requested}
+    code = fingerprint_metrics(plan.outputs, plan.metrics)
+    determining = {"by": registry().distributions, **requested, **({"code": code} if code else {})}
     cache = RowCache(folder, determining, plan.studies(plan.cases), accelerator)
     before = f"; {len(cache)} of them were scored before this command was stopped" if cache else ""
     total = len(plan.studies(plan.index.cases)) + (0 if plan.own else len(plan.index.skipped))

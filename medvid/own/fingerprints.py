@@ -138,12 +138,12 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
 
 
 def find_changed_metrics(
-    fingerprints: Mapping[str, Any], outputs: tuple[OutputSpec, ...], is_resumed: bool = False
+    fingerprints: Mapping[str, Any], outputs: tuple[OutputSpec, ...], allows_upgrade: bool = False
 ) -> list[CodeChange]:
     """Like `find_changed_code`, for what `fingerprint_metrics` has returned."""
     changes: list[CodeChange] = []
     for name, fingerprint in read_stored(fingerprints, dict[str, Fingerprint]).items():
-        if _is_present("metric", name) and _is_comparable("metric", fingerprint, is_resumed):
+        if _is_present("metric", name) and _is_comparable("metric", fingerprint, allows_upgrade):
             changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs), must_run=True)
     return changes
 

@@ -103,11 +103,20 @@ def have_same_code(
         return False
     one, other = (read_stored(values.get("fingerprints", {}), RunFingerprints) for values in records)
     pairs = [(getattr(one, kind), getattr(other, kind)) for kind in kinds]
-    return not any(
-        find_differing_aspect(first.sketches, second.sketches)
-        for first, second in pairs
-        if first and second and first.probes == second.probes
-    )
+    return not any(differ(first, second) for first, second in pairs)
+
+
+def list_differing_metrics(record: Mapping[str, Any], other_record: Mapping[str, Any]) -> list[str]:
+    """Return the names under which two runs were scored with different code."""
+    one, other = (read_stored(values.get("fingerprints", {}), RunFingerprints) for values in (record, other_record))
+    return [name for name, fingerprint in one.metrics.items() if differ(fingerprint, other.metrics.get(name))]
+
+
+def differ(stored: Fingerprint | None, other: Fingerprint | None) -> bool:
+    """Whether there are two fingerprints, and they show different code."""
+    if stored is None or other is None or stored.probes != other.probes:
+        return False
+    return find_differing_aspect(stored.sketches, other.sketches) is not None
 
 
 def find_differing_aspect(stored: Mapping[str, Sketch], current: Mapping[str, Sketch]) -> str | None:

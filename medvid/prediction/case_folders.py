@@ -17,6 +17,7 @@ from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.recordings import CaseFiles, video_fingerprint
 from medvid.formatting import counted
 from medvid.media.fan import fan_mask
+from medvid.own.stored_fingerprints import Fingerprint, differ, read_stored
 from medvid.prediction.batching.groups import run_in_groups
 from medvid.prediction.videos import Opened
 from medvid.runs.weights import weights_hash
@@ -55,12 +56,14 @@ class CaseFolders:
         what: one such folder holds, such as ``prediction``.
         made: by which model and with which settings: see `made_by`.
         opened: the videos, before any preparation.
+        code: `fingerprint_model` of the model, since a module in memory may have been edited since an earlier call.
     """
 
     out: Path
     what: str
     made: Mapping[str, Any]
     opened: Opened
+    code: Mapping[str, Any]
 
     def left(self, accelerator: Accelerator) -> Opened:
         """Return the videos without those whose results this very command wrote before it was stopped.
@@ -98,9 +101,17 @@ class CaseFolders:
             return ""
         mine = self._record(case)
         difference = next((words for key, words in _DIFFERENCES.items() if record.get(key) != mine[key]), None)
+        if difference is None and self._is_network_edited(record):
+            return " made before the network was edited"
         if difference is None and self._find_files(case).differ_from(record):
             return " made before the video's files were changed"
         return difference
+
+    def _is_network_edited(self, record: Mapping[str, Any]) -> bool:
+        if "fingerprint" not in record or not self.code:
+            return False
+        stored = read_stored(record["fingerprint"], Fingerprint)
+        return differ(stored, read_stored(self.code["fingerprint"], Fingerprint))
 
     def _find_files(self, case: Case) -> CaseFiles:
         """Return the files on which the results for a case depend."""
@@ -109,7 +120,7 @@ class CaseFolders:
 
     def _record(self, case: Case) -> dict[str, Any]:
         truth = hash_of([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
-        return {**self.made, "video": video_fingerprint(case), "truth": truth}
+        return {**self.made, **self.code, "video": video_fingerprint(case), "truth": truth}
 
     def write(
         self,

@@ -22,6 +22,7 @@ from medvid.hub.published import warn_if_unfinished
 from medvid.media.formats import format_notes
 from medvid.media.held import hold_frames
 from medvid.own.copying import copy_module
+from medvid.own.fingerprints import fingerprint_model
 from medvid.own.models import adapt, bring_trained
 from medvid.own.network import Network, set_to_evaluation, set_to_prediction
 from medvid.own.stepping import has_exact_steps
@@ -595,7 +596,8 @@ class Videos:
 
     def folders(self, out: Path | str, what: str, settings: Mapping[str, Any]) -> CaseFolders:
         """Return the folders of `write_folders`, for a command that takes its steps one by one."""
-        return CaseFolders(Path(out), what, made_by(self.predictor.model, **settings), self.opened)
+        model = self.predictor.model
+        return CaseFolders(Path(out), what, made_by(model, **settings), self.opened, fingerprint_model(model))
 
     def prepare(self, some: Opened) -> Opened:
         """Run the model's preprocessor, if it has one, on ``some`` of the videos. DataError: none can be prepared."""

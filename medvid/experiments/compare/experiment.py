@@ -11,7 +11,7 @@ from medvid.experiments.compare.cost import CostSettings, measure_cost
 from medvid.experiments.compare.cross_validating import check_same_design, cross_validate_rows
 from medvid.experiments.compare.elsewhere import FOLDER, OtherData, read_evaluations
 from medvid.experiments.compare.figures import write_figures
-from medvid.experiments.compare.grouping import read_groups
+from medvid.experiments.compare.grouping import check_metrics_unchanged, read_groups
 from medvid.experiments.compare.page import say_result, write_comparison
 from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders, tabulate_models
 from medvid.experiments.compare.untrained import compare_untrained
@@ -90,6 +90,8 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
         accelerator.wait_for_everyone()  # the main process writes the records
         groups = read_groups(runs)
         finished = [run for group in groups.values() for run in group]
+        if not options.models:  # otherwise they have just been checked
+            check_metrics_unchanged(finished)
         evaluations = other.score_all(finished, folder, progress.say) if other else {}
         if accelerator.is_main_process:
             found = compare(groups, options.resamples, progress.say)

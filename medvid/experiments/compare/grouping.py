@@ -11,12 +11,20 @@ from medvid.evaluation.staleness import describe_other_key, identify_weights
 from medvid.experiments.cv.joining import read_run_or_folds
 from medvid.experiments.train_many import names_of
 from medvid.formatting import counted
+from medvid.own.fingerprints import find_changed_metrics
+from medvid.own.specs import shorten_name
+from medvid.own.stored_fingerprints import list_differing_metrics
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.parsing import quoted_setting
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.tasks import task_of
 
 _LONGEST_LABEL = 60
+
+_SCORE_AGAIN = (
+    "To score a run with today's metric, give it to --resume, or repeat its cross-validation. If that is its first "
+    "metric, which chose the checkpoint, train it again."
+)
 
 NOT_OF_THE_RECIPE = (
     "seed",
@@ -55,6 +63,14 @@ def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str
     return rows
 
 
+def check_metrics_unchanged(runs: Sequence[FinishedRun]) -> None:
+    """Raise a `DataError` if a metric that was given again, or a plugin's, has been edited since it scored a run."""
+    for training in (training for run in runs for training in run.trainings):
+        fingerprints = training.record.get("fingerprints", {}).get("metrics", {})
+        if changes := find_changed_metrics(fingerprints, training.info.outputs, allows_upgrade=True):
+            raise DataError(f"{training.directory} was scored with other code: now {changes[0]}. {_SCORE_AGAIN}")
+
+
 def check_comparable(runs: Sequence[FinishedRun]) -> None:
     """Raise a `DataError`, which names two runs and what differs, unless all were tested alike."""
     for run in runs[1:]:
@@ -68,6 +84,8 @@ def _describe_differences(one: FinishedRun, other: FinishedRun) -> Iterator[str]
     for fold, other_fold in zip(one.trainings, other.trainings, strict=True):
         yield _describe_other_terms(fold, other_fold)
         yield _describe_other_cases(fold, other_fold)
+        for name in list_differing_metrics(fold.record, other_fold.record):
+            yield f"they were scored with different code for the metric {shorten_name(name)}. {_SCORE_AGAIN}"
 
 
 def _describe_other_folds(one: FinishedRun, other: FinishedRun) -> str:

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 from PIL import Image
+from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits
 
 import medvid
@@ -188,6 +189,67 @@ def test_other_workers_train_nothing_and_a_comparison_says_so(data, tmp_path):
 
     assert "reusing" not in compare([], seeds=1).printed
     assert "reusing  1 of 2 runs" in compare(["train.workers=0"], seeds=2).printed
+
+
+@pytest.mark.slow
+def test_finished_runs_are_compared_only_with_one_code_for_a_metric(data, tmp_path):
+    offset = 0.0
+
+    def agreement(predicted, true):
+        return offset + float((predicted == true).mean())
+
+    metrics = ["dice", agreement]
+    old = medvid.train("unet", data, QUICK, metrics=metrics, out=tmp_path / "old")
+    offset = 10.0
+    new = medvid.train("unet", data, [*QUICK, "optimizer.lr=0.01"], metrics=metrics, out=tmp_path / "new")
+    with pytest.raises(medvid.DataError, match=r"different code for the metric agreement.*give it to `resume`"):
+        medvid.compare([old, new], out=tmp_path / "out")
+    medvid.train(resume=old, metrics=metrics)
+    rows = medvid.compare([old, new], metrics=metrics, out=tmp_path / "out").rows
+    assert all(float(row["own-agreement"]) >= 10 for row in rows)
+    offset = 20.0
+    with pytest.raises(medvid.DataError, match="now the metric agreement computes something else"):
+        medvid.compare([old, new], metrics=metrics, out=tmp_path / "out")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("new_offset", [0.0, 10.0])
+def test_a_stopped_evaluation_keeps_its_rows_unless_a_metric_is_edited(data, tmp_path, monkeypatch, new_offset):
+    offset = 0.0
+
+    def agreement(predicted, true):
+        return offset + float((predicted == true).mean())
+
+    def stop(*arguments):
+        raise KeyboardInterrupt
+
+    run = medvid.train("unet", data, QUICK, out=tmp_path / "run")
+    with monkeypatch.context() as patch:
+        patch.setattr("medvid.evaluation.evaluator.set_alarms", stop)
+        with pytest.raises(KeyboardInterrupt):
+            medvid.evaluate(run, metrics=[agreement])
+    offset = new_offset
+    evaluation = medvid.evaluate(run, metrics=[agreement])
+    assert ("2 of them were scored before" in evaluation.printed) == (new_offset == 0)
+    assert [new_offset <= case["own-agreement"] <= new_offset + 1 for case in evaluation.cases] == [True, True]
+
+
+@pytest.mark.slow
+def test_the_predictions_of_a_module_are_not_kept_after_an_edit(data, tmp_path, capsys):
+    class Network(nn.Conv2d):
+        sign = 1
+
+        def forward(self, images):
+            return self.sign * super().forward(images)
+
+    network = medvid.FrameByFrame(Network(3, 1, 1))
+    medvid.clips(data, network, {"preset": "tiny"})
+    for _ in range(2):
+        medvid.predict(network, data / "frames" / "e", tmp_path / "out", video=False)
+    assert "kept     1 of 1 case" in "".join(capsys.readouterr())
+    Network.sign = -1
+    with pytest.raises(medvid.DataError, match="made before the network was edited"):
+        medvid.predict(network, data / "frames" / "e", tmp_path / "out", video=False)
 
 
 def test_masks_count_even_if_there_are_too_many_to_look_at(data, monkeypatch):

@@ -131,6 +131,9 @@ def test_rows_are_read_as_they_were_written(tmp_path):
     mask.write_bytes(b"old")
     kept(a=1)["é/1"] = row
     assert not kept(a=2)
+    kept(a=1)["é/1"] = row
+    cases[0] = Case(case_id="é/1", group_id="g", frames=5, streams=streams, spacing=(0.5, 0.5))
+    assert not kept(a=1), "its distances are in another unit"
 
 
 @pytest.mark.slow
