@@ -45,6 +45,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``import``."""
     from medvid.hub.published import find
+    from medvid.own.fingerprints import fingerprint_trained_model
     from medvid.runs.weights import weights_named
     from medvid.system.folder import alone
     from medvid.system.header import weights_lines
@@ -83,11 +84,12 @@ def run(arguments: argparse.Namespace) -> None:
         if arguments.all_keys:
             print(printable(error.report.text()))
         raise
+    fingerprints = fingerprint_trained_model(model)
     out.parent.mkdir(parents=True, exist_ok=True)
     remove_abandoned(out.parent)
     with alone(out.with_name(f".{out.name}.lock")):
         _require_free(out)  # another import may have written it meanwhile
-        save_model(model, out, {"imported": {"file": path.name, "source": source}})
+        save_model(model, out, {"imported": {"file": path.name, "source": source}, **fingerprints})
     print(printable("\n".join([f"model    {info.name}", *weights_lines(info.weights), report.text()])))
     print(f"wrote {out}")
 

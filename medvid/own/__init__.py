@@ -5,5 +5,6 @@ on, it is a component like any other. Files hold only that name, so whoever load
 
 ``derivation.py`` makes the spec of an installed model with a changed network, and ``changes.py`` applies the change.
 
-``fingerprints.py`` recognises edits of these objects, and of plugins, by what they compute in ``probes.py``.
+``fingerprints.py`` recognises edits of these objects, and of plugins, by what they compute in ``probes.py`` and
+``preprocessor_probes.py``.
 """

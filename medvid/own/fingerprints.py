@@ -1,8 +1,8 @@
 """Recognise a user's or a plugin's code by what it computes, however an edit has reached it.
 
-A run's record keeps fingerprints of its network, its loss and its metrics. They do not depend on what the run has
-learnt, so they hold from its first step on. A model file keeps one of its network with the stored weights. medvid's own
-components have none: its tests keep their results.
+A run's record keeps fingerprints of its network, its loss, its metrics and its preprocessors. They do not depend on
+what the run has learnt, so they hold from its first step on. A model file keeps those of its preprocessors, and one of
+its network with the stored weights. medvid's own components have none: its tests keep their results.
 """
 
 import dataclasses
@@ -18,17 +18,21 @@ import torch
 from torch import nn
 
 from medvid.own import probes
+from medvid.own.preprocessor_probes import list_preprocessors, probe_preprocessor
 from medvid.own.probing import copy_for_trial
 from medvid.own.sketches import Probe, Results, identify_build, isolate, run_probe, take_sketches
 from medvid.own.specs import bring, get_brought_names, get_object, is_own, shorten_name
 from medvid.own.stored_fingerprints import (
     DIRECTION,
     FAILURE,
+    NETWORK_ENTRY,
+    PREPROCESSORS_ENTRY,
     PROBES,
     VALUES,
     CodeChange,
     Fingerprint,
     RunFingerprints,
+    drop_local_versions,
     find_differing_aspect,
     list_computed,
     read_stored,
@@ -69,7 +73,7 @@ def keep_initial_loss(name: str, function: Any) -> Iterator[None]:
 
 
 def is_editable(kind: str, name: str) -> bool:
-    """Whether a ``model``, ``loss`` or ``metric`` is a program's or a plugin's, and not one of medvid's."""
+    """Whether a component, such as a ``model`` or a ``loss``, is a program's or a plugin's, and not one of medvid's."""
     return normalise(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
 
 
@@ -83,9 +87,10 @@ def fingerprint_code(info: ModelInfo, loss: str, loss_config: Any, metrics: Sequ
     if is_editable("loss", loss):
         loss_print = _take_fingerprint("loss", loss, partial(_probe_loss, info, loss, config))
     metric_prints = fingerprint_metrics(info.outputs, metrics)
-    if not (network_print or loss_print or metric_prints):
+    preprocessor_prints = _fingerprint_preprocessors(info, registry().get(LossSpec, loss).streams)
+    if not (network_print or loss_print or metric_prints or preprocessor_prints):
         return {}
-    fingerprints = RunFingerprints(info.to_dict(), config, network_print, loss_print)
+    fingerprints = RunFingerprints(info.to_dict(), config, network_print, loss_print, preprocessors=preprocessor_prints)
     return {**msgspec.to_builtins(fingerprints, enc_hook=str), "metrics": metric_prints}
 
 
@@ -98,11 +103,20 @@ def fingerprint_metrics(outputs: tuple[OutputSpec, ...], names: Sequence[str]) -
     }
 
 
+def _fingerprint_preprocessors(info: ModelInfo, further_streams: Sequence[str] = ()) -> tuple[Fingerprint, ...]:
+    return tuple(
+        _take_fingerprint("preprocessor", name, partial(probe_preprocessor, name, info))
+        for name in list_preprocessors(info, further_streams)
+        if is_editable("preprocessor", name)
+    )
+
+
 def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
     """Yield a note for each component of `fingerprint_code` that has failed on the probes."""
     stored = read_stored(fingerprints, RunFingerprints)
     components = [("network", stored.network), ("loss", stored.loss)]
     components += [("metric", fingerprint) for fingerprint in stored.metrics.values()]
+    components += [("preprocessor", fingerprint) for fingerprint in stored.preprocessors]
     for kind, fingerprint in components:
         if fingerprint and not list_computed(fingerprint.sketches):
             yield (
@@ -124,7 +138,7 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
     if not stored.model:
         return []
     info = ModelInfo.from_dict(stored.model)
-    changes: list[CodeChange] = []
+    changes = _compare_preprocessors(stored.preprocessors, info, is_resumed, must_run=True)
     if stored.network and _is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
         has_given_weights = is_own(info.name) and bool(record.get("begun_from"))
         probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
@@ -150,18 +164,20 @@ def find_changed_metrics(
 
 def fingerprint_model(network: nn.Module) -> dict[str, Any]:
     """Return the entries that the header of a network's file needs for `require_same_network`."""
-    name = describe(network).name
-    if not is_editable("model", name):
-        return {}
-    fingerprint = _take_fingerprint("model", name, partial(probes.probe_trained_network, network))
-    return {"fingerprint": msgspec.to_builtins(fingerprint)}
+    info = describe(network)
+    entries: dict[str, Any] = {}
+    if is_editable("model", info.name):
+        entries[NETWORK_ENTRY] = _take_fingerprint("model", info.name, partial(probes.probe_trained_network, network))
+    if preprocessors := _fingerprint_preprocessors(info):
+        entries[PREPROCESSORS_ENTRY] = preprocessors
+    return dict(msgspec.to_builtins(entries))
 
 
 def fingerprint_trained_model(network: nn.Module) -> dict[str, Any]:
     """Like `fingerprint_model`, without what training has left in the network besides its weights, such as autocast."""
     info = describe(network)
     if not is_editable("model", info.name):
-        return {}
+        return fingerprint_model(network)
     with isolate():
         rebuilt = build_model(info)
         with suppress(RuntimeError):  # loading the file says what does not fit
@@ -179,20 +195,39 @@ def require_same_network(network: nn.Module, file: Path) -> None:
     """Refuse a network that was loaded from a file, but predicts something else than the one that was saved there.
 
     Raises:
-        CheckpointError: it does.
+        CheckpointError: it does, or one of its preprocessors makes other inputs.
     """
-    if changes := _compare_loaded(network, file):
+    preprocessors = _read_preprocessor_fingerprints(file)
+    changes = _compare_preprocessors(preprocessors, describe(network), allows_upgrade=True)
+    if changes := changes or _compare_loaded(network, file):
         raise CheckpointError(
-            f"The code has changed since {file} was trained: {changes[0]}. Restore the code. To train the edited "
-            f"network from these weights, start a new run with --weights {quoted(file)}."
+            f"The code has changed since {file} was trained: {changes[0]}. Restore the code. To train with the edited "
+            f"code from these weights, start a new run with --weights {quoted(file)}."
         )
+
+
+def _read_preprocessor_fingerprints(file: Path) -> tuple[Fingerprint, ...]:
+    run = StoredRun.of_model(file)
+    if file == run / StoredRun.BEST:
+        return read_stored(run.training_record.get("fingerprints", {}), RunFingerprints).preprocessors
+    return read_stored(checkpoint.peek(file).get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...])
+
+
+def _compare_preprocessors(
+    fingerprints: Sequence[Fingerprint], info: ModelInfo, allows_upgrade: bool, must_run: bool = False
+) -> list[CodeChange]:
+    changes: list[CodeChange] = []
+    for stored in fingerprints:
+        if _is_comparable("preprocessor", stored, allows_upgrade):
+            changes += _compare("preprocessor", stored, partial(probe_preprocessor, stored.name, info), must_run)
+    return changes
 
 
 def _compare_loaded(network: nn.Module, file: Path) -> list[CodeChange]:
     header = checkpoint.peek(file)
     run = StoredRun.of_model(file)
-    if "fingerprint" in header:
-        stored: Fingerprint | None = read_stored(header["fingerprint"], Fingerprint)
+    if NETWORK_ENTRY in header:
+        stored: Fingerprint | None = read_stored(header[NETWORK_ENTRY], Fingerprint)
         probe: Probe = partial(probes.probe_trained_network, network)
     elif file == run / StoredRun.BEST:  # it is written too often to have its own
         fingerprints = read_stored(run.training_record.get("fingerprints", {}), RunFingerprints)
@@ -207,7 +242,7 @@ def _compare_loaded(network: nn.Module, file: Path) -> list[CodeChange]:
 
 def _compare_model_file(file: Path) -> list[CodeChange]:
     """Look at the trained weights too: an edit such as a limit on activations may show only with these."""
-    if "fingerprint" not in checkpoint.peek(file):
+    if NETWORK_ENTRY not in checkpoint.peek(file):
         return []
     with isolate(), suppress(MedvidError):  # the file's own use says what is wrong with it
         return _compare_loaded(load_model(file), file)
@@ -273,7 +308,8 @@ def _is_comparable(kind: str, stored: Fingerprint, allows_upgrade: bool) -> bool
         versions = _list_versions(kind, stored.name)
     except MedvidError:  # it is neither brought nor installed
         return False
-    return stored.probes == PROBES and (versions == stored.versions or not allows_upgrade)
+    is_same_version = stored.versions in (versions, drop_local_versions(versions))  # the latter in a published file
+    return stored.probes == PROBES and (is_same_version or not allows_upgrade)
 
 
 def _is_present(kind: str, name: str) -> bool:

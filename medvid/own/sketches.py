@@ -109,13 +109,13 @@ def run_probe(probe: Probe, perturbation: float = 0.0) -> dict[str, Sketch]:
     """Return a sketch of each result, with the least tolerance. An error of the code ends the results."""
     sketches: dict[str, Sketch] = {}
     with isolate():
-        seeded_state = _seed_generators()
+        seeded_state = seed_generators()
         try:
             for name, result in probe(perturbation):
                 generator = "" if torch.get_rng_state().equal(seeded_state) else identify_build()
                 for index, item in enumerate(result if isinstance(result, tuple) else (result,)):
                     sketches[f"{name} #{index}" if index else name] = _make_sketch(item, generator)
-                _seed_generators()
+                seed_generators()
         except Exception:  # it may need a GPU, or real data; where it is broken, its real use says so
             return sketches
     return sketches
@@ -132,7 +132,8 @@ def _make_sketch(result: Result, generator: str) -> Sketch:
     return Sketch(tuple(buckets), fraction * math.hypot(*buckets), generator)
 
 
-def _seed_generators() -> Tensor:
+def seed_generators() -> Tensor:
+    """Seed the generators of Python, NumPy and PyTorch, and return the state of the last."""
     random.seed(0)
     np.random.seed(0)
     return torch.default_generator.manual_seed(0).get_state()

@@ -1,5 +1,6 @@
 """The stored form of fingerprints, and how two of them are compared. Imports no torch."""
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,9 @@ FAILURE = "failure"
 
 PROBES = 1
 """Increase this with any change to the inputs or results of the probes. Fingerprints of other probes are ignored."""
+
+NETWORK_ENTRY, PREPROCESSORS_ENTRY = "fingerprint", "preprocessor_fingerprints"
+"""The keys of the fingerprints in the header of a model file."""
 
 _CLAUSES = {
     LAYOUT: "has parameters of other names or shapes",
@@ -79,11 +83,12 @@ class RunFingerprints(msgspec.Struct, frozen=True, omit_defaults=True):
     network: Fingerprint | None = None
     loss: Fingerprint | None = None
     metrics: dict[str, Fingerprint] = {}
+    preprocessors: tuple[Fingerprint, ...] = ()
 
 
 @dataclass(frozen=True)
 class CodeChange:
-    """A ``network``, ``loss`` or ``metric``, with its name and the aspect in which it differs from a stored one."""
+    """A ``network``, ``loss``, ``metric`` or ``preprocessor``, and the aspect in which it differs from a stored one."""
 
     kind: str
     name: str
@@ -96,13 +101,18 @@ class CodeChange:
 def have_same_code(
     record: Mapping[str, Any], other_record: Mapping[str, Any], kinds: Sequence[str] = ("network", "loss")
 ) -> bool:
-    """Whether nothing in the records of two runs says that their components of these kinds differ."""
+    """Whether nothing in the records of two runs says that their components of these kinds differ.
+
+    Preprocessors count with the network.
+    """
     records = record, other_record
     checksums = {values.get("model", {}).get("code") for values in records}  # of releases up to 0.9.0
     if "network" in kinds and len(checksums - {None}) > 1:
         return False
     one, other = (read_stored(values.get("fingerprints", {}), RunFingerprints) for values in records)
     pairs = [(getattr(one, kind), getattr(other, kind)) for kind in kinds]
+    if "network" in kinds:
+        pairs += _pair_by_name(one.preprocessors, other.preprocessors)
     return not any(differ(first, second) for first, second in pairs)
 
 
@@ -117,6 +127,19 @@ def differ(stored: Fingerprint | None, other: Fingerprint | None) -> bool:
     if stored is None or other is None or stored.probes != other.probes:
         return False
     return find_differing_aspect(stored.sketches, other.sketches) is not None
+
+
+def differ_as_models(entries: Mapping[str, Any], other_entries: Mapping[str, Any]) -> bool:
+    """Whether two results of `fingerprint_model` show different code, for the network or for a preprocessor."""
+    both = entries, other_entries
+    networks = [read_stored(values[NETWORK_ENTRY], Fingerprint) for values in both if NETWORK_ENTRY in values]
+    one, other = (read_stored(values.get(PREPROCESSORS_ENTRY, ()), tuple[Fingerprint, ...]) for values in both)
+    pairs = [*itertools.pairwise(networks), *_pair_by_name(one, other)]
+    return any(differ(first, second) for first, second in pairs)
+
+
+def _pair_by_name(some: Sequence[Fingerprint], others: Sequence[Fingerprint]) -> list[tuple[Fingerprint, Fingerprint]]:
+    return [(one, other) for one in some for other in others if one.name == other.name]
 
 
 def find_differing_aspect(stored: Mapping[str, Sketch], current: Mapping[str, Sketch]) -> str | None:
@@ -139,6 +162,20 @@ def _get_aspect(result: str) -> str:
 def list_computed(sketches: Mapping[str, Sketch]) -> list[str]:
     """Return the results for which the code has run."""
     return [name for name in sketches if _get_aspect(name) in (EVALUATION, TRAINING, VALUES)]
+
+
+def drop_machine_details(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fingerprints of a model file as they may be published: without the machine, and local versions."""
+
+    def strip(fingerprint: Mapping[str, Any]) -> dict[str, Any]:
+        return {**fingerprint, "machine": "", "versions": drop_local_versions(fingerprint["versions"])}
+
+    return {key: [*map(strip, entry)] if key == PREPROCESSORS_ENTRY else strip(entry) for key, entry in entries.items()}
+
+
+def drop_local_versions(versions: Sequence[str]) -> tuple[str, ...]:
+    """Return versions without what follows a ``+``, which may name a commit and a day."""
+    return tuple(version.partition("+")[0] for version in versions)
 
 
 def read_stored[T](data: object, kind: type[T]) -> T:

@@ -17,7 +17,7 @@ from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.recordings import CaseFiles, video_fingerprint
 from medvid.formatting import counted
 from medvid.media.fan import fan_mask
-from medvid.own.stored_fingerprints import Fingerprint, differ, read_stored
+from medvid.own.stored_fingerprints import differ_as_models
 from medvid.prediction.batching.groups import run_in_groups
 from medvid.prediction.videos import Opened
 from medvid.runs.weights import weights_hash
@@ -101,17 +101,11 @@ class CaseFolders:
             return ""
         mine = self._record(case)
         difference = next((words for key, words in _DIFFERENCES.items() if record.get(key) != mine[key]), None)
-        if difference is None and self._is_network_edited(record):
+        if difference is None and differ_as_models(record, self.code):
             return " made before the network was edited"
         if difference is None and self._find_files(case).differ_from(record):
             return " made before the video's files were changed"
         return difference
-
-    def _is_network_edited(self, record: Mapping[str, Any]) -> bool:
-        if "fingerprint" not in record or not self.code:
-            return False
-        stored = read_stored(record["fingerprint"], Fingerprint)
-        return differ(stored, read_stored(self.code["fingerprint"], Fingerprint))
 
     def _find_files(self, case: Case) -> CaseFiles:
         """Return the files on which the results for a case depend."""

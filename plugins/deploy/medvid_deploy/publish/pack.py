@@ -9,6 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from medvid.own.fingerprints import fingerprint_trained_model
+from medvid.own.stored_fingerprints import drop_machine_details
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.predictor import Predictor
 from medvid.runs.weights import hash_tensors, weights_hash
@@ -63,7 +65,8 @@ def pack(run: Path, folder: Path, statement: Statement, evaluations: Sequence[Pa
         needs.append(f"It holds only what was trained. Put {known.file} from {known.address or known.page} beside it.")
     elif "base" in written:  # nobody else could obtain the file
         tensors = loaded.model.state_dict()
-    checkpoint.write(folder / StoredRun.MODEL, tensors, {"kind": "model", **info.to_header(), **base})
+    fingerprints = drop_machine_details(fingerprint_trained_model(loaded.model))
+    checkpoint.write(folder / StoredRun.MODEL, tensors, {"kind": "model", **info.to_header(), **base, **fingerprints})
     scored = [results.of_evaluation(each, loaded.file, own, weights_hash(loaded.model)) for each in evaluations]
     data = record.get("dataset", {})
     facts = Facts(

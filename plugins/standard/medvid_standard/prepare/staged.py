@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ import torch
 from accelerate import Accelerator
 
 from medvid.cohort.preparation import PreparedCases
+from medvid.own.preprocessor_probes import PROBE_CASE_ID
 from medvid.system.cache_folder import find_root
 from medvid.system.progress import Progress
 from medvid.training.scaling.hosts import require_shared
@@ -22,6 +24,7 @@ from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, MedvidError
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_standard.prepare.cache import BusyError, Cache
+from medvid_standard.prepare.edits import add_result_hashes, is_editable_preprocessor
 from medvid_standard.prepare.helpers import affordable, helped
 from medvid_standard.prepare.stages import Prepared, Stage, all_ready, prepare_case, wanted
 
@@ -60,6 +63,10 @@ class Staged:
         """Return this preparation for a command that shows the reason for a refusal in place of an answer."""
         return replace(self, keeps_refused=True)
 
+    @cached_property
+    def _with_result_hashes(self) -> Staged:
+        return replace(self, stages=add_result_hashes(self.stages))
+
     def prepare(self, cases: Sequence[Case], cache: str, accelerator: Accelerator, progress: Progress) -> PreparedCases:
         """Process cases in stages, every process its share: see `medvid.cohort.preparation.Preparation`.
 
@@ -71,10 +78,13 @@ class Staged:
         Cache(root).sweep()
         group = create_waiting_group(accelerator.num_processes)
         mine = cases[accelerator.process_index :: accelerator.num_processes]
+        preparation = self
+        if is_editable_preprocessor(self.name) and any(case.case_id != PROBE_CASE_ID for case in mine):
+            preparation = self._with_result_hashes
         # building a network draws at random: later results must not depend on the state of the cache
         with progress, torch.random.fork_rng(devices=[]):
             alone = accelerator.num_processes == 1 and accelerator.device.type == "cpu"
-            own = _share(mine, self, root, accelerator.device, progress, alone)
+            own = _share(mine, preparation, root, accelerator.device, progress, alone)
         found = gather_results(own, accelerator.num_processes, group)
         prepared = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], Prepared)}
         skipped = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], str)}

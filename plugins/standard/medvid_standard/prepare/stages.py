@@ -182,12 +182,14 @@ class Prepared:
         computed: stages whose result was not in the cache.
         seconds: time that these stages took.
         notes: notes of the stages, and results that were found damaged.
+        keys: of the cached results, by the name of each stage that the case has passed.
     """
 
     case: Case
     computed: int
     seconds: float
     notes: tuple[str, ...]
+    keys: Mapping[str, str] = field(default_factory=dict)
 
 
 def wanted(stages: Sequence[Stage], streams: Iterable[str]) -> list[Stage]:
@@ -263,7 +265,7 @@ def prepare_case(
         if entry.content.get("refusal"):
             break
     now = replace(now, assessment=_gather_assessment(case, entries))
-    return Prepared(now, computed, seconds, tuple(notes))
+    return Prepared(now, computed, seconds, tuple(notes), keys)
 
 
 def _gather_assessment(recording: Case, entries: Sequence[Entry]) -> Assessment | None:

@@ -1,0 +1,164 @@
+"""Run a preprocessor on a fixed clip or video, on the CPU. Stored fingerprints depend on every value here."""
+
+import functools
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from tempfile import TemporaryDirectory
+from typing import Any, cast
+
+import numpy as np
+import torch
+from accelerate import Accelerator
+from torch import Tensor
+from torch.utils._pytree import tree_leaves, tree_map
+
+from medvid.cohort.preparation import plan_preparation
+from medvid.cohort.steps import LOADED_STREAMS, plan_steps
+from medvid.own.probe_inputs import draw_blobs, make_batch
+from medvid.own.sketches import Result, Results, draw_noise, perturb, sum_buckets
+from medvid.own.stored_fingerprints import VALUES
+from medvid.settings.run import Chosen
+from medvid.system.progress import Progress
+from medvid_core.config.sections import build_section
+from medvid_core.data.cases import Array, Case, Source
+from medvid_core.data.readers import read_images, read_stream
+from medvid_core.models.info import ModelInfo
+from medvid_core.plugins import registry
+from medvid_core.specs import ClipSpec, PreprocessorSpec, resolve
+
+PROBE_CASE_ID = "medvid's made-up video"
+
+_CLIP_FRAMES, _CLIP_SIZE = 8, (64, 96)
+
+_VIDEO = ClipSpec(frames=16, size=(96, 128))
+
+_ROUNDED_FRACTION = 0.01
+"""In the perturbed video, this fraction of the pixels is off by one, as if another processor had rounded them."""
+
+
+def list_preprocessors(info: ModelInfo, further_streams: Sequence[str] = ()) -> list[str]:
+    """Return the full names of a model's preprocessor of videos, and of those that add its other streams to clips."""
+    specs = list(registry().specs(PreprocessorSpec))
+    names: list[str] = []
+    available = set(LOADED_STREAMS)
+    if chosen := info.preprocess.get("name"):
+        names.append(chosen)
+        available.update(registry().get(PreprocessorSpec, chosen).provides)
+    needed = [*info.clip.streams, *further_streams]
+    while needed:
+        stream = needed.pop()
+        if stream not in available:
+            available.add(stream)
+            for spec in specs:
+                if spec.run and stream in spec.provides:
+                    names.append(_get_full_name(spec))
+                    needed += spec.requires
+    return list(dict.fromkeys(names))
+
+
+def _get_full_name(spec: PreprocessorSpec) -> str:
+    return next(entry.full_name for entry in registry().provided["preprocessor"] if entry.spec is spec)
+
+
+def probe_preprocessor(name: str, info: ModelInfo, perturbation: float) -> Results:
+    """Yield the streams that a preprocessor makes for a model."""
+    spec = registry().get(PreprocessorSpec, name)
+    settings = dict(info.preprocess)
+    if settings.pop("name", "") != name:
+        yield from _probe_on_clip(spec, info, perturbation)
+        return
+    variants = {"settings": settings}
+    if spec.trial:  # the model's own settings may need what a made-up video lacks, such as a person
+        variants["trial settings"] = {**settings, **spec.trial}
+    for variant, values in variants.items():
+        with suppress(Exception):
+            chosen = Chosen(name, build_section(spec.config, "preprocess", values))
+            yield f"{VALUES}: {variant}", _prepare_video(chosen, spec, info.clip.streams, perturbation)
+
+
+def _probe_on_clip(spec: PreprocessorSpec, info: ModelInfo, perturbation: float) -> Results:
+    computable = {stream for other in registry().specs(PreprocessorSpec) if other.run for stream in other.provides}
+    drawn = [stream for stream in spec.requires if stream not in computable]
+    clip = ClipSpec(frames=_CLIP_FRAMES, size=_CLIP_SIZE, channels=info.clip.channels, streams=("video", *drawn))
+    batch = make_batch(1, clip, info.outputs)
+    batch["video"] = perturb(batch["video"], perturbation)
+    sample = tree_map(lambda values: values[0], batch, is_leaf=lambda value: isinstance(value, list))
+    for step in plan_steps(registry(), spec.requires, drawn):
+        sample = step(sample)
+    sample = resolve(spec.run)(sample, resolve(spec.config)())
+    yield f"{VALUES}: clip", _summarise_streams({stream: sample[stream] for stream in ("video", *spec.provides)})
+
+
+class _SingleProcess:
+    """Stands in for the accelerator: one process may take a fingerprint without the others."""
+
+    num_processes = 1
+    process_index = local_process_index = 0
+    is_main_process = is_local_main_process = True
+    device = torch.device("cpu")
+
+    def wait_for_everyone(self) -> None:
+        """Return at once."""
+
+
+def _prepare_video(
+    chosen: Chosen, spec: PreprocessorSpec, streams: Sequence[str], perturbation: float
+) -> tuple[Result, ...]:
+    preparation = plan_preparation(registry(), chosen, streams)
+    assert preparation is not None
+    video = make_probe_case(spec.requires, is_perturbed=bool(perturbation))
+    with TemporaryDirectory() as cache:
+        prepared = preparation.prepare([video], cache, cast(Accelerator, _SingleProcess()), Progress(enabled=False))
+        case = prepared.cases[video.case_id]
+        frames = range(case.frames)
+        arrays = {"video": read_images(case.streams["video"], frames)}
+        for stream in set(streams).intersection(preparation.provides) - {"video"}:
+            arrays[stream] = read_stream(case.streams[stream], frames)
+        tensors = {stream: torch.from_numpy(array.astype(np.float32)) for stream, array in arrays.items()}
+    return *_summarise_streams(tensors), repr([int(frame) for frame in case.source_frames or frames])
+
+
+def _summarise_streams(streams: Mapping[str, Any]) -> tuple[Result, ...]:
+    """Return the shapes and the values of each stream."""
+    results: list[Result] = []
+    for name in sorted(streams):
+        tensors = [leaf for leaf in tree_leaves(streams[name]) if isinstance(leaf, Tensor)]
+        results.append(repr([tuple(tensor.shape) for tensor in tensors]))
+        results.append(sum_buckets((f"{name} {index}", tensor) for index, tensor in enumerate(tensors)))
+    return tuple(results)
+
+
+def make_probe_case(streams: Collection[str], is_perturbed: bool = False) -> Case:
+    """Return a made-up video, with masks and joints if these are among the ``streams``."""
+    sources = {"video": Source(reader=f"{__name__}:draw_frames", options=is_perturbed)}
+    if "mask" in streams:
+        sources["mask"] = Source(reader=f"{__name__}:draw_masks", values=(0, 1))
+    if "joints" in streams:
+        sources["joints"] = Source(reader=f"{__name__}:draw_joints", kind="points")
+    return Case(case_id=PROBE_CASE_ID, group_id=PROBE_CASE_ID, frames=_VIDEO.frames, fps=25.0, streams=sources)
+
+
+def draw_frames(source: Source, frames: Sequence[int]) -> Array:
+    """Return frames of the made-up video, uint8 [T,H,W,3]."""
+    return _draw_video(source.options)[list(frames)]
+
+
+@functools.cache
+def _draw_video(is_perturbed: bool) -> Array:
+    blobs = draw_blobs("video", 1, _VIDEO, 3)[0]
+    pixels = (128 + 70 * blobs + 20 * draw_noise("texture", blobs.shape)).clamp(0, 255).byte()
+    if is_perturbed:
+        pixels ^= torch.special.ndtr(draw_noise("rounding", pixels.shape)) < _ROUNDED_FRACTION
+    return pixels.permute(0, 2, 3, 1).contiguous().numpy()
+
+
+def draw_masks(source: Source, frames: Sequence[int]) -> Array:
+    """Return masks of the made-up video, uint8 [T,H,W]."""
+    return (draw_blobs("mask", 1, _VIDEO, 1)[0, :, 0] > 0).byte().numpy()[list(frames)]
+
+
+def draw_joints(source: Source, frames: Sequence[int]) -> Array:
+    """Return 17 points in the made-up video, float32 [T,17,2], in pixels."""
+    height, width = _VIDEO.size
+    points = draw_noise("joints", (17, 2)) + 0.1 * draw_noise("motion of joints", (_VIDEO.frames, 17, 2))
+    return (points.sigmoid() * torch.tensor([width, height])).numpy()[list(frames)]

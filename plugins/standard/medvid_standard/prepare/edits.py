@@ -1,0 +1,60 @@
+"""Keep the cache from answering for a stage that was edited, although its version is the same."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+
+from medvid.own.fingerprints import is_editable
+from medvid.own.preprocessor_probes import make_probe_case
+from medvid.own.sketches import isolate, seed_generators
+from medvid.system.hashes import hash_of
+from medvid_core.errors import PluginError
+from medvid_core.io.files import sha256
+from medvid_standard.prepare.cache import Cache, Entry
+from medvid_standard.prepare.stages import Stage, prepare_case
+
+
+def is_editable_preprocessor(name: str) -> bool:
+    """Whether a plugin that is not one of medvid's offers a preprocessor of this name."""
+    try:
+        return is_editable("preprocessor", name)
+    except PluginError:
+        return False
+
+
+def add_result_hashes(stages: Sequence[Stage]) -> tuple[Stage, ...]:
+    """Return the stages, each with a hash of its result for a made-up video added to its version.
+
+    A stage that has no result for it, or another one each time, keeps its version.
+    """
+    hashes = _hash_results(stages)
+    repeated = _hash_results(stages)
+    return tuple(
+        replace(stage, version=f"{stage.version} {hashes[stage.name]}")
+        if stage.name in hashes and hashes[stage.name] == repeated.get(stage.name)
+        else stage
+        for stage in stages
+    )
+
+
+def _hash_results(stages: Sequence[Stage]) -> dict[str, str]:
+    """Return the hashes by name, up to the first stage that fails or refuses the video."""
+    case = make_probe_case({stream for stage in stages for stream in stage.requires})
+    hashes = {}
+    with TemporaryDirectory() as folder, isolate(), suppress(Exception):  # its real use says if it is broken
+        cache = Cache(Path(folder))
+        for index, stage in enumerate(stages):
+            seed_generators()
+            prepared = prepare_case(case, stages[: index + 1], cache, torch.device("cpu"))
+            if entry := cache.find(prepared.keys[stage.name]):
+                hashes[stage.name] = _hash_entry(entry)
+    return hashes
+
+
+def _hash_entry(entry: Entry) -> str:
+    files = [sha256(entry.folder / stream["file"]) for _, stream in sorted(entry.content["streams"].items())]
+    return hash_of([entry.content, files])
