@@ -10,6 +10,7 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from json.encoder import encode_basestring_ascii as quote
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,8 @@ import numpy as np
 from medvid.cohort.contents import MOST_MASKS, Content
 from medvid.cohort.identity import is_keyed, restore_listed_groups
 from medvid.cohort.parts import Data
-from medvid.cohort.recordings import CaseFiles
+from medvid.cohort.recordings import CaseFiles, hash_files
+from medvid.media.fan import fan_mask
 from medvid.media.files import FileVersion
 from medvid.system.hashes import hash_of_texts, text_of, texts_of
 from medvid_core.data.cases import Case, Index, Source, drop_masks
@@ -25,6 +27,9 @@ from medvid_core.specs import OutputSpec
 
 ANNOTATION_KINDS = ("labels", "masks", "spacings, frame rates, views or studies")
 """What `fingerprint_annotations` hashes, in its order. Runs store these hashes, so their values must never change."""
+
+FILE_KINDS = ("frames", "fan masks")
+"""What `fingerprint_files` hashes, in its order."""
 
 _AT_ONCE = 100
 _FLOAT64 = struct.Struct("d").pack
@@ -54,6 +59,64 @@ def fingerprint_test(data: Data, outputs: Sequence[OutputSpec]) -> str:
     masks = [content.digest for content in Content.of_each(cases, outputs)]
     part = Index(cases=tuple(map(drop_masks, cases)), outputs=())
     return hash_of_texts([fingerprint(part), recordings(part), *masks]) if cases else ""
+
+
+def fingerprint_for_training(index: Index, learnt: Set[str]) -> str:
+    """Like `fingerprint`, with only the annotations of the ``learnt`` cases: those for training and validation."""
+    cases = tuple(case if case.case_id in learnt else _drop_annotations(case) for case in index.cases)
+    return fingerprint(Index(cases=cases, outputs=()))
+
+
+def _drop_annotations(case: Case) -> Case:
+    return replace(drop_masks(case), targets={}, frame_targets={}, history={}, points={})
+
+
+def fingerprint_test_annotations(index: Index, outputs: Sequence[OutputSpec], tested: Set[str]) -> str:
+    """Return one hash of the `fingerprint_annotations` of some cases."""
+    cases = sorted((case for case in index.cases if case.case_id in tested), key=lambda case: case.case_id)
+    return hash_of_texts(fingerprint_annotations(Index(cases=tuple(cases), outputs=index.outputs), outputs).values())
+
+
+def conceal_annotations(hashes: Mapping[str, str], cases: Iterable[Case], salt: str) -> dict[str, str]:
+    """Return the `fingerprint_annotations` of some cases as a run stores them.
+
+    A label has few possible values, so its plain hash would give it away. The key of each case is the fingerprint of
+    its recording, which the run does not hold: only somebody who has the video can try labels.
+    """
+    concealed = {}
+    for case in cases:
+        if case.case_id in hashes:
+            key = f"{salt} {case.recording}"
+            kinds = hashes[case.case_id].split(",")
+            concealed[case.case_id] = ",".join(kind and _hash_briefly(f"{key} {kind}") for kind in kinds)
+    return concealed
+
+
+def fingerprint_files(cases: Sequence[Case], fan_crop: str, root: Path | str | None) -> dict[str, tuple[str, ...]]:
+    """Return, by case id, a hash of every byte of each of the `FILE_KINDS`; empty if a file cannot be read.
+
+    Fan masks count if ``fan_crop`` uses them. Cases without files are left out. For ``root``, see `hash_files`.
+    """
+    paths = {}
+    for case in cases:
+        fan = fan_mask(case) if fan_crop in ("mask", "auto") else ""
+        if frames := [path for path in CaseFiles(drop_masks(case)).paths if path != fan]:
+            paths[case.case_id] = frames, [fan] if fan else []
+    digests = hash_files((path for kinds in paths.values() for files in kinds for path in files), root)
+
+    def join(files: Sequence[str]) -> str:
+        parts = [digests[path] for path in files]
+        return hash_of_texts(parts) if all(parts) else ""
+
+    return {case_id: tuple(map(join, kinds)) for case_id, kinds in paths.items()}
+
+
+def conceal_files(hashes: Mapping[str, Sequence[str]], salt: str) -> dict[str, str]:
+    """Return `fingerprint_files` as a run stores them, so that those of two runs cannot be matched."""
+    return {
+        case_id: ",".join(kind and _hash_briefly(f"{salt} {kind}") for kind in kinds)
+        for case_id, kinds in hashes.items()
+    }
 
 
 def fingerprint_annotations(index: Index, outputs: Sequence[OutputSpec]) -> dict[str, str]:

@@ -41,9 +41,9 @@ def load_facts[T](root: Path | str | None, topic: str, kind: type[T]) -> dict[An
         return {}
 
 
-def store_facts(root: Path | str | None, topic: str, facts: Mapping[Any, object]) -> None:
-    """Replace the facts about a data set, if they are enough to be worth it."""
-    if root is not None and len(facts) >= FEWEST:
+def store_facts(root: Path | str | None, topic: str, facts: Mapping[Any, object], is_costly: bool = False) -> None:
+    """Replace the facts about a data set, if they are enough to be worth it, or if it ``is_costly`` to learn them."""
+    if root is not None and (is_costly or len(facts) >= FEWEST):
         with suppress(OSError, ConfigError):
             (file := _locate(root, topic)).parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with atomic_write(file) as temporary:

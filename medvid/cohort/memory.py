@@ -4,7 +4,7 @@ import hashlib
 import itertools
 import json
 import secrets
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from json.encoder import encode_basestring_ascii as quote
 from typing import Any
@@ -74,11 +74,11 @@ class Memory:
         cases: Sequence[Case],
         clips: Mapping[str, int],
         synthetic: bool = False,
-        annotations: Mapping[str, str] | None = None,
+        describe_contents: Callable[[Memory], Mapping[str, Any]] | None = None,
     ) -> Iterator[str]:
         """Yield the JSON of a new memory in pieces, as there may be millions of cases. ``clips`` is by case id.
 
-        The hashes of `fingerprint_annotations` are stored beside the memory, so that no other run inherits them.
+        What ``describe_contents`` returns for the new memory is stored beside it, so that no other run inherits that.
         """
         memory = cls(secrets.token_hex(32), {}, SYNTHETIC if synthetic else key_fingerprint())
         separator = ""
@@ -98,7 +98,8 @@ class Memory:
                     f'"aliases": "{aliases}", "sketch": "{keep_probes(case.sketch)}"}}'
                 )
                 separator = ", "
-        beside = f', "annotations": {json.dumps(annotations)}' if annotations else ""
+        entries = describe_contents(memory) if describe_contents else {}
+        beside = "".join(f", {quote(name)}: {json.dumps(entry)}" for name, entry in entries.items())
         yield f'}}, "key": {json.dumps(memory.key)}{beside}}}'
 
     def _hide_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
@@ -173,6 +174,14 @@ class Memory:
             and case.case_id in self.cases
             and self.cases[case.case_id].recording not in ("", recording)
             and some_frames(case) is not None
+        ]
+
+    def select_unchanged(self, cases: Iterable[Case]) -> list[Case]:
+        """Return those of the run's own cases that have the recording which they had when it began."""
+        return [
+            case
+            for case, recording in self._with_recordings(cases)
+            if case.case_id in self.cases and self.cases[case.case_id].recording == recording
         ]
 
     def same_recordings(self, cases: Iterable[Case]) -> dict[str, str]:

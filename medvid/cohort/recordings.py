@@ -12,10 +12,12 @@ them, so their values must never change.
 
 import functools
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
-from medvid.cohort.known_files import recall
+from medvid.cohort.known_files import load_facts, recall, store_facts
 from medvid.media.files import FileVersion, spread
 from medvid.media.formats import formats
 from medvid.system.hashes import hash_of, reader_name
@@ -24,6 +26,11 @@ from medvid_core.data.readers import read_images
 from medvid_core.data.readers.formats import format_named
 from medvid_core.errors import DataError
 from medvid_core.io.files import sha256
+
+_THREADS = 8
+
+_COSTLY_BYTES = 2**28
+"""The hashes of files of this total size are kept in the cache, however few they are."""
 
 
 def video_fingerprint(case: Case) -> str:
@@ -96,6 +103,22 @@ class CaseFiles:
         if "contents" not in record:  # releases up to 0.2.0 recorded only the fingerprint
             return False
         return bool(record.get("times") != self.hash_times() and record["contents"] != self.describe()["contents"])
+
+
+def hash_files(paths: Iterable[str], root: Path | str | None) -> dict[str, str]:
+    """Return a hash of every byte of each file; empty if it cannot be read.
+
+    A file of the data set at ``root`` is read again only if its size or its modification time has changed.
+    """
+    versions = {path: FileVersion.of(path) for path in paths}
+    keys = {file: hashlib.blake2b(repr(tuple(file)).encode(), digest_size=16).digest() for file in versions.values()}
+    known = load_facts(root, "contents", str) if keys else {}
+    if unread := [file for file, key in keys.items() if not known.get(key)]:
+        with ThreadPoolExecutor(_THREADS) as pool:
+            digests = pool.map(_hash_content, unread, buffersize=4 * _THREADS)
+            known.update(zip(map(keys.__getitem__, unread), digests, strict=True))
+        store_facts(root, "contents", known, is_costly=sum(file.size for file in unread) >= _COSTLY_BYTES)
+    return {path: known[keys[file]] for path, file in versions.items()}
 
 
 @functools.lru_cache(maxsize=65536)  # one file may hold many cases

@@ -2,8 +2,8 @@
 
 | result | depends on | after a change, it is |
 | --- | --- | --- |
-| a run's weights | settings, initial weights, data, network, loss, the first metric | refused |
-| a run's scores | its weights, the other metrics | scored again |
+| a run's weights | settings, initial weights, data, preprocessors, network, loss, callbacks, first metric | refused |
+| a run's scores | its weights, the other metrics, the annotations of its test cases | scored again |
 | an evaluation on other data | the model, these data, the metrics | made again in another folder |
 
 Data are recognised by their content, so their folder may move. What a run has not recorded is not compared.
@@ -16,14 +16,25 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from medvid.cohort.fingerprints import ANNOTATION_KINDS, fingerprint, fingerprint_annotations
+from medvid.cohort.fingerprints import (
+    ANNOTATION_KINDS,
+    FILE_KINDS,
+    conceal_annotations,
+    conceal_files,
+    fingerprint,
+    fingerprint_annotations,
+    fingerprint_files,
+    fingerprint_for_training,
+    fingerprint_test_annotations,
+)
 from medvid.cohort.memory import Memory
 from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
-from medvid.cohort.recordings import CaseFiles
+from medvid.cohort.recordings import CaseFiles, some_frames
 from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.media.fan import fan_mask
+from medvid.own.callback_fingerprints import describe_changed_callbacks
 from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
 from medvid.own.specs import is_own, shorten_name
 from medvid.own.stored_fingerprints import LAYOUT
@@ -78,13 +89,14 @@ class Inputs:
     Attributes:
         settings: values by dotted key.
         initial_weights: see `PlanAndWeights.begun_from`; empty for random ones.
-        composed: all settings of a run. With them, its code and its unlabelled videos are compared too.
+        composed: all settings of a run. With them, its code, every byte of its videos and its unlabelled videos are
+            compared too.
         data: the cases.
         splits: the ids of the training, validation and test cases.
         metrics: those that an evaluation computes, or some of a run's that are given again, by name.
         outputs: those that an evaluation scores.
         is_resumed: whether one run is resumed by itself. It may then lose cases, and it scores its test cases anew.
-            The runs of a series are joined with others, so all their cases must be as they were.
+            The runs of a series are joined with others, so only the annotations of their test cases may change.
         advice: the sentence that ends a refusal; by default, that for a run of a series.
     """
 
@@ -121,7 +133,26 @@ def check_result(directory: Path, inputs: Inputs) -> bool:
             if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # what it has learnt does not fit
                 advice = "Undo the change, or start a new run."
             raise ConfigError(f"{directory} {_describe_edit(edit.name)} Now {edit}. {advice}")
-    return not changes
+    return not changes and _has_same_test_annotations(run, inputs)
+
+
+def _has_same_test_annotations(run: StoredRun, inputs: Inputs) -> bool:
+    """Whether the annotations that a run has not learnt from are those with which it was scored."""
+    dataset = run.training_record.get("dataset") or {}
+    if (data := inputs.data) is None or not can_score_new_annotations(run):
+        return True
+    current = fingerprint_test_annotations(data.index, data.outputs, set(run.splits.get("test", ())))
+    return bool(dataset["fingerprint"] == data.fingerprint and dataset["test_annotations"] == current)
+
+
+def can_score_new_annotations(run: StoredRun) -> bool:
+    """Whether a run has recorded enough to tell an edit of its test annotations from any other edit of the data."""
+    return "test_annotations" in (run.training_record.get("dataset") or {})
+
+
+def list_learnt_cases(run: StoredRun) -> set[str]:
+    """Return the ids of a run's training and validation cases."""
+    return {*run.splits.get("train", ()), *run.splits.get("val", ())}
 
 
 def record_evaluation(directory: Path, inputs: Inputs) -> None:
@@ -161,7 +192,7 @@ def _advise_new_series(directory: Path) -> str:
 
 
 def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]:
-    """Yield how the settings, the metrics and the initial weights differ from those of a run."""
+    """Yield how the settings, the metrics, the callbacks and the initial weights differ from those of a run."""
     stored = read_settings(run.path) if inputs.settings else {}
     for key, value in inputs.settings.items():
         if stored.get(key) == value or (key == "loss.name" and _shorten(str(stored.get(key))) == _shorten(value)):
@@ -177,6 +208,8 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
         is_reordered = given[0] in begun_with[1:] and begun_with[0] in given  # the first chooses the checkpoint
         if is_reordered or not {*begun_with, *map(_shorten, recorded)}.issuperset(given):
             yield f"was trained with the metrics {', '.join(begun_with)}, not {', '.join(given)}."
+    if inputs.composed and (change := describe_changed_callbacks(run.training_record, inputs.is_resumed)):
+        yield change
     weights = run.record.get("begun_from"), inputs.initial_weights
     if inputs.initial_weights is not None and identify_weights(weights[0]) != identify_weights(weights[1]):
         yield f"was trained from {_describe_weights(weights[0])}, not from {_describe_weights(weights[1])}."
@@ -219,17 +252,8 @@ def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
     damaged = set(record.get("damaged", ()))
     if identities := read_identities(run):
         intact = [case for case in data.index.cases if case.case_id not in damaged]
-        if replaced := Memory.from_dict(identities).changed(intact):
-            yield f"was trained on other recordings of {few(replaced)}."
-    compared = identities.get("annotations", {}).keys() - damaged
-    if inputs.is_resumed:
-        compared -= set(run.splits.get("test", ()))
-    if compared:
-        stored_annotations = {case_id: identities["annotations"][case_id] for case_id in sorted(compared)}
-        kinds = ("labels", "masks") if inputs.is_resumed else ANNOTATION_KINDS
-        for change in _describe_changed_annotations(stored_annotations, data.annotations, kinds):
-            yield f"was trained on different data: {change}."
-    if not inputs.is_resumed and dataset.get("fingerprint") != data.fingerprint:
+        yield from _describe_changed_cases(identities, intact, data, inputs)
+    if not inputs.is_resumed and not _has_same_cohort(run, data):
         yield _describe_changed_cohort(run, data.index.cases)
     for split, case_ids in inputs.splits.items():
         if set(run.splits.get(split, ())) != case_ids - left_out:
@@ -238,6 +262,37 @@ def _describe_changed_data(run: StoredRun, inputs: Inputs) -> Iterator[str]:
         memory = Memory.from_dict(identities)
         if changed := _list_changed_unlabelled(run, memory, inputs.composed, data.index):
             yield f"was trained on other unlabelled videos: {len(changed)} are new, gone or changed ({few(changed)})."
+
+
+def _describe_changed_cases(
+    identities: Mapping[str, Any], cases: Sequence[Case], data: CurrentData, inputs: Inputs
+) -> Iterator[str]:
+    """Yield how the recordings and the annotations of some cases differ from those that a run remembers."""
+    memory = Memory.from_dict(identities)
+    if replaced := memory.changed(cases):
+        yield f"was trained on other recordings of {few(replaced)}."
+    cases = memory.select_unchanged(cases)  # the others are damaged, and left out when they are read
+    if inputs.composed and (stored_files := identities.get("files")):
+        config = inputs.composed.config
+        with_files = {case.case_id: case for case in cases if case.case_id in stored_files}
+        hashes = fingerprint_files(list(with_files.values()), config.clip.fan_crop, config.data_root)
+        for kind, changed in _find_changes(stored_files, conceal_files(hashes, memory.salt), FILE_KINDS).items():
+            if readable := [case_id for case_id in changed if some_frames(with_files[case_id]) is not None]:
+                yield f"was trained on other {kind} of {few(readable)}."
+    if stored_annotations := identities.get("annotations"):
+        annotations = conceal_annotations(data.annotations, cases, memory.salt)
+        for kind, changed in _find_changes(stored_annotations, annotations, ANNOTATION_KINDS).items():
+            if kind in ("labels", "masks") or not inputs.is_resumed:
+                change = f"the {kind} of {len(changed)} case(s) have changed ({few(changed)})"
+                yield f"was trained on different data: {change}."
+
+
+def _has_same_cohort(run: StoredRun, data: CurrentData) -> bool:
+    """Whether the cases are those of a run, apart from annotations that it has not learnt from."""
+    dataset = run.training_record.get("dataset") or {}
+    if dataset.get("fingerprint") == data.fingerprint:
+        return True
+    return dataset.get("training_fingerprint") == fingerprint_for_training(data.index, list_learnt_cases(run))
 
 
 def _list_changed_unlabelled(run: StoredRun, memory: Memory, composed: ResolvedConfig, index: Index) -> list[str]:
@@ -252,21 +307,18 @@ def _list_changed_unlabelled(run: StoredRun, memory: Memory, composed: ResolvedC
     return sorted(new_or_gone.union(memory.changed(videos)).difference(run.record.get("damaged", ())))
 
 
-def _describe_changed_annotations(
-    stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]
-) -> Iterator[str]:
-    """Yield a phrase for each kind of annotation that differs in cases that both have. Unreadable ones do not count."""
-    differing = [case_id for case_id, hashes in stored.items() if current.get(case_id, hashes) != hashes]
-    for kind in kinds:
-        position = ANNOTATION_KINDS.index(kind)
-        changed = []
-        for case_id in differing:
-            before = stored[case_id].split(",")[position]
-            now = current[case_id].split(",")[position]
+def _find_changes(stored: Mapping[str, str], current: Mapping[str, str], kinds: Sequence[str]) -> dict[str, list[str]]:
+    """Return, for each kind that has any, the cases whose hashes differ. A case that is gone or unreadable does not.
+
+    Both mappings hold, by case id, a hash of each of the ``kinds``, separated by commas.
+    """
+    differing = sorted(case_id for case_id, hashes in stored.items() if current.get(case_id, hashes) != hashes)
+    changes: dict[str, list[str]] = {kind: [] for kind in kinds}
+    for case_id in differing:
+        for kind, before, now in zip(kinds, stored[case_id].split(","), current[case_id].split(","), strict=True):
             if before and now and before != now:
-                changed.append(case_id)
-        if changed:
-            yield f"the {kind} of {len(changed)} case(s) have changed ({few(changed)})"
+                changes[kind].append(case_id)
+    return {kind: case_ids for kind, case_ids in changes.items() if case_ids}
 
 
 def _describe_changed_cohort(run: StoredRun, cases: Sequence[Case]) -> str:
@@ -293,11 +345,13 @@ def describe_other_key(one: str | None, other: str | None) -> str:
 
 
 def check_video_files(out: Path, cases: Sequence[Case]) -> None:
-    """Note every byte of the videos in the folder of a series, whereas a run remembers only a sample of each.
+    """Compare the videos with the hashes that releases up to 0.9.0 have kept in the folder of a series, not in runs.
 
     Raises:
         DataError: the folder has runs, and a video has changed.
     """
+    if not (out / _VIDEO_FILES).is_file():
+        return
     runs = StoredRun.find(out)
     damaged = {name for run in runs for name in run.record.get("damaged", ())}
     noted = {name: each for name, each in read_json(out / _VIDEO_FILES).items() if runs and name not in damaged}
@@ -306,9 +360,6 @@ def check_video_files(out: Path, cases: Sequence[Case]) -> None:
         raise DataError(
             f"The runs in {out} were trained on other frames of {few(changed)}. Restore them, or choose another --out."
         )
-    if new := {name: each.describe() for name, each in files.items() if each.paths and name not in noted}:
-        out.mkdir(parents=True, exist_ok=True)
-        write_json(out / _VIDEO_FILES, noted | new)
 
 
 def _list_changed_files(noted: Mapping[str, Any], files: Mapping[str, CaseFiles]) -> list[str]:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from medvid.cohort.index import index_data, open_data
+from medvid.cohort.splits import fixes_parts
 from medvid.evaluation.staleness import CurrentData, check_result, check_video_files
 from medvid.experiments.continuing import compose_for_resuming, list_inputs, restore_original_defaults
 from medvid.formatting import counted
@@ -59,7 +60,8 @@ def train_or_resume(
             say(f"kept     run {name}: {directory}")
         else:
             is_finished = StoredRun(directory).finished
-            say(f"scoring  run {name} again, as a metric has changed" if is_finished else f"resuming run {name}")
+            rescoring = f"scoring  run {name} again, as a metric or the annotation of a test case has changed"
+            say(rescoring if is_finished else f"resuming run {name}")
             train_settled(compose_for_resuming(directory, composed), PlanAndWeights(), resume=directory)
     except StoppedError as error:
         advice = "Resume with the same command: what is finished is kept."
@@ -107,8 +109,9 @@ def train_rows(
     check_rows(rows, configs, check_model)
     runs = [(row, *run) for row, of_row in zip(rows, configs, strict=True) for run in of_row.items()]
     scores_hold: dict[Path, bool] = {}
+    has_new_runs = not all(StoredRun(directory).is_run for _, directory, _ in runs)
     for row, of_row in zip(rows, configs, strict=True):
-        scores_hold |= _check_stored_runs(row, of_row)
+        scores_hold |= _check_stored_runs(row, of_row, has_new_runs)
     check_video_files(out, index_data(runs[0][2]).cases)
     say_reused(scores_hold, say)
     runs.sort(key=lambda run: not run[0].is_derived)
@@ -157,8 +160,11 @@ def compose_row(row: Contender, first: ResolvedConfig, *further: str) -> Resolve
     return replace(composed, origins=composed.origins | defaults)
 
 
-def _check_stored_runs(row: Contender, configs: Mapping[Path, ResolvedConfig]) -> dict[Path, bool]:
-    """Return `check_result` of each run of a row. Its seeds share their data and their split."""
+def _check_stored_runs(row: Contender, configs: Mapping[Path, ResolvedConfig], has_new_runs: bool) -> dict[Path, bool]:
+    """Return `check_result` of each run of a row. Its seeds share their data and their split.
+
+    A random split is stratified, so a corrected test label may change it. That matters only if it ``has_new_runs``.
+    """
     begun = next((run for run in map(StoredRun, configs) if run.is_run), None)
     if begun is None:
         return dict.fromkeys(configs, True)
@@ -168,6 +174,10 @@ def _check_stored_runs(row: Contender, configs: Mapping[Path, ResolvedConfig]) -
     data = open_data(first, replace(index, skipped={**unusable, **index.skipped}))
     current = CurrentData(data.index, first.outputs(data.index.outputs))
     splits = {split: {case.case_id for case in cases} for split, cases in data.splits.items()}
+    is_random = not first.config.split.file and not fixes_parts(index.cases)
+    was_random = begun.record.get("dataset", {}).get("has_random_split")
+    if is_random and was_random and not has_new_runs:
+        splits = {split: set(case_ids) for split, case_ids in begun.splits.items()}
     return {
         directory: check_result(directory, list_inputs(directory, composed, row.settled, current, splits))
         for directory, composed in configs.items()

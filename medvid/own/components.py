@@ -7,6 +7,7 @@ from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdo
 from pathlib import Path
 from typing import Any
 
+from medvid.own.callback_fingerprints import track_callbacks
 from medvid.own.fingerprints import keep_initial_loss
 from medvid.own.naming import choose_free_name
 from medvid.own.specs import bring, choose_name, name_with_options
@@ -118,4 +119,5 @@ def register_callbacks(callbacks: Sequence[object]) -> Iterator[None]:
                 raise ConfigError(
                     f"A callback is a function, or has methods marked with @hookimpl, unlike {callback!r}."
                 )
-        yield
+        with track_callbacks(callbacks):
+            yield

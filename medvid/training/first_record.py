@@ -5,13 +5,25 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 
 from medvid.cohort.drawn import count_masks
-from medvid.cohort.fingerprints import fingerprint, fingerprint_annotations, fingerprint_test, recordings
+from medvid.cohort.fingerprints import (
+    conceal_annotations,
+    conceal_files,
+    fingerprint,
+    fingerprint_annotations,
+    fingerprint_files,
+    fingerprint_for_training,
+    fingerprint_test,
+    fingerprint_test_annotations,
+    recordings,
+)
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import key_fingerprint, write_paths
+from medvid.cohort.splits import fixes_parts
 from medvid.cohort.unlabelled import count_patients
 from medvid.fitting.session import Session
 from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
+from medvid.own.callback_fingerprints import fingerprint_callbacks
 from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, fingerprint_metrics
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
@@ -71,6 +83,7 @@ def _fingerprint_code(session: Session) -> list[str]:
     loss, metrics = session.config.loss, [metric.name for metric in session.scorer.metrics]
     if fingerprints := fingerprint_code(session.info, loss.name, loss.config, metrics):
         session.run.record["fingerprints"] = fingerprints
+    session.run.record["callbacks"] = fingerprint_callbacks()
     return list(describe_unchecked_code(fingerprints))
 
 
@@ -89,8 +102,11 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
     omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
     others = unlabelled | ({"omitted": sorted(data.omitted)} if omitted else {})
+    files = (
+        _fingerprint_files(session) if is_new else {}
+    )  # in all processes, as they may not wait long for the main one
     if run.main:
-        _write_settings_and_cases(session, parts | others, is_new)
+        _write_settings_and_cases(session, parts | others, files, is_new)
     if run.main and data.index.paths:
         session.progress.say(write_paths(run.directory, data.index.paths))
     parameters = list(session.network.parameters())
@@ -133,6 +149,8 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
             "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
             **({"shared": shared} if shared else {}),
             "fingerprint": data.fingerprint or fingerprint(data.index),
+            **_fingerprint_splits(session, parts),
+            "has_random_split": not config.split.file and not fixes_parts(data.index.cases),
             "recordings": recordings(data.index),
             "test_fingerprint": fingerprint_test(data, session.info.outputs),
             **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
@@ -159,7 +177,26 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     return notes
 
 
-def _write_settings_and_cases(session: Session, parts: Mapping[str, Sequence[str]], is_new: bool) -> None:
+def _fingerprint_splits(session: Session, parts: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Return the hashes that tell an edit of test labels, after which a run is scored again, from any other."""
+    index = session.data.index
+    outputs = session.composed.outputs(index.outputs)
+    return {
+        "training_fingerprint": fingerprint_for_training(index, {*parts["train"], *parts["val"]}),
+        "test_annotations": fingerprint_test_annotations(index, outputs, set(parts["test"])),
+    }
+
+
+def _fingerprint_files(session: Session) -> dict[str, tuple[str, ...]]:
+    data, config = session.data, session.config
+    used = {case.case_id for cases in data.splits.values() for case in cases} - data.omitted
+    cases = [case for case in data.index.cases if case.case_id in used]  # as they are before any preprocessing
+    return fingerprint_files(cases, config.clip.fan_crop, config.data_root)
+
+
+def _write_settings_and_cases(
+    session: Session, parts: Mapping[str, Sequence[str]], files: Mapping[str, Sequence[str]], is_new: bool
+) -> None:
     """Write the settings, the case ids of each part, and what the run remembers of these cases.
 
     A resumed run keeps the last two. A new run may find the files of a killed start.
@@ -174,21 +211,27 @@ def _write_settings_and_cases(session: Session, parts: Mapping[str, Sequence[str
             atomic_write(folder / StoredRun.IDENTITIES, private=True) as path,
             open(path, "w", encoding="utf-8") as file,
         ):
-            file.writelines(_list_identities(session))
+            file.writelines(_list_identities(session, files))
             file.write("\n")
 
 
-def _list_identities(session: Session) -> Iterator[str]:
+def _list_identities(session: Session, files: Mapping[str, Sequence[str]]) -> Iterator[str]:
     """Yield the JSON of what the run needs to recognise its cases later."""
     splits = session.data.splits
     clips = Counter(splits["train"][item.case].case_id for item in session.items)
     cases = [case for part in splits.values() for case in part]
-    hashes = fingerprint_annotations(session.data.index, session.composed.outputs(session.data.index.outputs))
-    annotations = {case.case_id: hashes[case.case_id] for case in cases if case.case_id in hashes}
+    index = session.data.index
+    hashes = fingerprint_annotations(index, session.composed.outputs(index.outputs))
+    learnt = {case.case_id for case in (*splits["train"], *splits["val"])}
+
+    def describe_contents(memory: Memory) -> dict[str, object]:
+        annotations = conceal_annotations(hashes, (case for case in index.cases if case.case_id in learnt), memory.salt)
+        return {"annotations": annotations, "files": conceal_files(files, memory.salt)}
+
     if session.data.unlabelled:
         trained = {case.case_id for case in splits["train"]}
         cases += [case for case in session.data.unlabelled if case.case_id not in trained]
-    yield from Memory.json_of(cases, clips, session.data.index.synthetic, annotations)
+    yield from Memory.json_of(cases, clips, index.synthetic, describe_contents)
 
 
 def _record_what_is_fitted(session: Session, start: Start) -> list[Note]:

@@ -5,10 +5,10 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from medvid.evaluation.staleness import check_result, check_video_files
+from medvid.evaluation.staleness import Inputs, check_result, check_video_files
 from medvid.experiments.continuing import list_inputs, restore_original_defaults
 from medvid.experiments.cv.cv import check_split, train_and_pool
-from medvid.experiments.cv.folds import agree_on_folds
+from medvid.experiments.cv.folds import agree_on_folds, find_fold_runs
 from medvid.experiments.cv.grid import Point
 from medvid.experiments.cv.options import CvOptions, Search
 from medvid.experiments.train_many import Contender, check_rows, compose_first, compose_row, list_seeds, runs_of
@@ -57,6 +57,8 @@ def cross_validate_rows(
     for row, of_row in zip(rows, configs, strict=True):  # so that no row is trained before a later one is refused
         for directory, composed in of_row.items():
             check_result(directory, list_inputs(directory, composed, row.settled, divided.data, {}))
+            for fold in find_fold_runs(directory.parent):  # these have learnt from the test cases of the first
+                check_result(fold.path, Inputs(data=divided.data))
     check_video_files(out, divided.data.index.cases)
     jobs = [(row, *job) for row, of_row in zip(rows, searches, strict=True) for job in of_row.items()]
     jobs.sort(key=lambda job: not job[0].is_derived)

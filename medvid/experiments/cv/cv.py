@@ -224,7 +224,7 @@ def _train_final(job: _Job, point: Point, folds: Sequence[FinishedRun]) -> Final
         job.say(f"note     the final model is left out of the report: {error}")
         return None
     most_steps = composed.config.train.max_steps
-    if is_wanted:
+    if is_wanted or not scores_hold:
         limit = "" if most_steps is None else f" or {counted(most_steps, 'step')}, whichever ends first"
         name = f"on all cases, for {counted(final.epochs, 'epoch')}{limit}"
         job.train(directory, composed, None, name, scores_hold)

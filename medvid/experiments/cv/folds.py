@@ -11,7 +11,7 @@ from medvid.cohort.lineage import Lineage
 from medvid.cohort.preparation import plan_preparation, prepare_index
 from medvid.cohort.pseudonyms import write_paths
 from medvid.cohort.splits import fixes_parts
-from medvid.evaluation.staleness import CurrentData
+from medvid.evaluation.staleness import CurrentData, can_score_new_annotations, list_learnt_cases
 from medvid.experiments.cv.make_folds import check_classes, lacking, made_with, make_folds
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
@@ -164,19 +164,25 @@ def _read_contents(
     progress.say(f"looking  at the contents of {len(cases)} cases", "once")
     each = zip(progress.track(cases, "cases"), Content.of_each(cases, outputs), strict=True)
     found = {case.case_id: content for case, content in each}
-    changed = [name for name, content in found.items() if name in kept and kept[name].digest != content.digest]
-    trained = next(iter([*find_fold_runs(out), *StoredRun.find(out, "final")]), None)
-    if changed and trained:
-        raise DataError(
-            f"The masks of {len(changed)} case(s), e.g. {changed[0]!r}, are not those on which {trained} was trained, "
-            "and results on different masks cannot be pooled. Choose another --out, or restore the files and the "
-            "settings. If these are unchanged, this release of medvid reads the masks differently."
-        )
+    if edited := [name for name, content in found.items() if name in kept and kept[name].digest != content.digest]:
+        _refuse_learnt_masks(out, edited)
     if found != kept:
         out.mkdir(parents=True, exist_ok=True)
         write_json(path, {name: content.to_dict() for name, content in found.items()})
     damaged = find_damaged_masks(found)
     return {name: content for name, content in found.items() if name not in damaged}
+
+
+def _refuse_learnt_masks(out: Path, edited: Sequence[str]) -> None:
+    """Raise a `DataError` if a run in the folder has learnt from one of the cases whose masks were edited."""
+    for run in (*find_fold_runs(out), *StoredRun.find(out, "final")):
+        learnt = list_learnt_cases(run) if can_score_new_annotations(run) else set(edited)
+        if changed := [name for name in edited if name in learnt]:
+            raise DataError(
+                f"The masks of {len(changed)} case(s), e.g. {changed[0]!r}, are not those on which {run} was trained, "
+                "and results on different masks cannot be pooled. Choose another --out, or restore the files and the "
+                "settings. If these are unchanged, this release of medvid reads the masks differently."
+            )
 
 
 def _set_test_apart(cases: Sequence[Case]) -> tuple[list[str], list[Case]]:

@@ -1,20 +1,24 @@
 """No edit of the data or of an argument gives an old result, and an unchanged call computes nothing again."""
 
+import os
 import shutil
 from dataclasses import replace
 
 import numpy as np
 import pytest
 from PIL import Image
+from safetensors.numpy import load_file
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits
 
 import medvid
-from medvid.cohort.fingerprints import fingerprint_annotations
+from medvid.cohort.fingerprints import conceal_annotations, fingerprint_annotations, fingerprint_files
 from medvid.cohort.index import index_dataset
+from medvid.cohort.recordings import hash_files
 from medvid.evaluation.staleness import CurrentData, Inputs, check_result, record_evaluation
 from medvid.settings.composition import compose_data
 from medvid_core.cases import Case, Index, Source
+from medvid_core.io.tables import read_rows
 from medvid_core.plugins import registry
 from medvid_core.specs import OutputSpec
 
@@ -37,6 +41,32 @@ def test_only_the_annotations_that_a_model_uses_count():
 
 def test_the_hashes_that_runs_store_keep_their_values():
     assert hash_case() == "ba21c10b2139,,ab7dbc506152"
+
+
+def test_a_stored_hash_gives_no_label_away_without_the_video():
+    def conceal(label, recording, salt="00"):
+        case = replace(CASE, targets={"label": label}, recording=recording)
+        return conceal_annotations({"a": hash_case(targets=case.targets)}, [case], salt)["a"].split(",")[0]
+
+    stored = conceal(1, "the video")
+    assert stored == conceal(1, "the video")
+    guesses = [conceal(label, recording) for label in (0, 1) for recording in ("", "another video")]
+    assert stored not in (*guesses, conceal(0, "the video"), conceal(1, "the video", salt="11"))
+    assert stored not in hash_case(targets={"label": 1})
+
+
+def test_a_file_is_hashed_whole_and_only_once(tmp_path, monkeypatch):
+    monkeypatch.setattr("medvid.cohort.recordings._COSTLY_BYTES", 2**20)
+    content = bytearray(2**21)
+    (file := tmp_path / "video.raw").write_bytes(content)
+    before = hash_files([str(file)], tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr("medvid.cohort.recordings._hash_content", lambda file: pytest.fail("it is read again"))
+        assert hash_files([str(file)], tmp_path) == before
+    content[10_000] = 1  # between the first two blocks of a sample
+    file.write_bytes(content)
+    os.utime(file, ns=(0, 0))
+    assert hash_files([str(file)], tmp_path) != before
 
 
 def redraw(path):
@@ -260,3 +290,92 @@ def test_masks_count_even_if_there_are_too_many_to_look_at(data, monkeypatch):
     redraw(data / "masks/b/1.bmp")
     after = fingerprint_annotations(index, index.outputs)
     assert [case_id for case_id in before if before[case_id] != after[case_id]] == ["b"]
+
+
+def draw_fans(data):
+    fan = np.zeros((32, 32), np.uint8)
+    fan[2:26, 2:26] = 255
+    for name in "abcdef":
+        Image.fromarray(fan).save(data / "frames" / f"{name}_fan.bmp")
+
+
+def test_a_fan_mask_counts_only_where_it_is_used(data):
+    def hash_video(fan_crop):
+        return fingerprint_files(read_inputs(data).data.index.cases, fan_crop, data)["a"]
+
+    without = hash_video("auto")
+    draw_fans(data)
+    assert hash_video("none") == hash_video("estimate") == without != hash_video("auto") == hash_video("mask")
+
+
+@pytest.mark.slow
+def test_any_edited_frame_or_fan_mask_is_refused_in_a_series_and_in_resuming(data, tmp_path):
+    def compare(root):
+        medvid.compare(["unet"], root, [*QUICK, "clip.fan_crop=mask"], out=tmp_path / "out")
+
+    draw_fans(data)
+    compare(data)
+    run = medvid.StoredRun(tmp_path / "out" / "unet" / "seed0")
+    written = run.model_file.stat().st_mtime_ns
+    compare(shutil.copytree(data, tmp_path / "moved", copy_function=shutil.copyfile))
+    assert run.model_file.stat().st_mtime_ns == written
+    for file, text in [("a/1.bmp", "other frames of a"), ("b_fan.bmp", "other fan masks of b")]:
+        original = (data / "frames" / file).read_bytes()
+        redraw(data / "frames" / file)
+        for use in (lambda: compare(data), lambda: medvid.train(resume=run)):
+            with pytest.raises(medvid.DataError, match=text):
+                use()
+        (data / "frames" / file).write_bytes(original)
+
+
+@pytest.mark.slow
+def test_an_edited_test_label_is_scored_again_on_the_same_random_split(data, tmp_path):
+    labels = dict(zip("abcdef", ["healthy", "ill"] * 3, strict=True))
+
+    def compare(seeds=1):
+        lines = [f"{name},frames/{name},{label},patient-{name}" for name, label in labels.items()]
+        (data / "manifest.csv").write_text("\n".join(["case_id,file,label,group_id", *lines]))
+        settings = [*QUICK, "split.test=0.34", "metrics=[accuracy]"]
+        (row, *_) = medvid.compare(["cnn"], data, settings, seeds=seeds, out=tmp_path / "out").rows
+        return float(row["accuracy"])
+
+    def flip(name):
+        labels[name] = "ill" if labels[name] == "healthy" else "healthy"
+
+    before = compare()
+    run = medvid.StoredRun(tmp_path / "out" / "cnn" / "seed0")
+    splits, weights = run.splits, load_file(run.model_file)
+    flip(splits["test"][0])
+    after = compare()
+    assert abs(after - before) == pytest.approx(1 / len(splits["test"]), abs=1e-3)
+    assert run.splits == splits
+    np.testing.assert_equal(load_file(run.model_file), weights)
+    written = run.model_file.stat().st_mtime_ns
+    assert compare() == after
+    assert run.model_file.stat().st_mtime_ns == written
+    with pytest.raises(medvid.DataError, match="another division of the data"):
+        compare(seeds=2)
+    flip(splits["train"][0])
+    with pytest.raises(medvid.DataError, match=rf"labels of 1 case\(s\) have changed \({splits['train'][0]}\)"):
+        compare()
+
+
+@pytest.mark.slow
+def test_a_cross_validation_scores_only_held_out_masks_again(data, tmp_path):
+    def cross_validate(final):
+        return medvid.cross_validate("unet", data, QUICK, folds=2, final=final, out=tmp_path / "cv").printed
+
+    def read_dice():
+        return {row["case_id"]: row["dice"] for row in read_rows(tmp_path / "cv" / "final" / "cases.csv")}
+
+    cross_validate(final=True)
+    before = read_dice()
+    redraw(data / "masks/e/1.bmp")
+    assert "training run" not in cross_validate(final=False)
+    after = read_dice()
+    assert after["e"] != before["e"]
+    assert after["f"] == before["f"]
+    assert "again" not in cross_validate(final=True)
+    redraw(data / "masks/a/1.bmp")
+    with pytest.raises(medvid.DataError, match=r"masks of 1 case\(s\), e.g. 'a'"):
+        cross_validate(final=True)
