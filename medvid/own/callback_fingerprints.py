@@ -187,4 +187,6 @@ def _is_clock_reading(value: object) -> bool:
     if not isinstance(value, float):
         return False
     age = time.time() - psutil.Process().create_time() + 1
-    return any(0 <= clock() - value <= age for clock in (time.time, time.monotonic, time.perf_counter))
+    is_round = value == round(value, 5)  # soon after a boot, its clocks pass the values that people type
+    clocks = (time.time,) if is_round else (time.time, time.monotonic, time.perf_counter)
+    return any(0 <= clock() - value <= age for clock in clocks)
