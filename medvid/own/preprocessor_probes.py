@@ -22,6 +22,7 @@ from medvid.system.progress import Progress
 from medvid_core.config.sections import build_section
 from medvid_core.data.cases import Array, Case, Source
 from medvid_core.data.readers import read_images, read_stream
+from medvid_core.errors import PluginError
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.specs import ClipSpec, PreprocessorSpec, resolve
@@ -42,8 +43,9 @@ def list_preprocessors(info: ModelInfo, further_streams: Sequence[str] = ()) -> 
     names: list[str] = []
     available = set(LOADED_STREAMS)
     if chosen := info.preprocess.get("name"):
-        names.append(chosen)
-        available.update(registry().get(PreprocessorSpec, chosen).provides)
+        with suppress(PluginError):  # a model can be loaded and saved without it
+            available.update(registry().get(PreprocessorSpec, chosen).provides)
+            names.append(chosen)
     needed = [*info.clip.streams, *further_streams]
     while needed:
         stream = needed.pop()
