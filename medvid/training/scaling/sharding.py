@@ -17,7 +17,6 @@ from torch.utils._pytree import tree_map_only
 
 from medvid.fitting.session import Session
 from medvid.own.copying import copy_module
-from medvid.own.network import copy_scheduled_attributes
 from medvid.training.scaling.strategies import DataParallel, find_blocks
 from medvid_core.errors import ConfigError, few
 from medvid_core.training.trainer import Trainer
@@ -123,9 +122,7 @@ class Sharded(DataParallel):
 
     def _assembled(self, sharded: nn.Module, device: torch.device) -> nn.Module:
         tensors = [*sharded.named_parameters(), *sharded.named_buffers()]
-        whole = _copy_with(self.outline, {name: _gathered(tensor, device) for name, tensor in tensors})
-        copy_scheduled_attributes(sharded, whole)
-        return whole
+        return _copy_with(self.outline, {name: _gathered(tensor, device) for name, tensor in tensors})
 
 
 def _without_views(module: nn.Module, inputs: Any, outputs: Any) -> Any:
