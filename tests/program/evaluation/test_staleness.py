@@ -379,3 +379,17 @@ def test_a_cross_validation_scores_only_held_out_masks_again(data, tmp_path):
     redraw(data / "masks/a/1.bmp")
     with pytest.raises(medvid.DataError, match=r"masks of 1 case\(s\), e.g. 'a'"):
         cross_validate(final=True)
+
+
+@pytest.mark.slow
+def test_no_row_is_trained_or_scored_before_a_later_fold_refuses_a_mask(data, tmp_path):
+    def compare(rows):
+        medvid.compare(dict.fromkeys(rows, "unet"), data, QUICK, folds=2, out=tmp_path / "out")
+
+    compare(["old"])
+    first_fold = medvid.StoredRun(tmp_path / "out" / "old" / "seed0" / "fold0")
+    tested = first_fold.splits["test"][0]
+    redraw(data / "masks" / tested / "1.bmp")
+    with pytest.raises(medvid.DataError, match=rf"fold1 .* masks of 1 case\(s\) have changed \({tested}\)"):
+        compare(["new", "old"])
+    assert not (tmp_path / "out" / "new").exists()

@@ -200,7 +200,7 @@ def start_from(out):
 
 
 def change_the_data(out):
-    edit(out / "fold2" / "run.json", lambda data: data["dataset"].update(fingerprint="ab"))
+    edit(out / "fold2" / "run.json", lambda data: data["dataset"].update(fingerprint="ab", training_fingerprint="cd"))
 
 
 def lose_the_test_cases(out):
