@@ -135,6 +135,8 @@ def compare(
     with ExitStack() as stack:
         words = stack.enter_context(bring_components(loss, metrics, out=_as_folder(out)))
         runs, rows = _sort_rows(models, bool(data), _as_folder(out), stack)
+        if loss is not None and not rows:
+            raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
         given = [*to_words(settings), *(words if rows else ())]
         request = TrainingRequest(
             data=as_text("data", data), settings=given, weights=as_path("weights", weights), yes=accept_terms

@@ -221,6 +221,12 @@ def test_other_workers_train_nothing_and_a_comparison_says_so(data, tmp_path):
     assert "reusing  1 of 2 runs" in compare(["train.workers=0"], seeds=2).printed
 
 
+def test_a_loss_is_not_ignored_beside_finished_runs(tiny_run, tmp_path):
+    with pytest.raises(medvid.ConfigError, match="Omit loss"):
+        medvid.compare([tiny_run, tiny_run], loss="focal", out=tmp_path / "out")
+    assert not (tmp_path / "out").exists()
+
+
 @pytest.mark.slow
 def test_finished_runs_are_compared_only_with_one_code_for_a_metric(data, tmp_path):
     offset = 0.0
