@@ -296,6 +296,7 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
         trained=False,
         record=record,
         model=measured or loaded.model,
+        index=plan.index,
         cases=cases,
         rows=rows,
         scorer=scorer,

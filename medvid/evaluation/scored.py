@@ -9,7 +9,7 @@ from torch import nn
 
 from medvid.evaluation.scorer import Scorer
 from medvid.system.progress import Progress
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, Index
 from medvid_core.evaluation.scoring import CaseRow
 from medvid_core.io.json import write_json
 from medvid_core.runs.record import Run
@@ -38,6 +38,7 @@ class Scored:
             videos and preprocesses them, or raises a `DataError`. It is None except after training with a preprocessor
             in a single process.
         unlabelled: after training, the videos without masks whose patients are not held out.
+        index: the whole data set as it was read, before any classes were mapped.
     """
 
     folder: Path
@@ -55,6 +56,7 @@ class Scored:
     rows_alone: Sequence[CaseRow] = ()
     prepare_again: Callable[[Case, Callable[[Case], Case], str], Case] | None = None
     unlabelled: Sequence[Case] = ()
+    index: Index | None = None
 
     def write_summary(self) -> None:
         """Write ``record`` as the record of an evaluation."""

@@ -1,9 +1,10 @@
 """Divide the scored cases by a column of the data, such as the hospital."""
 
-from collections import Counter
+import re
 from collections.abc import Mapping, Sequence
 
 from medvid.cohort.identity import keep_letters
+from medvid.evaluation.cells import unify_cells
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, did_you_mean
 
@@ -36,11 +37,12 @@ def values_by(column: str, cases: Sequence[Case], splits: Mapping[str, str]) -> 
             f"--by {column}: no case has it.{did_you_mean(column, names)} "
             f"The cases can be divided by: {', '.join(names)}."
         )
-    found = [attributes.get(column, UNKNOWN) for attributes in known]
-    usual = {value.casefold(): value for value, _ in reversed(Counter(found).most_common())}
-    found = found if column == "group" else [usual[value.casefold()] for value in found]  # F and f are one sex
-    if keep_letters(column) == "age" and len(set(found)) > 10:  # fewer may be bands already
-        found = list(map(_decade, found))
+    cells = [attributes.get(column, "") for attributes in known]
+    if column != "group":
+        cells = unify_cells(cells)
+    if keep_letters(column) == "age" and len(set(cells)) > 10:  # fewer may be bands already
+        cells = list(map(_decade, cells))
+    found = [cell or UNKNOWN for cell in cells]
     if (count := len(set(found))) > MOST_PARTS:
         raise ConfigError(
             f"--by {column}: the {len(cases)} cases have {count} different values; a division has {MOST_PARTS} at "
@@ -55,17 +57,18 @@ def find_test_sets(column: str, scored: Sequence[Case], index: Index, parts: Map
         return []
     splits = {_attributes(case, parts).get("split") for case in scored} - {"train"}
     others = [own for case in index.cases if (own := _attributes(case, parts)).get("split") not in splits]
-    shared = {
-        value.casefold() for own in others for name, value in own.items() if keep_letters(name) == keep_letters(column)
-    }
-    return sorted({value for value in values_by(column, scored, parts) if value.casefold() not in shared} - {UNKNOWN})
+    elsewhere = [value for own in others for name, value in own.items() if keep_letters(name) == keep_letters(column)]
+    values = sorted(set(values_by(column, scored, parts)) - {UNKNOWN})
+    unified = unify_cells([*values, *elsewhere])
+    shared = set(unified[len(values) :])
+    return [value for value, usual in zip(values, unified, strict=False) if usual not in shared]
 
 
 def _decade(age: str) -> str:
     """Return ``60-69`` for 63 years, and ``90+`` for 90 or more; anything but a number stays as it is."""
-    if not age.replace(".", "", 1).isdecimal():
+    if not (years := re.fullmatch(r"(\d{1,3})(?:[.,]\d*)? ?(?:y|yrs?|years?)?", age, re.IGNORECASE)):
         return age
-    start = int(float(age)) // 10 * 10
+    start = int(years[1]) // 10 * 10
     return f"{start}-{start + 9}" if start < 90 else "90+"
 
 

@@ -16,6 +16,7 @@ _PLAIN = str.maketrans(
     | {"\u2019": "'", "\u066b": ".", "\u066a": "%"}
     | dict.fromkeys(INVISIBLE, "")
 )
+_NO_VALUE = re.compile(r"[-—?._/*]+|n[./]? ?[ad]\.?|#n/a|nan|null|k\. ?a\.?|\\n|\(blank\)")
 
 
 def term_key(name: str) -> str:
@@ -56,6 +57,11 @@ def respell(name: str, known: Collection[str], numbers: bool = False) -> str:
 def plain(text: str) -> str:
     """Return a text with ordinary digits, spaces and minus signs."""
     return text if text.isascii() else unicodedata.normalize("NFKC", text).translate(_PLAIN)
+
+
+def is_gap(text: str) -> bool:
+    """Whether a cell holds a sign that people type for no value: ``?``, ``-``, ``n.a.``."""
+    return bool(_NO_VALUE.fullmatch(plain(text).lower()))
 
 
 def name_key(text: str) -> str:

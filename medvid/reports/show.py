@@ -97,8 +97,7 @@ def _cautions(scored: Scored) -> dict[str, Any]:
     rows = [row for row in scored.rows if row["scored_frames"]]
     measurements = measurements_of(rows, outputs)
     write_measurements(scored.folder, measurements)
-    unmapped = scored.scorer.matching.offered if scored.scorer.matching else ()
-    shortcuts = find_shortcuts(scored.among or scored.cases, outputs, unmapped)
+    shortcuts = find_shortcuts(scored.among or scored.cases, outputs, scored.index)
     baselines = column_baselines(shortcuts, scored)
     warnings = [*shortcut_warnings(shortcuts), *withheld_warnings(rows), *measurement_warnings(measurements)]
     alone = compare_frames_alone(scored)

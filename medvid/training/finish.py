@@ -315,6 +315,7 @@ def _write_results(fitted: Fitted, results: Results, observers: Observers) -> No
         rows_alone=results.rows_alone,
         prepare_again=partial(_prepare_again, session) if can_prepare else None,
         unlabelled=_list_unlabelled(session),
+        index=session.data.index,
     )
     show_scored(scored)
     fitted.cache.close()  # a plugin may change the network, and score it again

@@ -163,7 +163,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
     held_out = set(divided.folds.held_out)
     in_folds = [case for case in divided.data.index.cases if case.case_id not in held_out]
     studies = merge_into_studies(in_folds, joined.info.pooling, divided.data.index.cases)
-    shortcuts = find_shortcuts(studies, outputs)
+    shortcuts = find_shortcuts(studies, outputs, divided.data.index)
     answers = [list(run.scored.values()) for run in runs]
     return CrossValidation(
         rows=[row for row in (pooled, per_patient, over_folds, live) if row.values],

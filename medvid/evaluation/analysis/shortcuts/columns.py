@@ -1,18 +1,16 @@
 """What is known of a case besides its pictures, as categories from which a label might be guessed."""
 
 import contextlib
-import itertools
-import math
 from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from medvid.measuring.vocabulary import term
-from medvid_core.arrays import Floats, Integers
+from medvid.evaluation.cells import read_numbers, unify_cells
+from medvid.measuring.names import name_key
+from medvid_core.arrays import Integers
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError
-from medvid_core.specs import OutputSpec
 
 BANDS = 4
 """A column of numbers is also tried in this many bands with equally many cases."""
@@ -20,66 +18,55 @@ BANDS = 4
 MOST_COLUMNS = 100
 """Most columns of metadata that are tried: each one makes the tests of all others stricter and longer."""
 
+PROPERTIES = ("frame size", "frame rate", "pixel size", "number of frames")
+"""What is tried of the recording itself."""
 
-def columns_of(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], always: str = ""
-) -> dict[tuple[str, bool], Integers]:
-    """Return the category of each case [N], by column and whether it is in bands; a missing value is a category too.
 
-    Columns that are part of the annotation are left out: targets, cardiac measurements, a stratum that repeats a class.
+def read_columns(cases: Sequence[Case], always: str = "") -> dict[str, list[str]]:
+    """Return the cell of each case in the metadata, the stratum and the view, with one spelling for each value.
+
     Of more than `MOST_COLUMNS`, those with the fewest values are taken, such as site and machine, and ``always``.
     """
-    labels = {name for output in outputs for name in (output.name, *output.classes)}
-    # A forecast is meant to use the last value.
-    labels |= {name.removeprefix("next_") for case in cases for name in case.history}
-    names = [name for name in dict.fromkeys(name for case in cases for name in case.metadata) if name not in labels]
+    names = list(dict.fromkeys(name for case in cases for name in case.metadata))
     if len(names) > MOST_COLUMNS:
         counts = {name: len({case.metadata.get(name, "") for case in cases}) for name in names}
         names = sorted((name for name in names if counts[name] > 1), key=lambda name: (name != always, counts[name]))
-    names = sorted(itertools.islice((name for name in names if not _annotates(name)), MOST_COLUMNS))
-    texts = {name: [case.metadata.get(name, "") for case in cases] for name in names}
-    unordered = {name for name, values in texts.items() if _are_serial_numbers(values, cases)}
-    if not all({part.strip() for part in case.stratum.split("|")} <= {"", *labels} for case in cases):
-        texts["stratum"] = [case.stratum for case in cases]
-    known = [_properties(case) for case in cases]
-    texts = {name: [each[name] for each in known] for name in known[0]} | texts
-    found = {}
-    for name, values in texts.items():
-        distinct, found[name, False] = np.unique(values, return_inverse=True)
-        if len(distinct) > BANDS and name not in unordered and (numbers := _numbers(values)) is not None:
+    columns = {"view": [case.view for case in cases]}
+    columns |= {name: [case.metadata.get(name, "") for case in cases] for name in sorted(names[:MOST_COLUMNS])}
+    if any(case.stratum for case in cases):
+        columns["stratum"] = [case.stratum for case in cases]
+    return {name: unify_cells(cells) for name, cells in columns.items()}
+
+
+def categorise(cases: Sequence[Case], columns: Mapping[str, Sequence[str]]) -> dict[tuple[str, bool], Integers]:
+    """Return the category of each case [N], by column and whether it is in bands; a missing value is a category too.
+
+    The `PROPERTIES` are added to the columns.
+    """
+    unordered = {name for name, cells in columns.items() if _are_serial_numbers(cells, cases)}
+    properties = zip(*map(_read_properties, cases), strict=True)
+    texts = {**dict(zip(PROPERTIES, properties, strict=True)), **columns}
+    categories = {}
+    for name, cells in texts.items():
+        distinct, categories[name, False] = np.unique(cells, return_inverse=True)
+        if len(distinct) > BANDS and name not in unordered and (numbers := read_numbers(cells)) is not None:
             edges = np.nanquantile(numbers, np.linspace(0, 1, BANDS + 1)[1:-1])
-            found[name, True] = np.where(np.isnan(numbers), BANDS, np.searchsorted(edges, numbers))
-    return found
+            categories[name, True] = np.where(np.isnan(numbers), BANDS, np.searchsorted(edges, numbers))
+    return categories
 
 
-def _annotates(name: str) -> bool:
-    """Whether a column is something that annotators read from the video, such as the volumes behind an EF."""
-    return name in ("ed_frame", "es_frame") or term(name.removesuffix("_ml"), "number") is not None
-
-
-def _properties(case: Case) -> Mapping[str, str]:
+def _read_properties(case: Case) -> tuple[str, str, str, str]:
+    """Return the `PROPERTIES` of a case; empty where they are unknown."""
     size = ""
     with contextlib.suppress(DataError):  # reported where the case is read
         size = "{}x{}".format(*image_size(case.streams["video"]))
-    return {
-        "view": case.view,
-        "frame size": size,
-        "frame rate": f"{case.fps:.3g}" if case.fps else "",
-        "pixel size": f"{case.spacing[0]:.3g}" if case.spacing else "",
-        "number of frames": str(case.frames),
-    }
-
-
-def _numbers(values: Sequence[str]) -> Floats | None:
-    """Return the values as numbers, NaN where missing; None if one is text or none is finite."""
-    try:
-        numbers = np.array([float(value) if value else math.nan for value in values])
-    except ValueError:
-        return None
-    return np.where(np.isfinite(numbers), numbers, math.nan) if np.isfinite(numbers).any() else None
+    rate = f"{case.fps:.3g}" if case.fps else ""
+    spacing = f"{case.spacing[0]:.3g}" if case.spacing else ""
+    return size, rate, spacing, str(case.frames)
 
 
 def _are_serial_numbers(values: Sequence[str], cases: Sequence[Case]) -> bool:
     """Whether values are whole numbers that no two patients share: their order says only how they were listed."""
     owned = {(value, case.group_id) for value, case in zip(values, cases, strict=True) if value}
-    return all(value.isdecimal() for value, _ in owned) and len(owned) == len({value for value, _ in owned})
+    are_whole = all(name_key(value).isdecimal() for value, _ in owned)
+    return are_whole and len(owned) == len({value for value, _ in owned})

@@ -5,10 +5,11 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from medvid.evaluation.analysis.shortcuts.columns import columns_of
+from medvid.evaluation.analysis.shortcuts.annotation import find_annotation_columns
+from medvid.evaluation.analysis.shortcuts.columns import PROPERTIES, categorise, read_columns
 from medvid.evaluation.analysis.shortcuts.lookup import HeldOut, Targets, predict
 from medvid_core.arrays import Floats, Integers
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, Index
 from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 
@@ -54,19 +55,28 @@ class _Question:
     targets: Targets
 
 
-def find_shortcuts(
-    cases: Sequence[Case], outputs: Sequence[OutputSpec], unmapped: Sequence[OutputSpec] = ()
-) -> list[Shortcut]:
+def find_shortcuts(cases: Sequence[Case], outputs: Sequence[OutputSpec], index: Index | None = None) -> list[Shortcut]:
     """Return the columns that predict a class, grade, label or number, the strongest first.
 
-    Generated data have none: their columns are the parameters from which they are drawn. ``unmapped`` are the data's
-    outputs before ``evaluate.map``: a column that repeats their classes is no shortcut either.
+    A column that restates the annotation is none. Nor have generated data any: their columns are the parameters from
+    which they are drawn.
+
+    Args:
+        cases: those to test, with the targets of ``outputs``.
+        outputs: what is predicted.
+        index: their data set as it was read, with the classes before ``evaluate.map`` and the labels that the model
+            does not predict.
     """
     asked = [output for output in outputs if output.task in TASKS]
     cases = _sample([case for case in cases if _recorded(case) and any(o.name in case.targets for o in asked)])
     if not cases:
         return []
-    columns = columns_of(cases, [*outputs, *unmapped])
+    cells = read_columns(cases)
+    annotation = find_annotation_columns(cells, cases, outputs)
+    if index is not None:
+        as_read = _sample([case for case in index.cases if case.targets])
+        annotation |= find_annotation_columns(read_columns(as_read), as_read, index.outputs) if as_read else set()
+    columns = categorise(cases, {name: cells[name] for name in cells if name not in annotation})
     tests = [
         (output, question, key, categories[question.known])
         for output in asked
@@ -153,7 +163,8 @@ def answers_from(
     training = _sample([case for case in cases if case.case_id not in tested and case.targets])
     if not training or not tested or not tested <= by_id.keys():
         return []
-    columns = columns_of([*training, *(by_id[case.case_id] for case in scored)], outputs, shortcut.column)
+    both = [*training, *(by_id[case.case_id] for case in scored)]
+    columns = categorise(both, read_columns(both, shortcut.column))
     categories = columns.get((shortcut.column, shortcut.in_bands), columns.get((shortcut.column, False)))
     if categories is None:
         return []
@@ -186,4 +197,6 @@ def shortcut_warnings(shortcuts: Sequence[Shortcut]) -> list[str]:
             f"'{target}' can be predicted in unseen patients without looking at the video. {scores}. A model may learn "
             f"'{own[0].column}' instead: it has to beat that, and be tested on data where the two are unrelated."
         )
+        if copies := [f"'{s.column}'" for s in own if s.balanced_accuracy == 1 and s.column not in PROPERTIES]:
+            lines[-1] += f" If {' or '.join(copies)} is only another code for '{target}', remove that column."
     return lines

@@ -16,7 +16,7 @@ from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard.datasets.frame_order import in_frame_order
 
 _FRAME = re.compile(r"(?<![a-z])(?:frames?|frm)[-_ =]?([0-9]+)(?!\.?[0-9])", re.IGNORECASE)
-_NUMBER = re.compile(r"[-+]?[0-9]+(\.[0-9]+)?")
+_NUMBER = re.compile(r"[-+]?[0-9]+([.,][0-9]+)?")
 
 
 def is_result(folder: Path) -> bool:
@@ -53,7 +53,9 @@ def is_fan_mask(path: Path) -> bool:
 def class_order(names: Iterable[str]) -> tuple[str, ...]:
     """Return the names of classes in order: numbers by value, as grades rise, all others in natural order."""
     found = sorted(names, key=natural_key)
-    return tuple(sorted(found, key=float) if all(map(_NUMBER.fullmatch, found)) else found)
+    if all(map(_NUMBER.fullmatch, found)):
+        found.sort(key=lambda name: float(name.replace(",", ".")))
+    return tuple(found)
 
 
 def order_for_model(names: Iterable[str]) -> tuple[str, ...]:

@@ -449,7 +449,7 @@ def _case(row: Row, table: Path, name: str, images: Media, info: CineInfo, colum
         frame_targets=frame_targets,
         metadata=row.extra,
         study_id=cells.get("study_id", ""),
-        stratum=cells.get("stratum") or cells.get("label", ""),
+        stratum=cells.get("stratum", ""),
         view=cells.get("view", ""),
         visit_time=cells.get("visit_time", ""),
         notes=notes,

@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from medvid.cohort.notes import reword
-from medvid.measuring.names import id_key, plain
+from medvid.measuring.names import id_key, is_gap, plain
 from medvid_core.errors import DataError, few
 from medvid_core.remarks import Note
 from medvid_standard.tables.classes import doubtful
 from medvid_standard.tables.dates import clock_seconds, readings
-from medvid_standard.tables.numbers import Written, factor, parse, unit_named, why_not
-from medvid_standard.tables.spellings import is_gap, is_placeholder, listed, loose_key, spellings
+from medvid_standard.tables.numbers import Written, factor, parse, strip_decimal_zeros, unit_named, why_not
+from medvid_standard.tables.spellings import is_placeholder, listed, loose_key, spellings
 
 SHOWN = 60
 """Characters of a cell that a message shows."""
@@ -198,7 +198,10 @@ class TableColumn:
         return meant
 
     def classes(self, configured: Sequence[str] = (), setting: str = "", texts: Sequence[str] = ()) -> dict[str, str]:
-        """Return the class that each text stands for, as `unified` does; an empty one for a sign such as ``?``."""
+        """Return the name of the class that each text stands for; an empty one for a sign such as ``?``.
+
+        Spellings are `unified`. ``1.0`` is called ``1`` if all are whole numbers; it may be a version beside ``1.10``.
+        """
         texts, given = texts or list(self.texts.values()), set(configured)
         used = set(texts)
         signs = {"-"} if any(text.startswith("+") for text in used) else set()  # the opposite of +
@@ -209,6 +212,11 @@ class TableColumn:
         for text, name in meant.items():
             if name not in given and re.fullmatch(r"-[\d.]+", plain(name)):
                 meant[text] = plain(name)  # with an ordinary minus sign, grades are ordered by value
+        bare = {text: strip_decimal_zeros(name) for text, name in meant.items() if name}
+        are_whole = all(name.lstrip("+-").isdecimal() for name in bare.values())
+        meant |= {
+            text: name for text, name in bare.items() if meant[text] not in given and (are_whole or name in given)
+        }
         for remark in doubtful(Counter(meant[text] for text in texts if meant[text]), given):
             self.note(remark)
         return meant

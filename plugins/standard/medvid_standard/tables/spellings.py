@@ -5,13 +5,12 @@ import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable
 
-from medvid.measuring.names import id_key, name_key, plain
+from medvid.measuring.names import id_key, is_gap, name_key, plain
 
 _ERROR = re.compile(
     r"#{3,}|#[^\W\d_][\w/¡¿ .]{1,16}[!?]|#[¡¿].{1,16}[!?]|Err: ?\d{3}|#(NV|N/[ABDV]|N\.[AD]\.?|NB|Н/Д|SAKNAS|BRAK|YOK)"
     r"|#(ERROR|GETTING_DATA|Error|Deleted)"
 )
-_NO_VALUE = re.compile(r"[-—?._/*]+|n[./]? ?[ad]\.?|#n/a|nan|null|k\. ?a\.?|\\n|\(blank\)")
 _UNDECIDED = re.compile(
     r"unknown|unk|missing|tbd|todo|pending|unbekannt|inconnu|not (available|applicable|known|done|measured|recorded)"
     r"|ditt?o|idem|same as above|as above"
@@ -21,11 +20,6 @@ _UNDECIDED = re.compile(
 def is_error(text: str) -> bool:
     """Whether a cell holds a spreadsheet's error, in any language: ``#DIV/0!``, ``#NV``, ``Err:502``, ``####``."""
     return bool(_ERROR.fullmatch(text))
-
-
-def is_gap(text: str) -> bool:
-    """Whether a cell holds a sign that people type for no value: ``?``, ``-``, ``n.a.``."""
-    return bool(_NO_VALUE.fullmatch(plain(text).lower()))
 
 
 def is_placeholder(text: str) -> bool:

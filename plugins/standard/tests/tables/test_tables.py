@@ -14,7 +14,7 @@ import pytest
 from PIL import Image
 
 from medvid.cohort.identity import identify
-from medvid.evaluation.analysis.shortcuts.columns import MOST_COLUMNS, columns_of
+from medvid.evaluation.analysis.shortcuts.columns import MOST_COLUMNS, read_columns
 from medvid.evaluation.selection import _Known
 from medvid.evaluation.subgroups import values_by
 from medvid_core.data.cases import Case
@@ -402,7 +402,7 @@ def test_limits(monkeypatch):
 def test_few_columns_of_a_wide_table_are_tried_as_shortcuts():
     rows = [";".join(["ab"[k % 2], *[str(k)] * 300, "xy"[k % 2]]) for k in range(4)]
     found = indexed(";".join(["label", *(f"c{k}" for k in range(300)), "site"]), *rows)
-    tried = {name for name, _ in columns_of(found.cases, found.outputs)} & set(found.cases[0].metadata)
+    tried = set(read_columns(found.cases)) & set(found.cases[0].metadata)
     assert (len(tried), "site" in tried) == (MOST_COLUMNS, True)
     assert "tried as shortcuts" in str(found.notes[0])
 

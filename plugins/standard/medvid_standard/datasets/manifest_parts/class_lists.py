@@ -185,10 +185,14 @@ def _name_classes(rows: list[Row], table: Table, config: ManifestConfig) -> tupl
     labels = set(column.texts.values())
     names = _find_class_names(rows, table)
     if not all(label.isdecimal() and label in names and label not in known for label in labels):
-        names = column.unified(known, "labels")
+        names = column.classes(known, "labels")
     elif not known:
         config = replace(config, labels=tuple(names[label] for label in sorted(labels, key=int)))
-    return [replace(row, cells=row.cells | {"label": names.get(row.cells["label"], "")}) for row in rows], table, config
+    named_rows = []
+    for row in rows:
+        name = names.get(row.cells["label"], "")
+        named_rows.append(replace(row, cells=row.cells | {"label": name, "stratum": name}))
+    return named_rows, table, config
 
 
 def _find_class_names(rows: list[Row], table: Table) -> dict[str, str]:

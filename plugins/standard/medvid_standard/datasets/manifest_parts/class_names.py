@@ -1,6 +1,6 @@
 """Find the classes among the labels that the rows of a manifest use."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 
 from medvid.cohort.new_data import NewData
@@ -14,16 +14,10 @@ from medvid_standard.tables.spellings import listed
 def list_classes(
     used: list[tuple[int, str]], configured: tuple[str, ...], setting: str, table: Path, least: int = 2
 ) -> tuple[str, ...]:
-    """Return the class names in order, configured or found.
-
-    ``1.0`` is called ``1`` where all are whole numbers, or where both are found; it may be a version beside ``1.10``.
-    """
-    written = {name for _, name in used}
-    numbers = {strip_decimal_zeros(name) for name in written}
-    alike = len(numbers) < len(written) or all(name.lstrip("+-").isdecimal() for name in numbers)
-    names = tuple(configured) or order_for_model(numbers if alike else written)
+    """Return the class names in order, configured or found. ``used`` are names from `TableColumn.classes`."""
+    names = tuple(configured) or order_for_model({name for _, name in used})
     for number, name in used:
-        if match_class(name, names) not in names:
+        if name not in names:
             raise DataError(
                 f"{table}, row {number}: the label {name!r} is not in dataset.{setting}={list(names)}."
                 f"{did_you_mean(name, names)} Correct the row, or add the name."
@@ -38,11 +32,6 @@ def list_classes(
     return names
 
 
-def match_class(text: str, names: Sequence[str]) -> str:
-    """Return the class that a label stands for: ``1.0`` for ``1``, unless a class has that very name."""
-    return text if text in names else strip_decimal_zeros(text)
-
-
 def find_frame_classes(
     used: list[tuple[int, str]], configured: tuple[str, ...], table: Path
 ) -> tuple[tuple[str, ...], dict[str, str]]:
@@ -54,7 +43,7 @@ def find_frame_classes(
     return list_classes(used, configured, "frame_classes", table, least=0), spellings
 
 
-def match_frame_class(label: str, spellings: Mapping[str, str], classes: Sequence[str], notes: list[Note]) -> str:
+def match_frame_class(label: str, spellings: Mapping[str, str], notes: list[Note]) -> str:
     """Return the class of a frame label; empty if it stands for none. Another spelling is noted."""
     name = spellings.get(label, label)
     if not name:
@@ -64,4 +53,4 @@ def match_frame_class(label: str, spellings: Mapping[str, str], classes: Sequenc
             f"the frame labels {listed([name, label])} are taken for one class; if they are two, list all in "
             "dataset.frame_classes"
         )
-    return match_class(name, classes)
+    return name

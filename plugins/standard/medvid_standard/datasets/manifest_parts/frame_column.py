@@ -65,7 +65,7 @@ def add_frame_labels(
         classes = tuple(sorted(classes, key=lambda name: name != BACKGROUND))
     for each in marked.values():
         names = dict.fromkeys(mark.name for mark in each.marks if mark.shown)
-        meant = {name: match_frame_class(name, spellings, classes, each.notes) for name in names}
+        meant = {name: match_frame_class(name, spellings, each.notes) for name in names}
         each.marks = [mark._replace(name=meant.get(mark.name, "")) for mark in each.marks]
     if not is_timed:
         manifest.notes.extend(doubts(list(map(_show_extent, cases, marked.values(), strict=True))))

@@ -12,10 +12,7 @@ from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few
 from medvid_core.remarks import Note
 from medvid_core.specs import OutputSpec
-from medvid_standard.datasets.manifest_parts.class_names import (
-    list_classes,
-    match_class,
-)
+from medvid_standard.datasets.manifest_parts.class_names import list_classes
 from medvid_standard.datasets.manifest_parts.frame_labels import of_whole_clip, read_anomaly
 from medvid_standard.datasets.tables import read_number
 
@@ -80,12 +77,12 @@ class Column:
         if self.output.task == "regression":
             return read_number(cells, name, where), ()
         if self.output.task == "multilabel":
-            found = [match_class(part, classes) for part in split_labels(text)]
-            return tuple(float(each in found) for each in classes), ()
+            present = split_labels(text)
+            return tuple(float(label in present) for label in classes), ()
         if self.output.task == "anomaly":
             abnormal, of_frames = read_anomaly(text, clip, f"{where}, column {name}", notes)
             return abnormal, of_frames if self.frames else ()
-        return classes.index(match_class(text, classes)), ()
+        return classes.index(text), ()
 
 
 def find_columns(rows: Numbered, config: LabelConfig, table: Path) -> list[Column]:

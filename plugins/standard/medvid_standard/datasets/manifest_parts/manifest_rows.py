@@ -115,6 +115,9 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
         _put(rows, name, {number: meant[text] for number, text in column.texts.items()})
     if annotated:
         _put(rows, "label", _labels(table.column("label"), classes, config.multilabel))
+        if not table.column("stratum").texts:  # a column that is partly filled must not be completed by labels
+            for cells in rows.values():
+                cells["stratum"] = cells.get("label", "")
     for name, most, unit in (("fps", 1, "fps"), ("spacing_mm", 2, "mm")):
         _put(rows, name, _scales(table.column(name), most, unit))
     _note_excluded(table)
@@ -252,13 +255,15 @@ def _ids(column: TableColumn, kind: str, rows: Mapping[int, Mapping[str, str]]) 
 
 
 def _labels(column: TableColumn, classes: Sequence[str], multilabel: bool) -> dict[int, str]:
+    """Return the name of each row's class, or its labels in one order. Nothing later sees how they were typed."""
     parts = {number: split_labels(text) if multilabel else [text] for number, text in column.texts.items()}
     meant = column.classes(classes, "labels", [part for each in parts.values() for part in each])
-    found = {}
+    labels = {}
     for number, written in parts.items():
-        names = [meant[part] for part in written]
-        found[number] = column.texts[number] if names == written else "|".join(names) if all(names) else ""
-    return found
+        names = sorted({meant[part] for part in written})
+        if all(names):
+            labels[number] = "|".join(names) or "|"  # a bar alone: none applies
+    return labels
 
 
 def _numbers(table: Table, name: str, alone: bool) -> dict[int, str]:

@@ -1,0 +1,52 @@
+"""Read the further columns of cases as people type them, so that no result depends on a spelling."""
+
+import math
+import re
+from collections import Counter
+from collections.abc import Sequence
+
+import numpy as np
+
+from medvid.measuring.names import is_gap, name_key, plain
+from medvid_core.arrays import Floats
+
+_NUMBER = re.compile(r"([-+]?(?:\d+[.,]?\d*|[.,]\d+)(?:e[-+]?\d+)?) ?([^\d.,]*)")
+_THOUSANDS = re.compile(r"[-+]?[1-9]\d{0,2},\d{3}")
+
+
+def unify_cells(cells: Sequence[str]) -> list[str]:
+    """Return a column with one spelling for each value, the commonest. A sign for no value, such as ``?``, is empty."""
+    counts = Counter(cell.strip() for cell in cells)
+    has_plus = any(text.startswith("+") for text in counts)
+    usual: dict[str, str] = {}
+    meant = {}
+    for text in sorted(counts, key=lambda text: (text.endswith((".0", ",0")), -counts[text], len(text), text)):
+        is_value = (text == "-" and has_plus) or (len(text) == 2 and text.isalpha())  # ND may be an abbreviation
+        meant[text] = "" if is_gap(text) and not is_value else usual.setdefault(_key_value(text), text)
+    return [meant[cell.strip()] for cell in cells]
+
+
+def _key_value(text: str) -> str:
+    """Return what the spellings of a value share. Unlike the names of classes, ``2.5`` and ``2.50`` are one."""
+    key = name_key(text)
+    return key.rstrip("0").rstrip(".") if re.fullmatch(r"-?\d+\.\d+", key) else key
+
+
+def read_numbers(cells: Sequence[str]) -> Floats | None:
+    """Return a column as numbers [N], NaN where it is empty; None unless it holds numbers of one unit.
+
+    A comma is the decimal mark, unless every comma of the column may separate thousands, as in ``1,250``.
+    """
+    digits = {}
+    units = set()
+    for text in set(cells) - {""}:
+        if not (number := _NUMBER.fullmatch(plain(text).lower())):
+            return None
+        digits[text] = number[1]
+        units.add(number[2])
+    if not digits or len(units - {""}) > 1:
+        return None
+    has_thousands = all(_THOUSANDS.fullmatch(text) for text in digits.values() if "," in text)
+    values = {cell: float(text.replace(",", "" if has_thousands else ".")) for cell, text in digits.items()}
+    numbers = np.array([values.get(cell, math.nan) for cell in cells])
+    return numbers if not np.isinf(numbers).any() else None
