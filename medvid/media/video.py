@@ -18,7 +18,7 @@ from typing import cast
 import numpy as np
 from av.sidedata.sidedata import SideData, SideDataContainer
 from av.video.frame import VideoFrame
-from av.video.reformatter import VideoReformatter
+from av.video.reformatter import Colorspace, VideoReformatter
 
 from medvid.media.containers import (
     BARE,
@@ -54,6 +54,11 @@ _MOST_OBLONG = 8
 
 _SMALL = 2**20
 """Frames of up to this many pixels are converted by one thread sooner than by several."""
+
+_OTHER_MATRICES = frozenset((8, 11, 12, 13, 14, 15, 16, 17))
+"""The colour matrices of ITU-T H.273 that FFmpeg cannot convert, such as YCgCo and ICtCp."""
+_USUAL_MATRICES = frozenset((0, 1, 2, 4, 5, 6, 7, 9))
+_BT2020_CONSTANT_LUMINANCE = 10
 
 _SEVERAL = "the file holds several videos, and the first is read. To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"
 _UNFINISHED = (
@@ -211,7 +216,7 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
                 frame = cursor.frame(number)
                 held.offer(file, number, frame)
             with held.converting:
-                picture = upright(frame, reformatter)
+                picture = upright(frame, reformatter, f"The video {path}")
             stored = (frame.height, frame.width)
             shape = shape or picture.shape
             if picture.shape != shape or (stored != stated and stored != _first_frame(file)[0]):
@@ -275,7 +280,7 @@ def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
             times = info.times_s or (number / info.fps if info.fps else None for number in range(info.frames))
             least, timed = info.frames, zip(frames, times, strict=False)
         for frame, time_s in timed:
-            picture = upright(frame, reformatter)
+            picture = upright(frame, reformatter, f"The video {path}")
             shape = shape or picture.shape
             if picture.shape != shape:
                 raise _resized(path, count)
@@ -287,20 +292,39 @@ def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
         raise too_short(path, least, count)
 
 
-def upright(frame: VideoFrame, reformatter: VideoReformatter) -> Array:
+def upright(frame: VideoFrame, reformatter: VideoReformatter, what: str) -> Array:
     """Return a decoded frame as uint8 [H,W,3], rotated and mirrored as its file says.
 
     Args:
         frame: as decoded.
         reformatter: one for all frames: a new one for each converts five times slower.
+        what: the words with which an error begins.
+
+    Raises:
+        DataError: its colours cannot be converted.
     """
-    threads = decoding_threads() if frame.height * frame.width > _SMALL else 1
-    picture = reformatter.reformat(frame, format="rgb24", threads=threads).to_ndarray()
+    picture = _convert_to_rgb(frame, reformatter, what)
     swapped, down, right = _orientation(frame)
     if not swapped and right == 1:
         return picture[::down]
     pixels = picture.view("V3")  # moved whole, rather than channel by channel
     return np.ascontiguousarray((pixels.swapaxes(0, 1) if swapped else pixels)[::down, ::right]).view(np.uint8)
+
+
+def _convert_to_rgb(frame: VideoFrame, reformatter: VideoReformatter, what: str) -> Array:
+    """Convert a frame by its colour matrix. A reserved number states none, and a grey frame needs none."""
+    matrix = None
+    if frame.colorspace not in _USUAL_MATRICES:
+        matrix = Colorspace.BT2020 if frame.colorspace == _BT2020_CONSTANT_LUMINANCE else Colorspace.DEFAULT
+    threads = decoding_threads() if frame.height * frame.width > _SMALL else 1
+    image = reformatter.reformat(frame, format="rgb24", src_colorspace=matrix, threads=threads).to_ndarray()
+    is_yuv = not (frame.format.is_rgb or frame.format.has_palette)
+    if frame.colorspace in _OTHER_MATRICES and is_yuv and grey_if_equal(image, TINT).ndim == 3:
+        raise DataError(
+            f"{what} stores its colours with the matrix number {frame.colorspace} of ITU-T H.273, which FFmpeg cannot "
+            "convert. Export it again with the colours of BT.709 or BT.601."
+        )
+    return image
 
 
 def _orientation(frame: VideoFrame) -> tuple[bool, int, int]:

@@ -579,9 +579,25 @@ def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
     return found
 
 
+def convert_to_rgb(frame: Any, reformatter: Any) -> Array:
+    """Convert a frame of PyAV by its colour matrix, as numbered in ITU-T H.273, in the way of medvid-run predict."""
+    bt601, bt2020, bt2020_constant_luminance = 5, 9, 10
+    matrix = None
+    if frame.colorspace not in (0, 1, 2, 4, 5, 6, 7, 9):  # a reserved number states none, and a grey frame needs none
+        matrix = bt2020 if frame.colorspace == bt2020_constant_luminance else bt601
+    image: Array = reformatter.reformat(frame, format="rgb24", src_colorspace=matrix).to_ndarray()
+    is_yuv = not (frame.format.is_rgb or frame.format.has_palette)
+    if frame.colorspace in (8, *range(11, 18)) and is_yuv and np.ptp(image, axis=-1).max() > 16:
+        raise ValueError(
+            f"It stores its colours with the matrix number {frame.colorspace} of ITU-T H.273, which FFmpeg cannot "
+            "convert. Export it again with the colours of BT.709 or BT.601."
+        )
+    return image
+
+
 def upright(frame: Any, reformatter: Any) -> Array:
     """Return a frame of PyAV as uint8 [H,W,3], rotated and mirrored as its display matrix says."""
-    picture: Array = reformatter.reformat(frame, format="rgb24").to_ndarray()
+    picture = convert_to_rgb(frame, reformatter)
     try:
         right_x, right_y, _, down_x, down_y = np.frombuffer(bytes(frame.side_data["DISPLAYMATRIX"]), np.int32)[:5]
     except KeyError:

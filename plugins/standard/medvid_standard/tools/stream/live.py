@@ -101,7 +101,7 @@ def _decoded(path: str, device_format: str | None) -> Iterator[LiveFrame]:
             for frame in container.decode(stream):
                 if frame.is_corrupt:
                     raise DataError(f"{what} is damaged at frame {number}; all frames before it are predicted.")
-                yield LiveFrame(number, video.upright(frame, reformatter), frame.time)
+                yield LiveFrame(number, video.upright(frame, reformatter, what), frame.time)
                 number += 1
         except MemoryError:
             raise
