@@ -17,7 +17,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_standard.annotations.seg_nrrd import VIDEO_TAG, file_stem
 from medvid_standard.annotations.writing import mask_classes
-from medvid_standard.formats import nrrd, nrrd_storage
+from medvid_standard.formats import nrrd_storage, nrrd_times
 from medvid_standard.formats.nrrd_segments import MODEL_TAG, OFFSET, PARAMETERS, REFERENCE, checksum
 
 
@@ -81,4 +81,6 @@ def write_video(path: Path, case: Case) -> None:
     is_grey = all((frame[..., :2] == frame[..., 1:]).all() for frame in iterate_shown(case, frames))
     shape = (case.frames, *image_size(case.streams["video"]), *(() if is_grey else (3,)))
     pictures = (frame[..., 0] if is_grey else frame for frame in iterate_shown(case, frames))
-    nrrd_storage.write(path, pictures, shape, case.spacing or (1, 1), {nrrd.FPS: str(case.fps)} if case.fps else {})
+    nrrd_storage.write(
+        path, pictures, shape, case.spacing or (1, 1), {nrrd_times.FPS: str(case.fps)} if case.fps else {}
+    )

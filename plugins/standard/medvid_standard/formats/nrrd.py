@@ -23,15 +23,12 @@ from medvid_core.errors import DataError
 from medvid_standard.formats.damage import find_extremes, require_integers, scale_to_bytes
 from medvid_standard.formats.nrrd_storage import Header, header, sections
 from medvid_standard.formats.nrrd_storage import release as release
+from medvid_standard.formats.nrrd_times import read_timing
 
 by_frame = True
 
-FPS = "frames per second"
-"""The key under which a volume states its frame rate."""
-
 _COLOURS = ("rgb-color", "rgba-color", "3-color", "4-color", "vector", "3-vector", "4-vector")
 _NAMED_AS_MASK = re.compile(r"[-_.](?:label(?:map)?s?|masks?|gt|seg(?:mentation)?)(?:\.seq)?\.nrrd$", re.IGNORECASE)
-_SECONDS = {"s": 1.0, "sec": 1.0, "ms": 1e-3}
 
 
 class Axes(NamedTuple):
@@ -79,19 +76,8 @@ def probe(path: str) -> CineInfo:
         steps = np.linalg.norm(affine[:3, :3], axis=0)
         row, column = (float(steps[found.spatial.index(axis)]) for axis in (axes.y, axes.x))
         spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)  # the default
-    return CineInfo(1 if axes.time is None else found.sizes[axes.time], _fps(found, axes.time), spacing)
-
-
-def _fps(found: Header, time: int | None) -> float | None:
-    """The frame rate that a volume states, or that follows from the times of a sequence."""
-    with suppress(ValueError, LookupError, TypeError, ZeroDivisionError):
-        if FPS in found.fields:
-            fps = float(found.fields[FPS])
-        else:
-            times = [float(value) for value in found.fields[f"axis {time} index values"].split()]
-            fps = (len(times) - 1) / (times[-1] - times[0]) / _SECONDS[found.fields["units"][time]]
-        return fps if 0 < fps < math.inf else None
-    return None
+    fps, times_s, notes = read_timing(found, axes.time)
+    return CineInfo(1 if axes.time is None else found.sizes[axes.time], fps, spacing, times_s, notes=notes)
 
 
 def size(path: str) -> tuple[int, int]:

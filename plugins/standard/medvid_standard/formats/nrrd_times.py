@@ -1,0 +1,98 @@
+"""When the frames of an NRRD file were taken.
+
+| written by | fields |
+| --- | --- |
+| medvid | ``frames per second`` |
+| 3D Slicer | ``axis 3 index values``, with that axis's entry in ``units`` |
+| the PLUS toolkit, SlicerIGT | ``Seq_Frame0000_Timestamp`` and so on, in seconds |
+| any program | that axis's entries in ``spacings`` and ``units`` |
+
+Numbers without a unit of time may count frames, so they give no rate.
+"""
+
+import math
+from contextlib import suppress
+
+import numpy as np
+
+from medvid.media.timing import UNKNOWN, Timing, timing
+from medvid_core.arrays import Floats
+from medvid_core.data.cases import Stamps
+from medvid_standard.formats.nrrd_storage import Header
+
+FPS = "frames per second"
+"""The key under which a volume states its frame rate."""
+
+_SECONDS = {
+    **dict.fromkeys(("s", "sec", "second", "seconds"), 1.0),
+    **dict.fromkeys(("ms", "msec", "millisecond", "milliseconds"), 1e-3),
+    **dict.fromkeys(("min", "minute", "minutes"), 60.0),
+}
+_FIRST_KNOWN_UNITS = ("s", "sec", "ms")
+_TICK_S = 1e-6
+_LONGEST_S = 1e9
+_BACKWARDS = (
+    "the time stamps of its frames run backwards, as in joined recordings, so its times are unknown. Give the rate in "
+    "a table's column fps"
+)
+_NO_IMAGE = "the recorder has marked some frames as having no valid image; they are read as stored, mostly black"
+
+
+def read_timing(header: Header, axis: int | None) -> Timing:
+    """Return the rate and the times of the frames that lie along an axis."""
+    if FPS in header.fields or axis is None:
+        return Timing(_as_rate(_read_number(header, FPS)))
+    frames = [f"Seq_Frame{frame:04d}_" for frame in range(header.sizes[axis])]
+    statuses = (header.fields.get(frame + key, "OK") for frame in frames for key in ("ImageStatus", "Status"))
+    notes = [_NO_IMAGE] if any(status.strip().upper() != "OK" for status in statuses) else []
+    unit = str([*header.fields.get("units", ()), *[""] * (axis + 1)][axis])
+    times_s = _read_axis(header, axis) * _SECONDS.get(unit.lower(), math.nan)
+    # Stored runs hash the rate that a header states, and only these have always given one.
+    stated_fps = _find_mean_rate(header, axis, unit) if unit in _FIRST_KNOWN_UNITS else None
+    for key in ("Timestamp", "UnfilteredTimestamp"):
+        if not _varies(times_s):
+            times_s = np.array([_read_number(header, frame + key) for frame in frames])
+    if not _varies(times_s):
+        return Timing(None, (), tuple(notes))
+    is_known = np.isfinite(times_s)
+    if (np.diff(times_s[is_known]) < 0).any():
+        return Timing(None, Stamps((), stated_fps), (*notes, _BACKWARDS))
+    stamps = np.full(len(times_s), UNKNOWN)
+    stamps[is_known] = ((times_s[is_known] - times_s[is_known][0]) / _TICK_S).round()
+    timed = timing(stamps.tolist(), _TICK_S, [stated_fps] if stated_fps else [], "nrrd")
+    return Timing(timed.fps, Stamps(timed.times_s, stated_fps), (*notes, *timed.notes))
+
+
+def _read_number(header: Header, key: str) -> float:
+    """Return the number in a field; NaN if there is none."""
+    with suppress(KeyError, ValueError):
+        return float(header.fields[key])
+    return math.nan
+
+
+def _read_axis(header: Header, axis: int) -> Floats:
+    """Return the position of each frame on its axis, in that axis's unit; NaN if unknown."""
+    count = header.sizes[axis]
+    with suppress(KeyError, ValueError):
+        return np.array(header.fields[f"axis {axis} index values"].split(), float).reshape(count)
+    with suppress(LookupError):
+        return np.arange(count) * float(header.fields["spacings"][axis])
+    return np.full(count, math.nan)
+
+
+def _find_mean_rate(header: Header, axis: int, unit: str) -> float | None:
+    """Return the rate that follows from the first and the last index value of a sequence."""
+    with suppress(KeyError, ValueError, ZeroDivisionError):
+        first, *others = map(float, header.fields[f"axis {axis} index values"].split())
+        return _as_rate(len(others) / ((others or [first])[-1] - first) / _SECONDS[unit])
+    return None
+
+
+def _as_rate(fps: float) -> float | None:
+    return fps if 0 < fps < math.inf else None
+
+
+def _varies(times_s: Floats) -> bool:
+    """Whether times tell frames apart. Converters write 0 for each frame."""
+    known = times_s[np.isfinite(times_s)]
+    return len(known) > 1 and 0 < float(known.max()) - float(known.min()) < _LONGEST_S
