@@ -93,8 +93,25 @@ def _as_drawn(raw: Array, source: Source, white: int) -> Array:
     greys = (raw > 0) & (raw < white)
     if not greys.any() or raw.max() > white or _has_numbers(raw, greys, white // 8):
         return raw
+    if not source.nonzero and _has_close_classes(raw, greys, white):
+        return raw
     inside, areas = _objects(raw, white)
     return raw if areas and not source.nonzero else inside * np.uint16(white)
+
+
+def _has_close_classes(raw: Array, greys: Array, white: int) -> bool:
+    """Whether a mask has sharp edges, and more than one value that would pass for white, or for a border."""
+    values, fills_areas = _find_areas(raw, greys)
+    dark = np.count_nonzero(values <= white // 8)
+    bright = len(values) - dark + (raw.max() == white)
+    return bool(fills_areas.all() and 1 < max(dark, bright) <= _FEW)
+
+
+def _find_areas(raw: Array, chosen: Array) -> tuple[Array, Array]:
+    """Return the values of the chosen pixels, and whether each fills areas, as those of smoothed edges do not."""
+    values, pixels = np.unique(raw[chosen], return_counts=True)
+    in_squares = np.searchsorted(values, raw[1:, 1:][squares(raw) & chosen[1:, 1:]])
+    return values, 2 * np.bincount(in_squares, minlength=len(values)) > pixels
 
 
 def _has_numbers(raw: Array, greys: Array, dark: int) -> bool:
@@ -162,10 +179,11 @@ def _table(values: tuple[int, ...], nonzero: bool, ignore: int) -> Array:
 
 def _outside(raw: Array, bad: Array, source: Source, name: str) -> DataError:
     """The error for values that belong to no class."""
-    found = np.unique(raw[bad])
+    found, fills_areas = _find_areas(raw, bad)
     shown = ", ".join(map(str, found[:8])) + (f" and {len(found) - 8} more" if len(found) > 8 else "")
     ignored = f" ({source.ignore} is unlabelled)" if source.ignore >= 0 else ""
-    if found[-1] >= LEAST_WHITE and (len(found) > 8 or np.diff(found).min(initial=9) < 4):
+    is_close = len(found) > 3 and np.diff(found).min() < 4
+    if found[-1] >= LEAST_WHITE and fills_areas.mean() < 0.5 and (len(found) > 8 or is_close):
         remedy = "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
     elif source.configured and found[0] <= len(source.values) <= found[-1]:  # they look like numbers of classes
         remedy = "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"

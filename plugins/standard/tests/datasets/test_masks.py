@@ -277,6 +277,16 @@ def test_greys_in_areas_are_classes(tmp_path):
     np.testing.assert_array_equal(masks, np.stack([levels(1, 2), levels(2)]))
 
 
+@pytest.mark.parametrize("greys", [(100, 101, 102), (11, 12, 250), (250, 251), (50, 11, 12, 13)], ids=str)
+def test_close_greys_in_areas_are_classes_and_never_blamed_on_the_files(tmp_path, greys):
+    numbers = levels(*(sorted(greys).index(grey) + 1 for grey in greys))
+    np.testing.assert_array_equal(first_masks(vos(tmp_path, [levels(*greys)]))[1][0], numbers)
+    (manifest := tmp_path / "manifest.csv").write_text("file,mask\nJPEGImages/a,Annotations/a")
+    with pytest.raises(DataError, match=r"which belong to no class; allowed are 0, 255\. Set dataset\.mask_values"):
+        first_masks(manifest)
+    np.testing.assert_array_equal(first_masks(manifest, mask_values=[0, *sorted(greys)])[1][0], numbers)
+
+
 def test_white_beside_grey_is_a_class_or_unlabelled_as_the_user_says(tmp_path):
     vos(tmp_path, [levels(128, 255)])
     with pytest.raises(DataError, match=r"hold the values 0,128 and 255, which normally means unlabelled") as e:

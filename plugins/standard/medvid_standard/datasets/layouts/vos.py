@@ -14,7 +14,7 @@ import numpy as np
 
 from medvid.cohort.new_data import NewData
 from medvid.faults import together
-from medvid.media.frames import SUFFIXES, read_raw_mask
+from medvid.media.frames import SUFFIXES, is_lossy, read_raw_mask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Index
 from medvid_core.data.readers.masks import colour_error, squares
@@ -33,7 +33,7 @@ _RESOLUTIONS = ("480p", "1080p", "Full-Resolution")  # DAVIS has the folders of 
 _DAVIS_FRAME = re.compile(r"^/JPEGImages/[^/]+/([^/]+)/.*")  # DAVIS 2016 lists frames, not cases
 _WHITE, _DARK = 255, 32  # values this close to black or white may be noise around it
 _NEAR = 3
-"""Grey values of different classes are farther apart than this."""
+"""Grey values that are no farther apart than this are different classes only if they fill areas."""
 _MOST = 8
 """More grey values than this are hardly classes."""
 _SAMPLE = 500
@@ -225,7 +225,8 @@ def _without_noise(values: set[int], paths: Sequence[str], where: str, config: V
     greys = np.flatnonzero(pixels[1:_WHITE]) + 1
     areas = greys[4 * corners[greys] >= pixels[greys]]
     are_few = len(greys) <= _MOST and np.diff([0, *greys, _WHITE]).min() > _NEAR
-    if len(greys) <= 2 * len(areas) + 1 and (are_few or _are_numbers(greys.tolist())):
+    are_sharp = max(2, len(greys) - 1) <= len(areas) <= _DARK and not any(map(is_lossy, paths[:1]))
+    if are_sharp or (len(greys) <= 2 * len(areas) + 1 and (are_few or _are_numbers(greys.tolist()))):
         return values
     areas = areas[(areas > _DARK) & (areas < _WHITE - _DARK)]
     if not len(areas):
