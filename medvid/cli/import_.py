@@ -47,9 +47,9 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid.hub.published import find
     from medvid.own.fingerprints import fingerprint_trained_model
     from medvid.runs.weights import weights_named
+    from medvid.system.abandoned import remove_abandoned
     from medvid.system.folder import alone
     from medvid.system.header import weights_lines
-    from medvid_core.io.files import remove_abandoned
     from medvid_core.models.build import build_model, import_weights, model_spec, planned, save_model
     from medvid_core.tasks import task_named
     from medvid_core.weights import MisfitError

@@ -26,12 +26,12 @@ from medvid.prediction.predictor import Predictor
 from medvid.runs.cautions import answers_for
 from medvid.statistics.calibration import logistic
 from medvid.statistics.decisions import SENSITIVITY, choose_thresholds
+from medvid.system.abandoned import remove_abandoned
 from medvid.system.folder import from_main
 from medvid.system.progress import Progress
 from medvid_core.arrays import Floats
 from medvid_core.errors import ConfigError, DataError, did_you_mean, quoted
 from medvid_core.io import checkpoint
-from medvid_core.io.files import remove_abandoned
 from medvid_core.metrics import ScoredCase
 from medvid_core.models.build import describe
 from medvid_core.models.info import Calibration, ModelInfo

@@ -10,17 +10,15 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import torch
-from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
+from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
 from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 
+from medvid.system.abandoned import remove_abandoned
 from medvid_core import limits
 from medvid_core.errors import CheckpointError
-from medvid_core.io.files import remove_abandoned, scratch, sha256
+from medvid_core.io.files import scratch, sha256
 from medvid_core.specs import Weights
 from medvid_core.weights import read_state
-
-SILENCE_SECONDS = 10.0
-"""A server that does not answer for this long counts as unreachable."""
 
 _HUB_URL = re.compile(r"https://huggingface\.co/([^/]+/[^/]+)/resolve/([^/]+)/([^?]+)(?<!\.zip)")
 
@@ -94,7 +92,7 @@ def _download_from_hub(weights: Weights, hub_file: _HubFile) -> Path:
         return cached
     # Where a firewall drops packets, hf_hub_download alone would try for over six minutes.
     with suppress(HfHubHTTPError):
-        get_hf_file_metadata(hf_hub_url(**hub_file._asdict()), timeout=SILENCE_SECONDS)
+        get_hf_file_metadata(hf_hub_url(**hub_file._asdict()), timeout=constants.HF_HUB_ETAG_TIMEOUT)
     if cached:
         cached.unlink()  # the client would keep it where it cannot make symbolic links, as on Windows
     return Path(hf_hub_download(**hub_file._asdict(), force_download=cached is not None))
@@ -102,7 +100,7 @@ def _download_from_hub(weights: Weights, hub_file: _HubFile) -> Path:
 
 def _download_url(url: str, file: Path) -> None:
     before = socket.getdefaulttimeout()
-    socket.setdefaulttimeout(SILENCE_SECONDS)  # torch.hub takes no timeout, and would wait for ever
+    socket.setdefaulttimeout(constants.HF_HUB_DOWNLOAD_TIMEOUT)  # torch.hub takes none, and would wait for ever
     try:
         torch.hub.download_url_to_file(url, str(file))
     finally:
@@ -127,10 +125,12 @@ def _link(cached: Path, file: Path) -> None:
 
 
 def _explain(error: BaseException) -> str:
-    """Return the first line of an error; for a refusal of the Hub, also what to do about it."""
+    """Return the first line of an error; for a refusal of the Hub or a timeout, also what to do about it."""
     if isinstance(error, LocalEntryNotFoundError):  # it blames the connection, whatever the server has answered
         error = error.__cause__ or error
     reason = str(getattr(error, "reason", error)).strip().partition("\n")[0].rstrip(".") or type(error).__name__
     if isinstance(error, HfHubHTTPError) and error.response.status_code in (401, 403):
         return f"{reason}. Replace an expired HF_TOKEN; for a gated repository, accept its terms and set HF_TOKEN"
+    if "timed out" in reason:
+        return f"{reason}. For a slow server, set HF_HUB_ETAG_TIMEOUT and HF_HUB_DOWNLOAD_TIMEOUT to more seconds"
     return reason

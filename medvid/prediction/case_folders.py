@@ -21,14 +21,15 @@ from medvid.own.stored_fingerprints import differ_as_models
 from medvid.prediction.batching.groups import run_in_groups
 from medvid.prediction.videos import Opened
 from medvid.runs.weights import weights_hash
+from medvid.system.abandoned import remove_abandoned
 from medvid.system.background import in_this_order
 from medvid.system.bfloat16 import uses_bfloat16
-from medvid.system.folder import alone, from_main, make_folder
+from medvid.system.folder import from_main, make_folder
 from medvid.system.hashes import hash_of
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError, StoppedError
-from medvid_core.io.files import remove_abandoned, scratch
+from medvid_core.io.files import scratch
 from medvid_core.io.json import read_json, write_json
 from medvid_core.models.build import describe
 from medvid_core.plugins import registry
@@ -137,7 +138,7 @@ class CaseFolders:
             The folders this process wrote, and the reason for each video that no process can read.
 
         Raises:
-            DataError: another command is writing such a folder, or it cannot be written to. StoppedError: the user
+            DataError: another command has written such a folder meanwhile. StoppedError: the user
                 stops the command.
         """
         failed, folders = dict(opened.failed), list[Path]()
@@ -151,7 +152,7 @@ class CaseFolders:
         cases = [case for case, _ in share]
 
         def write_whole(case: Case, name: str) -> None:
-            with alone(self.out / f".{name}.lock"), self._whole(name) as folder:
+            with self._whole(name) as folder:
                 inputs = self._find_files(recorded[name]).describe()
                 try:
                     write(case, folder)
@@ -159,7 +160,7 @@ class CaseFolders:
                     reasons[name] = str(error)
                     return
                 write_json(folder / MADE, read_json(folder / MADE) | self._record(recorded[name]) | inputs)
-                os.replace(folder, self.out / name)
+                self._publish(folder, name)
 
         tasks = [partial(write_whole, case, name) for case, name in share]
         loads = measure_loads(cases) if measure_loads else [math.inf] * len(cases)
@@ -181,11 +182,22 @@ class CaseFolders:
     @contextmanager
     def _whole(self, name: str) -> Iterator[Path]:
         """Yield an empty folder for one case; what is left of it at the end is removed."""
-        if (self.out / name).exists():
-            raise DataError(f"{self.out / name} was written by another command meanwhile. Choose another --out.")
+        self._require_free(name)
         with scratch(self.out, self.out / name) as outer:
             (outer / "new").mkdir()
             yield outer / "new"
+
+    def _publish(self, folder: Path, name: str) -> None:
+        """Move a finished folder into place. That needs no lock: of two commands, only the first can succeed."""
+        try:
+            os.replace(folder, self.out / name)
+        except OSError:
+            self._require_free(name)
+            raise
+
+    def _require_free(self, name: str) -> None:
+        if (self.out / name).exists():
+            raise DataError(f"{self.out / name} was written by another command meanwhile. Choose another --out.")
 
 
 def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:

@@ -12,13 +12,14 @@ from typing import Any, cast
 from accelerate import Accelerator
 from torch import distributed
 
+from medvid.system.abandoned import remove_abandoned
 from medvid_core.errors import DataError, MedvidError
-from medvid_core.io.files import NoLocksError, locked, remove_abandoned
+from medvid_core.io.files import NoLocksError, locked, scratch
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import host_group
 
 LOCK = ".lock"
-"""File that lies in a folder while a command works there."""
+"""The file that a command locks while it works in a folder. It stays there afterwards."""
 _MOST_TRIES = 100_000
 
 
@@ -66,16 +67,37 @@ def from_main[T](accelerator: Accelerator, find: Callable[[], T]) -> T:
 def _reserved(wanted: Path, new: bool, check: Callable[[Path], None] | None) -> Iterator[Path]:
     """Take a folder for one process."""
     folder, made = make_folder(wanted, new)
-    try:
-        with alone(folder / LOCK):
+    if check is not None and not os.path.lexists(folder / LOCK):  # a refused folder of the user's gets no such file
+        check(folder)
+    with ExitStack() as after_release, alone(folder / LOCK):
+        try:
             if check is not None:
                 check(folder)
             remove_torn(folder)
             yield folder
-    finally:
-        if made:
-            with suppress(OSError):  # it is not empty
-                folder.rmdir()
+        finally:
+            if made:
+                _withdraw_if_unused(folder, after_release)
+
+
+def _withdraw_if_unused(folder: Path, after_release: ExitStack) -> None:
+    """Remove a folder that holds nothing but its lock, which the caller holds.
+
+    The folder is moved away whole, so that there is never one under its name whose lock has been replaced.
+    """
+    with suppress(OSError):
+        if os.listdir(folder) != [LOCK]:
+            return
+        if os.name == "nt":  # it moves no folder with an open file, and removes no file that another process has open
+            after_release.callback(_remove_with_lock, folder)
+        else:
+            folder.rename(after_release.enter_context(scratch(folder.parent)) / "unused")
+
+
+def _remove_with_lock(folder: Path) -> None:
+    with suppress(OSError):
+        (folder / LOCK).unlink()
+        folder.rmdir()
 
 
 def remove_torn(folder: Path) -> None:

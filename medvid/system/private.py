@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from medvid_core.io.files import remove_abandoned, scratch
+from medvid.system.abandoned import remove_abandoned
+from medvid_core.io.files import scratch
 
 _JANITOR = """
 import os, shutil, signal, sys, time

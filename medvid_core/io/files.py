@@ -18,10 +18,9 @@ from medvid_core.errors import trouble
 
 _WITHOUT_LOCKS = {errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF, 524}  # 524: Cray's DVS
 _PAUSES_S = (0.01, 0.1, 0.5, 1.0)
-_SCRATCH = re.compile(r"(\.medvid-([0-9a-f]{4})-[0-9a-f]{8})(\.lock)?")
-_UNLOCKED = "0000"
+SCRATCH_NAME = re.compile(r"(\.medvid-([0-9a-f]{4})-[0-9a-f]{8})(\.lock)?")
+UNLOCKED_HOST = "0000"
 """Stands for the host in the name of a temporary folder that has no lock."""
-_DAY_S = 24 * 3600
 
 
 class NoLocksError(OSError):
@@ -32,8 +31,8 @@ class NoLocksError(OSError):
 def locked(path: Path, wait: bool = False) -> Iterator[bool]:
     """Hold the lock that a file stands for: on this machine, and on all that share its file system.
 
-    The operating system releases the lock when the process dies. The file is created here, names the process that
-    holds it, and is removed at the end.
+    The operating system releases the lock when the process dies. The file is created here, and names the process
+    that holds it. It stays at the end: on NFS, one process could else lock the removed file, and another a new one.
 
     Args:
         path: the file; its folder must exist.
@@ -45,25 +44,26 @@ def locked(path: Path, wait: bool = False) -> Iterator[bool]:
     Raises:
         NoLocksError: the file system does not support locks. OSError: the file cannot be made.
     """
-    lock = FileLock(path, fallback_to_soft=False)  # a soft lock outlives a killed process, and blocks others forever
+    mode = path.parent.stat().st_mode & 0o066 | 0o600  # whoever may write to the folder can take the lock later
+    # A soft lock outlives a killed process, and blocks others forever.
+    lock = FileLock(path, mode=mode, fallback_to_soft=False, preserve_lock_file=True)
     try:
         with suppress(Timeout):
             lock.acquire(blocking=wait)
     except OSError as error:
         if error.errno not in _WITHOUT_LOCKS:
             raise
-        path.unlink(missing_ok=True)
         raise NoLocksError(*error.args) from error
     if not lock.is_locked:
         yield False
         return
     try:
-        with suppress(OSError):  # Windows lets nobody write or remove a locked file, and filelock removes it there
+        with suppress(OSError):  # Windows lets nobody write to a locked file
             path.write_text(f"{os.getpid()} {platform.node()}", "utf-8")
         yield True
     finally:
         with suppress(OSError):
-            path.unlink()
+            os.truncate(path, 0)
         lock.release()
 
 
@@ -71,7 +71,7 @@ def locked(path: Path, wait: bool = False) -> Iterator[bool]:
 def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iterator[Path]:
     """Yield a new hidden folder in ``parent``, which is removed at the end.
 
-    It is not a `tempfile.TemporaryDirectory`: its lock lets `remove_abandoned` tell that its process was killed, and on
+    It is not a `tempfile.TemporaryDirectory`: its lock lets a later command tell that its process was killed, and on
     Windows, a result that is moved out of a private folder stays unreadable for colleagues.
 
     Args:
@@ -79,17 +79,17 @@ def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iter
         target: the file or folder that is made in it. An error of the disk names this, or else ``parent``.
         mode: its permissions, less the umask.
     """
-    folder = parent / f".medvid-{_host()}-{secrets.token_hex(4)}"
+    folder = parent / f".medvid-{hash_host()}-{secrets.token_hex(4)}"
     with ExitStack() as held:
         try:
-            parent.stat()  # the lock would make it
-            if any(map(_SCRATCH.fullmatch, parent.parts)):  # it needs no lock: it is removed with the outer folder
+            if any(map(SCRATCH_NAME.fullmatch, parent.parts)):  # it needs no lock: it is removed with the outer folder
                 folder = parent / f".inner-{secrets.token_hex(4)}"
             else:
+                held.callback(remove_scratch_lock, folder)
                 try:
-                    held.enter_context(locked(_lock_of(folder)))
+                    held.enter_context(locked(locate_scratch_lock(folder)))
                 except OSError:  # writing must work on any file system
-                    folder = parent / f".medvid-{_UNLOCKED}-{secrets.token_hex(4)}"
+                    folder = parent / f".medvid-{UNLOCKED_HOST}-{secrets.token_hex(4)}"
             folder.mkdir(mode)
             held.callback(shutil.rmtree, folder, ignore_errors=True)
             yield folder
@@ -100,40 +100,20 @@ def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iter
             raise OSError(error.errno, cause, str(target or parent), getattr(error, "winerror", None)) from error
 
 
-def remove_abandoned(parent: Path, own: bool = False) -> None:
-    """Remove from a folder what killed processes left of `scratch`, and nothing that is in use.
-
-    Locks need not reach other hosts, and may be missing altogether. What they cannot vouch for stays for a day.
-
-    Args:
-        parent: the folder.
-        own: whether the caller has reserved it, so that no other host writes there.
-    """
-    matches = (_SCRATCH.fullmatch(path.name) for path in parent.glob(".medvid-*"))
-    for name, host in {match.group(1, 2) for match in matches if match}:
-        folder = parent / name
-        with suppress(OSError), ExitStack() as held:  # another user's, or just removed
-            if (host == _UNLOCKED or host != _host()) and not own and _changed_lately(folder):
-                continue
-            try:
-                is_free = held.enter_context(locked(_lock_of(folder)))
-            except NoLocksError:
-                is_free = own or not _changed_lately(folder)
-            if is_free:
-                shutil.rmtree(folder)
+def remove_scratch_lock(folder: Path) -> None:
+    """Remove the lock of a `scratch` folder that is gone. Its name is never used again, so nobody can come to wait."""
+    with suppress(OSError):
+        locate_scratch_lock(folder).unlink()
 
 
-def _lock_of(folder: Path) -> Path:
+def locate_scratch_lock(folder: Path) -> Path:
+    """Return the file whose lock shows that a `scratch` folder is in use."""
     return folder.with_name(f"{folder.name}.lock")
 
 
-def _host() -> str:
+def hash_host() -> str:
+    """Return the digits that stand for this machine in the names of `scratch` folders."""
     return hash_text(platform.node())[:4]
-
-
-def _changed_lately(folder: Path) -> bool:
-    paths = [path for path in (_lock_of(folder), folder, *folder.rglob("*")) if path.exists()]
-    return any(time.time() - path.stat().st_mtime < _DAY_S for path in paths)
 
 
 @contextmanager

@@ -28,16 +28,27 @@ def named(pid):
 
 
 def test_one_at_a_time(tmp_path):
-    """Who holds it can be told; the file is gone in the end."""
+    """Who holds it can be told; the same file stays, and names nobody in the end."""
     path = tmp_path / ".lock"
     with locked(path) as mine:
         assert mine
         assert holder(path).startswith(named(os.getpid()))
         with locked(path) as second:
             assert not second
-        assert path.exists()
-    assert list(tmp_path.iterdir()) == []
+        first = path.stat()
+    with locked(path) as mine:
+        assert mine
+    assert os.path.samestat(path.stat(), first)
     assert holder(path) == "another process"
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize(("of_folder", "of_lock"), [(0o2775, 0o664), (0o700, 0o600)])
+def test_whoever_may_write_to_the_folder_may_take_the_lock(tmp_path, of_folder, of_lock):
+    tmp_path.chmod(of_folder)
+    with locked(tmp_path / ".lock"):
+        pass
+    assert (tmp_path / ".lock").stat().st_mode & 0o777 == of_lock
 
 
 def test_a_killed_process_blocks_nobody(tmp_path):
@@ -56,7 +67,7 @@ def test_a_killed_process_blocks_nobody(tmp_path):
 
 @pytest.mark.parametrize("code", [errno.ENOLCK, errno.ENOSYS])
 def test_a_file_system_without_locks(tmp_path, monkeypatch, code):
-    """No stand-in is left behind that would keep others out."""
+    """Locks may fail for a moment, while another host holds the file. What stays keeps nobody out."""
 
     def refuse(*_):
         raise OSError(code, os.strerror(code))
@@ -64,6 +75,7 @@ def test_a_file_system_without_locks(tmp_path, monkeypatch, code):
     monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", refuse)
     with pytest.raises(NoLocksError), locked(tmp_path / ".lock"):
         pass
+    assert (tmp_path / ".lock").exists()
     monkeypatch.undo()
     with locked(tmp_path / ".lock") as mine:
         assert mine

@@ -7,10 +7,12 @@ import sys
 
 import pytest
 
+from medvid.system import abandoned
+from medvid.system.abandoned import remove_abandoned
 from medvid.system.folder import remove_torn
 from medvid.system.private import open_private_folder
 from medvid_core.io import files
-from medvid_core.io.files import NoLocksError, atomic_write, remove_abandoned, scratch
+from medvid_core.io.files import NoLocksError, atomic_write, scratch
 
 KILLED = """
 import os, pathlib, sys
@@ -59,9 +61,9 @@ def test_what_no_lock_vouches_for_stays_for_a_day(tmp_path, monkeypatch, doubt):
     def refuse(*_):
         raise NoLocksError
 
-    left = tmp_path / f".medvid-{files._host()}-0123abcd"
+    left = tmp_path / f".medvid-{files.hash_host()}-0123abcd"
     left.mkdir()
-    monkeypatch.setattr(files, *(("locked", refuse) if doubt == "no locks" else ("_host", lambda: "none")))
+    monkeypatch.setattr(abandoned, *(("locked", refuse) if doubt == "no locks" else ("hash_host", lambda: "none")))
     remove_abandoned(tmp_path)
     assert left.exists()
     os.utime(left, (0, 0))
@@ -86,7 +88,17 @@ def test_files_are_written_where_locks_fail(tmp_path, monkeypatch, recwarn, numb
 
 
 def test_a_private_folder_takes_the_place_of_one_that_a_power_cut_left(tmp_path):
-    (tmp_path / f".medvid-{files._host()}-0123abcd" / "frames").mkdir(parents=True)
+    (tmp_path / f".medvid-{files.hash_host()}-0123abcd" / "frames").mkdir(parents=True)
     with open_private_folder(tmp_path) as folder:
         assert [path for path in tmp_path.iterdir() if path.is_dir()] == [folder]
         assert sys.platform == "win32" or folder.stat().st_mode & 0o777 == 0o700
+
+
+def test_a_lock_whose_folder_may_be_about_to_appear_is_not_taken(tmp_path):
+    lock = tmp_path / f".medvid-{files.hash_host()}-0123abcd.lock"
+    lock.touch()
+    remove_abandoned(tmp_path, own=True)
+    assert lock.exists()
+    os.utime(lock, (0, 0))
+    remove_abandoned(tmp_path)
+    assert not os.listdir(tmp_path)

@@ -92,7 +92,7 @@ def test_a_hung_training_ends_and_resumes(medvid, forked, undisturbed, tmp_path,
     assert json.loads((tmp_path / "run/run.json").read_text("utf-8"))["status"] == "stopped"
     medvid("train", "--resume", tmp_path / "run")
     assert contents(tmp_path / "run") == contents(undisturbed)
-    assert not list((tmp_path / "run").rglob(".*"))
+    assert [path.name for path in (tmp_path / "run").rglob(".*")] == [".lock"]
 
 
 @pytest.mark.slow

@@ -19,7 +19,8 @@ from av.error import FFmpegError
 from PIL import Image
 
 from medvid.prediction.drawing import Bytes
-from medvid_core.io.files import atomic_write, remove_abandoned
+from medvid.system.abandoned import remove_abandoned
+from medvid_core.io.files import atomic_write
 
 DEFAULT_FPS = 12.0
 LOWEST_FPS = 5.0

@@ -12,6 +12,7 @@ from typing import Literal
 from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.pseudonyms import pseudonym, write_paths
 from medvid.cohort.recordings import CaseFiles
+from medvid.system.abandoned import remove_abandoned
 from medvid.system.hashes import hash_of
 from medvid_annotate.classes import limit_drawings
 from medvid_annotate.drawings import Drawing, Size
@@ -28,7 +29,7 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, StoppedError, did_you_mean
-from medvid_core.io.files import NoLocksError, locked, remove_abandoned
+from medvid_core.io.files import NoLocksError, locked
 from medvid_core.io.json import read_json
 
 Origin = Literal["drawn", "model-labelled", "unlabelled"]

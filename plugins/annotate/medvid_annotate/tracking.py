@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from scipy import ndimage
 
+from medvid.system.abandoned import remove_abandoned
 from medvid.system.cards import use_card
 from medvid_annotate.drawings import Drawing, Mark, Size, Track
 from medvid_annotate.refining import refine
@@ -21,7 +22,7 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import portions, read_images
 from medvid_core.errors import DataError, raise_if_unavailable
-from medvid_core.io.files import atomic_write, remove_abandoned
+from medvid_core.io.files import atomic_write
 
 _FRAME_BYTES = 2**28
 """The most that is unpacked for one frame: several times the largest mask."""

@@ -63,7 +63,7 @@ def test_a_run_leaves_what_it_promises(tiny_run):
         "checkpoints/last.safetensors",
         "checkpoints/best.safetensors",
     } <= files
-    assert not [name for name in files if Path(name).name.startswith(".")]
+    assert [name for name in files if Path(name).name.startswith(".")] == [".lock"]
     record = json.loads((tiny_run / "run.json").read_text("utf-8"))
     assert record["status"] == "done"
     assert set(record["baselines"]) == {"untrained", "constant"}

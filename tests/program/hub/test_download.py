@@ -143,7 +143,7 @@ def test_a_busy_server_is_asked_again(mirror):
         (404, "404.*lab/net"),
         ("offline", "HF_HUB_OFFLINE"),
         ("closed", "refused"),
-        ("silent", "timed out"),
+        ("silent", "timed out.*HF_HUB_ETAG_TIMEOUT"),
     ],
 )
 def test_a_failure_says_what_why_and_what_to_do(mirror, monkeypatch, fault, said):
@@ -151,7 +151,7 @@ def test_a_failure_says_what_why_and_what_to_do(mirror, monkeypatch, fault, said
         dead.bind(("127.0.0.1", 0))
         if fault == "silent":
             dead.listen()
-            monkeypatch.setattr("medvid.hub.download.SILENCE_SECONDS", 0.1)
+            monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 0.1)
         if fault in ("closed", "silent"):
             use_endpoint(monkeypatch, dead.getsockname()[1])
         monkeypatch.setattr(constants, "HF_HUB_OFFLINE", fault == "offline")
@@ -177,3 +177,11 @@ def test_a_folder_that_cannot_be_made_is_named(mirror, monkeypatch, tmp_path):
     with pytest.raises(CheckpointError, match=r"theirs cannot be stored in .*Set TORCH_HOME"):
         found().fetch()
     assert not mirror.asked
+
+
+def test_the_variable_for_downloads_applies_to_other_servers_too(mirror, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 123)
+    timeouts = []
+    monkeypatch.setattr(Mirror, "log_message", lambda *_: timeouts.append(socket.getdefaulttimeout()))
+    path = found(repository="", url=f"http://127.0.0.1:{mirror.server_port}/theirs.safetensors").fetch()
+    assert (path.read_bytes(), timeouts) == (CONTENT, [123])

@@ -71,7 +71,7 @@ def test_a_failed_download_leaves_nothing_and_says_which_file_to_put_where(their
     with pytest.raises(CheckpointError) as refusal:
         wanted.fetch()
     assert f"save it as {wanted.path}" in str(refusal.value)
-    assert not list(downloads().iterdir())
+    assert [path.name for path in downloads().iterdir()] == [".theirs.pt.lock"]
     wanted.path.write_bytes(content)
     assert wanted.fetch() == wanted.path
 
@@ -80,7 +80,7 @@ def test_a_file_is_taken_from_an_archive(theirs, tmp_path):
     with zipfile.ZipFile(tmp_path / "all.zip", "w") as archive:
         archive.write(tmp_path / "theirs.pt", "data/weights/theirs.pt")
     path = found("theirs", replace(theirs, url=(tmp_path / "all.zip").as_uri())).fetch()
-    assert list(downloads().iterdir()) == [path]
+    assert set(downloads().iterdir()) == {path, path.with_name(".theirs.pt.lock")}
 
 
 def test_keys_then_the_file_name_then_the_user_decide(theirs, tmp_path):

@@ -66,7 +66,7 @@ def checked(path):
     assert "script" not in page.tags
     assert all(address.startswith(("data:", "#")) for address in page.addresses)
     assert len(set(page.ids)) == len(page.ids)
-    assert not [file for file in path.parent.iterdir() if file.name.startswith(".")]
+    assert {file.name for file in path.parent.glob(".*")} <= {".lock"}
     return text, " ".join(" ".join(page.words).split()), page
 
 

@@ -12,7 +12,7 @@ import pytest
 from PIL import Image
 
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import LOCK, alone, reserved
+from medvid.system.folder import LOCK, reserved
 from medvid_core.errors import DataError
 
 QUICK = ("--model", "unet", "preset=tiny", "dataset.cases=4", "dataset.frames=5", "dataset.size=[40,40]")
@@ -53,7 +53,16 @@ def test_a_folder_in_which_nothing_was_written_is_freed(tmp_path):
             (tmp_path / "a").mkdir()
         with pytest.raises(FileNotFoundError), reserved(create_accelerator(), tmp_path / "a") as folder:
             (folder / "absent").read_text("utf-8")
-        assert [path.name for path in tmp_path.rglob("*")] == ["a"] * there
+        assert [path.name for path in tmp_path.rglob("*")] == ["a", LOCK] * there
+
+
+def test_a_refused_folder_gets_no_lock(tmp_path):
+    def refuse(_):
+        raise DataError("It is not empty.")
+
+    with pytest.raises(DataError, match="not empty"):
+        reserved(create_accelerator(), tmp_path, check=refuse).__enter__()
+    assert not os.listdir(tmp_path)
 
 
 def test_a_file_system_without_locks_is_named_and_used(tmp_path, monkeypatch):
@@ -92,16 +101,24 @@ def test_a_folder_in_use_is_refused(refused, tiny_run, tmp_path, command):
         assert sorted(folder.rglob("*")) == before
 
 
-def test_predictions_of_several_commands_share_a_folder_but_no_case(medvid, refused, tiny_run, tmp_path):
+def test_predictions_of_several_commands_share_a_folder_but_no_case(medvid, refused, tiny_run, tmp_path, monkeypatch):
     for name in "ab":
         (tmp_path / name).mkdir()
         Image.fromarray(np.zeros((40, 36), np.uint8)).save(tmp_path / name / "0.png")
     out = tmp_path / "out"
-    out.mkdir()
-    with alone(out / ".a.lock"):
-        medvid("predict", tiny_run, tmp_path / "b", "--out", out)
-        assert refused("predict", tiny_run, tmp_path / "a", "--out", out).startswith(in_use(out))
-    assert [path.name for path in out.glob("*/")] == ["b"]
+    medvid("predict", tiny_run, tmp_path / "b", "--out", out)
+    move = os.replace
+
+    def move_after_another_command(source, target):
+        if target == out / "a":
+            target.mkdir()
+            (target / "theirs").touch()
+        move(source, target)
+
+    monkeypatch.setattr(os, "replace", move_after_another_command)
+    assert "written by another command meanwhile" in refused("predict", tiny_run, tmp_path / "a", "--out", out)
+    assert sorted(path.name for path in out.glob("*/")) == ["a", "b"]
+    assert os.listdir(out / "a") == ["theirs"]
 
 
 @pytest.mark.slow
@@ -145,4 +162,3 @@ def test_three_runs_at_once_give_three_results(tmp_path, forked):
     assert [record["status"] for record in records] == ["done"] * 3
     assert sorted(record["seed"] for record in records) == [0, 1, 2]
     assert len(list(tmp_path.glob("runs/*/model.safetensors"))) == 3
-    assert not list(tmp_path.rglob(LOCK))

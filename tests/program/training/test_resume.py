@@ -278,11 +278,11 @@ def test_a_run_whose_cache_is_full_goes_on_with_another(medvid, whole, tmp_path)
 
 
 def test_a_run_is_not_overwritten(refused, tiny_run):
-    before = {path: path.stat().st_mtime_ns for path in tiny_run.rglob("*")}
+    before = {path: path.stat().st_mtime_ns for path in tiny_run.rglob("[!.]*")}
     assert refused("--model", "unet", "preset=tiny", "--out", tiny_run) == (
         f"{tiny_run} already holds a run. Choose another --out, or resume it: medvid-run train --resume {tiny_run}"
     )
-    assert {path: path.stat().st_mtime_ns for path in tiny_run.rglob("*")} == before
+    assert {path: path.stat().st_mtime_ns for path in tiny_run.rglob("[!.]*")} == before
     file = tiny_run / "cases.csv"
     assert refused("--model", "unet", "preset=tiny", "--out", file) == (
         f"{file} is a file; it must be a folder. Choose another --out."

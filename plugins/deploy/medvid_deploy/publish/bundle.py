@@ -7,9 +7,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from medvid.system.abandoned import remove_abandoned
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.io import checkpoint
-from medvid_core.io.files import remove_abandoned, scratch, sha256
+from medvid_core.io.files import scratch, sha256
 from medvid_core.io.json import read_json, restored
 from medvid_core.io.versions import upgraded
 from medvid_core.runs.stored import StoredRun

@@ -81,7 +81,7 @@ WRITTEN = {"cases.csv", "summary.json", "evaluation.html", "pixels.csv", "confus
 
 def test_without_a_column_there_is_a_page_and_no_table(medvid, aster_run, tmp_path):
     medvid("evaluate", aster_run, "--out", tmp_path / "e")
-    assert {path.name for path in (tmp_path / "e").iterdir()} == WRITTEN | {"overlays", "log.txt"}
+    assert {path.name for path in (tmp_path / "e").iterdir()} == WRITTEN | {"overlays", "log.txt", ".lock"}
     for page in (tmp_path / "e" / "evaluation.html", aster_run / "report.html"):
         assert "<h2>Metrics</h2>" in page.read_text("utf-8")
         assert "are withheld and enter no mean" in page.read_text("utf-8")  # after four steps, the masks are in pieces

@@ -22,10 +22,10 @@ def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data check``."""
     from medvid.cohort.pseudonyms import write_paths
     from medvid.settings.datasets import check_words
+    from medvid.system.abandoned import remove_abandoned
     from medvid.system.file_names import safe_names
     from medvid.system.progress import Progress
     from medvid_core.errors import DataError
-    from medvid_core.io.files import remove_abandoned
     from medvid_standard.tools.check.look import check_data
     from medvid_standard.tools.check.page import is_of_other_data, lines, write_findings
 

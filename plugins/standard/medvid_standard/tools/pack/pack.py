@@ -27,12 +27,13 @@ from medvid.media.files import FileVersion
 from medvid.media.formats import format_notes
 from medvid.settings.composition import compose_data
 from medvid.settings.datasets import located
+from medvid.system.abandoned import remove_abandoned
 from medvid.system.devices import create_accelerator
 from medvid.system.hashes import hash_of
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, StoppedError, quoted
-from medvid_core.io.files import atomic_write, remove_abandoned
+from medvid_core.io.files import atomic_write
 from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
 from medvid_core.remarks import as_remark
