@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -36,6 +36,7 @@ from medvid.prediction.writing import TABLE, read_mask, write_list, write_masks
 from medvid.remarks import merge_remarks
 from medvid.reports.about_model import describe_outputs, describe_training
 from medvid.reports.assessment import write_assessment
+from medvid.reports.biplane import write_biplane
 from medvid.reports.card import Card, make_assessment_card
 from medvid.reports.gallery import write_gallery
 from medvid.reports.show import show_predicted
@@ -103,6 +104,7 @@ def predict(
         out: folder to write to.
         video: whether to write ``<case>/overlay.webm`` as well.
         single_file: whether ``predictions.html`` holds its pictures and videos, so that it can be sent on its own.
+            It then shows only the cases of ``path``, whatever else ``out`` holds.
         format: the name of a plugin's writer, whose format is written as well.
         overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
         prompts: a file of prompts, for models that take them.
@@ -149,7 +151,7 @@ def predict(
     job = _Job(predictor, windows, pointed, writer, video, _recall_cautions(folders, left))
     _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write, job.measure_loads)
     predictor.leave_lineage(folders.out)
-    job.finish(Path(out), unread, single_file)
+    job.finish(Path(out), unread, single_file, {name for _, name in folders.opened.cases})
     return [folders.out / name for _, name in folders.opened.cases]
 
 
@@ -222,16 +224,23 @@ class _Job:
         cautions = " ".join([*map(str, of_model), *assessment.cautions])
         write_rows(folder / TABLE, [assessment.row | {"cautions": cautions, "refused": "yes"}])
 
-    def finish(self, out: Path, unread: Mapping[str, str], single_file: bool) -> None:
-        """Write what spans all cases, then raise what went wrong on the way."""
+    def finish(self, out: Path, unread: Mapping[str, str], single_file: bool, own_folders: Set[str]) -> None:
+        """Write what spans all cases, then raise what went wrong on the way.
+
+        A ``single_file`` is made for sending, so it leaves out what other commands have written beside ``own_folders``.
+        """
         processes = self.predictor.accelerator
         waiting = create_waiting_group(processes.num_processes)
         if processes.is_main_process and (table := write_list(out)):
             self.predictor.progress.say(f"list     {table}")
             members = [describe(member) for member in self.predictor.members]
             about = [describe_outputs(self.predictor.info), *describe_training(members)]
+            rows = list(read_rows(table))
+            shown = [row for row in rows if row["folder"] in own_folders] if single_file else rows
             with self._reporting():
-                write_gallery(out, list(read_rows(table)), unread, about=about, single_file=single_file)
+                write_gallery(out, shown, unread, about=about, single_file=single_file)
+                if len(shown) < len(rows):  # like the list, this table covers the whole folder
+                    write_biplane(out, rows)
         if self.writer and processes.is_main_process:
             self.writer.finish()
         # this waits until all is written: a process that ends with an error ends all

@@ -17,6 +17,12 @@ from concurrent.futures import BrokenExecutor
 class MedvidError(Exception):
     """Something the user can fix: the text says what was wrong, where, and what to do."""
 
+    conceal: Callable[[str], str] = str
+    """Hides what no record or log may quote. The program puts its own function here."""
+
+    def __str__(self) -> str:
+        return MedvidError.conceal(super().__str__())
+
 
 class ConfigError(MedvidError):
     """A configuration value or key that cannot be used."""

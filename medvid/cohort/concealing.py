@@ -1,32 +1,38 @@
-"""Give pseudonyms to the cases, patients and studies whose ids repeat a patient's name or number.
+"""Give pseudonyms to the identifiers in a data set, and to the ids that repeat them.
 
-Names and numbers are known from the headers of files, and from columns such as ``patient_name`` and ``mrn``.
+`medvid.cohort.identifiers` knows them from the headers of files, and from columns such as ``patient_name``. Whether two
+cases show one patient is another question, which `medvid.cohort.identity` answers before anything is concealed.
 """
 
+import os
 import re
-import unicodedata
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import replace
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from medvid.cohort.known_files import recall
-from medvid.cohort.pseudonyms import is_pseudonym, pseudonym
-from medvid.media.files import FileVersion
+from medvid.cohort.identifiers import (
+    find_header_spellings,
+    find_spellings,
+    has_dicom_header,
+    is_distinctive,
+    is_identifying,
+    list_identifying_cells,
+    list_naming_words,
+    list_phrases,
+    select_repeated,
+)
+from medvid.cohort.identity import names_nobody
+from medvid.cohort.private_paths import find_paths, hide_paths, mark_private, mark_public, replace_phrases
+from medvid.cohort.pseudonyms import is_pseudonym, pseudonym, pseudonyms
 from medvid_core.data.cases import Case, Index, replace_fields
-from medvid_core.data.readers.formats import format_named
-from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark, has_code
 
-_COLUMN = re.compile(
-    r"(pat|patient|patients|subject|participant|person|first|last|sur|family|given|full)\W?_?name"
-    r"|(patient)?\W?_?mrn|(medical\W?_?record|hospital|nhs)\W?_?(number|no)|empi",
-    re.IGNORECASE,
-)
-_PLACEHOLDER = re.compile(
-    r"anon|anonym\w*|deid\w*|unknown|removed|redacted|none|null|noname|name|dummy|x{3,}|test|demo|phantom|sample"
-    r"|patient|subject|volunteer|case|study"
-)
+ID_FIELDS = ("case_id", "group_id", "listed_group", "study_id")
+"""The fields of a `Case` by which outputs call it, its patient and its study."""
+
+_FILE_NAME = re.compile(r"""(?<![^\s,:;()'"])[^\s,:;()'"<>]*\w[./\\_^]\w[^\s,:;()'"<>]*""")
+_SETTING_OR_COLUMN = re.compile(r"(dataset|split|train)\.\w+(=|\.?$)|[a-z]+_id\.?$")
 _NAMED_IMAGES = Remark(
     "note", "the names of its images identify the patient, so predicted masks are named by number", code="named_images"
 )
@@ -37,50 +43,66 @@ def conceal_id(given_id: str) -> str:
     return pseudonym("patient", given_id)
 
 
-def is_identifying(column: str) -> bool:
-    """Whether a column holds names or record numbers. Its cells must be in a case's ``metadata`` to be concealed."""
-    return _COLUMN.fullmatch(column) is not None
+def conceal_ids(
+    index: Index, root: Path | str | None = None, shown: Set[str] = frozenset(), hidden: Set[str] = frozenset()
+) -> Index:
+    """Return the data with pseudonyms for all that identifies a patient, and with the files behind them in ``paths``.
 
+    From now on, errors call the files of such cases by their ids: see `medvid.cohort.private_paths`.
 
-def conceal_ids(index: Index) -> Index:
-    """Return the data with pseudonyms for the ids that identify a patient, and with their files in ``paths``."""
-    videos = [video for case in (*index.cases, *index.unlabelled) for video in (case, *case.clips)]
-    repeated = set[str]().union(*map(_find_repeated, () if index.synthetic else videos))
-    if not repeated:
+    Args:
+        index: the data as their layout lists them.
+        root: the folder or table that the user gave. Its own name is not concealed.
+        shown: the pseudonyms of ids that stay as they are, since other results show them so.
+        hidden: the pseudonyms of ids that are concealed in any case, since other results conceal them.
+    """
+    if not _has_identifiers(index):
         return index
-    names = {name for video in videos for name in _list_names(video)}
-    renamed = {name: conceal_id(name) for name in names if _list_phrases(name) & repeated}
-    if any(video.case_id in renamed for video in videos):  # so are files with an unreadable header, or an empty cell
-        blank = {video.case_id for video in videos if "" in _list_identifying_cells(video)}
-        renamed |= {name: conceal_id(name) for name in (index.skipped.keys() - names) | blank if not is_pseudonym(name)}
-    images = {image for video in videos for image in _list_images(video)}
-    telling = {image for image in images if image in renamed or _list_phrases(image) & repeated}
+    videos = _list_videos(index)
+    search = _Search.run(videos, _find_folder(videos, root))
+    renamed = _make_pseudonyms(search.ids | _choose_skipped(index.skipped, search))
+    if hidden:
+        names = {*index.skipped, *(name for video in videos for name in _list_ids(video))}
+        renamed |= {name: concealed for name, concealed in _make_pseudonyms(names).items() if concealed in hidden}
+    renamed = {name: concealed for name, concealed in renamed.items() if concealed not in shown}
     paths = {renamed[name]: name for name in index.skipped if name in renamed}
     for video in videos:
+        case_id = renamed.get(video.case_id, video.case_id)
         if video.case_id in renamed:
-            paths[renamed[video.case_id]] = next(iter(video.streams["video"].paths), video.case_id)
-
-    def conceal_word(match: re.Match[str]) -> str:
-        return renamed.get(match[0]) or ("..." if _list_phrases(match[0]) & repeated else match[0])
-
-    def conceal_text(text: str) -> str:
-        return re.sub(r"""[^\s,:;()'"]+""", conceal_word, text)
-
-    def conceal_note(note: Note) -> Note:
-        if isinstance(note, str):
-            return conceal_text(note)
-        cases = tuple(renamed.get(case_id) or conceal_text(case_id) for case_id in note.cases)
-        return replace(note, text=conceal_text(note.text), cases=cases)
-
+            paths[case_id] = next(iter(video.streams["video"].paths), video.case_id)
+        if is_pseudonym(case_id) or video.case_id in search.with_named_files:
+            mark_private(_label_files(video, case_id, search))
+    for name, reason in index.skipped.items():
+        case_id = renamed.get(name, name)
+        if files := [file for file in find_paths(reason) if search.may_name_patient(file, is_pseudonym(case_id))]:
+            mark_private(dict.fromkeys(files, f"<{case_id}/file>"))
+            paths[case_id] = index.paths.get(case_id) or os.path.abspath(files[0])
+    concealer = _Concealer(search, renamed, _make_pseudonyms(search.cells), {*index.skipped, *search.case_ids})
     return replace(
         index,
-        cases=tuple(_rename(case, renamed, telling) for case in index.cases),
-        unlabelled=tuple(_rename(case, renamed, telling) for case in index.unlabelled),
-        skipped={renamed.get(name, name): conceal_text(reason) for name, reason in index.skipped.items()},
+        cases=tuple(map(concealer.conceal_case, index.cases)),
+        unlabelled=tuple(map(concealer.conceal_case, index.unlabelled)),
+        skipped={renamed.get(name, name): concealer.conceal_text(reason) for name, reason in index.skipped.items()},
         unannotated=frozenset(renamed.get(name, name) for name in index.unannotated),
-        notes=tuple(map(conceal_note, index.notes)),
+        notes=tuple(map(concealer.conceal_note, index.notes)),
         paths={**index.paths, **paths},
     )
+
+
+def conceal_alike(listing: Index, index: Index, root: Path | str | None = None) -> Index:
+    """Return `conceal_ids` of a further listing, in which the ids that a concealed index has too are the same."""
+    if not _has_identifiers(listing):
+        return listing
+    names = {*index.skipped, *(name for video in _list_videos(index) for name in _list_ids(video))}
+    hidden = set(filter(is_pseudonym, names))
+    return conceal_ids(listing, root, set(pseudonyms("patient", names - hidden)), hidden)
+
+
+def reveal_paths(index: Index) -> Index:
+    """Return the data as they are. Errors name their files again, if an earlier call has concealed them."""
+    mark_public(path for video in _list_videos(index) for source in video.streams.values() for path in source.paths)
+    mark_public(path for reason in index.skipped.values() for path in find_paths(reason))
+    return index
 
 
 def name_frames(case: Case) -> list[str]:
@@ -99,85 +121,254 @@ def may_name_files(videos: Sequence[Case], files: Iterable[str]) -> bool:
     return (
         all(re.search(r"\.(?!dcm|dicom|ima)[a-z]\w*$", file.lower()) for file in files)
         and all(video.case_id.split("/")[0] in "".join(video.streams["video"].paths[:1]) for video in videos)
-        and not any(video.study_uid or _list_identifying_cells(video) for video in videos)
+        and not any(video.study_uid or list_identifying_cells(video) for video in videos)
     )
+
+
+@dataclass
+class _Search:
+    """Where the cases of a data set repeat the identifiers of their patients.
+
+    Attributes:
+        folder: the absolute path below which the names of files count.
+        case_ids: of all cases.
+        ids: those of cases, patients and studies that get pseudonyms.
+        cells: those that get pseudonyms, in any column.
+        repeating_cells: the column and the cell of those that are in no identifying column.
+        spellings: the distinctive spellings of identifiers that were found anywhere.
+        with_named_files: the ids of the cases whose paths repeat an identifier.
+        harmless_words: those in the ids and paths of all other cases.
+        folder_counts: by folder, how many sources have their first file in it.
+    """
+
+    folder: str
+    case_ids: set[str]
+    ids: set[str] = field(default_factory=set)
+    cells: set[str] = field(default_factory=set)
+    repeating_cells: set[tuple[str, str]] = field(default_factory=set)
+    spellings: set[str] = field(default_factory=set)
+    with_named_files: set[str] = field(default_factory=set)
+    harmless_words: set[str] = field(default_factory=set)
+    folder_counts: Counter[str] = field(default_factory=Counter)
+
+    @classmethod
+    def run(cls, videos: Sequence[Case], folder: str) -> _Search:
+        """Search each case for its own identifiers, then draw the conclusions for the others."""
+        search = cls(folder, {video.case_id for video in videos})
+        categories = set[tuple[str, str]]()
+        for video in videos:
+            categories |= search._search_case(video)
+        search.repeating_cells -= categories  # a patient may be called like a hospital or a diagnosis
+        search.cells.update(cell for _, cell in search.repeating_cells)
+        search._add_related_ids(videos)
+        for video in videos:
+            files = search._list_files(video)
+            if video.case_id in search.ids or any(map(search.is_named_in, files)):
+                search.with_named_files.add(video.case_id)
+            elif video.case_id not in search.with_named_files and not is_pseudonym(video.case_id):
+                search.harmless_words |= list_naming_words(" ".join([video.case_id, *files]))
+            search.folder_counts.update(os.path.dirname(path) for path in _list_first_paths(video))
+        return search
+
+    def is_named_in(self, text: str) -> bool:
+        """Whether a text repeats an identifier that was found in some case."""
+        return bool(self.spellings) and not self.spellings.isdisjoint(list_phrases(text))
+
+    def is_unfamiliar(self, text: str) -> bool:
+        """Whether a text has a word that no harmless name has. It may be the name of a patient who is not known."""
+        return not list_naming_words(text) <= self.harmless_words
+
+    def may_name_patient(self, path: str, is_concealed: bool) -> bool:
+        """Whether a path that is quoted about an unreadable case must be hidden. The data's folder and table stay."""
+        path = os.path.abspath(path)
+        if Path(self.folder).is_relative_to(path) or Path(path).stem.lower() == "manifest":
+            return False
+        return is_concealed or self.is_unfamiliar(self.shorten(path))
+
+    def _search_case(self, case: Case) -> set[tuple[str, str]]:
+        """Note what repeats the identifiers of one case. Return the columns and cells that do not."""
+        cells = list_identifying_cells(case)
+        if not case.streams["video"].paths:  # a copy, such as a shard, was concealed when it was made
+            cells = [cell for cell in cells if not is_pseudonym(cell)]
+        ids = [name for name in _list_ids(case) if name in cells or not is_pseudonym(name)]
+        files = self._list_files(case)
+        images = _list_images(case)
+        others = {(column, cell) for column, cell in case.metadata.items() if not is_identifying(column)}
+        texts = [*ids, *files, *sorted(cell for _, cell in others)]
+        spellings = find_spellings(cells, [*texts, *images])
+        if has_dicom_header(case) and (ids or any(map(str.isdigit, _list_ids(case)))):
+            spellings |= find_header_spellings(case, [*_list_ids(case), *texts])
+            ids += [name for name in _list_ids(case) if name.lstrip("0") in spellings]  # a number of 16 digits
+        distinctive = set(filter(is_distinctive, spellings))
+        self.cells.update(filter(None, cells))
+        if not spellings:
+            return others
+        repeating_ids = {name for name in ids if select_repeated(spellings, name)}
+        self.ids |= repeating_ids
+        if any(select_repeated(spellings, file) for file in files):
+            self.with_named_files.add(case.case_id)
+        repeating = {(column, cell) for column, cell in others if _repeats_in_cell(distinctive, cell)}
+        self.repeating_cells |= repeating
+        for text in (*repeating_ids, *files, *images):
+            self.spellings |= select_repeated(distinctive, text)
+        return others - repeating
+
+    def _add_related_ids(self, videos: Sequence[Case]) -> None:
+        """Add the ids that cannot be compared with their own identifiers, or that spell these in another way."""
+        for id_field in ID_FIELDS:
+            names = {getattr(video, id_field) for video in videos} - {""}
+            names = {name for name in names if name in self.ids or not is_pseudonym(name)}
+            self.ids.update(filter(self.is_named_in, names - self.ids))
+            if id_field != "case_id":
+                names -= self.case_ids
+            if 2 * len(names & self.ids) > len(names):  # these are named after their patients
+                self.ids |= names
+        if not self.ids.isdisjoint(self.case_ids):
+            blank = (video.case_id for video in videos if "" in list_identifying_cells(video))
+            self.ids.update(name for name in blank if not is_pseudonym(name))
+
+    def _list_files(self, case: Case) -> list[str]:
+        return [self.shorten(path) for path in _list_first_paths(case)]
+
+    def shorten(self, path: str) -> str:
+        """Return a path without the data's folder, and without the folders that it shares with that."""
+        path = os.path.abspath(path)
+        return path.removeprefix(_find_common_folder([path, self.folder]))
+
+
+@dataclass(frozen=True)
+class _Concealer:
+    """Replaces what a search has found.
+
+    Attributes:
+        search: what was found.
+        ids: id → its pseudonym.
+        cells: cell → its pseudonym.
+        case_ids: of all cases, skipped or not.
+    """
+
+    search: _Search
+    ids: Mapping[str, str]
+    cells: Mapping[str, str]
+    case_ids: set[str]
+
+    def conceal_case(self, case: Case) -> Case:
+        """Replace a case's ids and cells, and note if the name of one of its images identifies a patient."""
+        return replace_fields(
+            case,
+            notes=(*case.notes, _NAMED_IMAGES) if self._has_named_images(case) else case.notes,
+            **{name: self.ids.get(getattr(case, name), getattr(case, name)) for name in ID_FIELDS},
+            metadata={column: self._conceal_cell(column, cell) for column, cell in case.metadata.items()},
+            clips=tuple(map(self.conceal_case, case.clips)),
+        )
+
+    def conceal_note(self, note: Note) -> Note:
+        """Replace the paths, ids and cells that a note quotes."""
+        if isinstance(note, str):
+            return self.conceal_text(note)
+        cases = tuple(self.ids.get(case_id) or self.conceal_text(case_id) for case_id in note.cases)
+        return replace(note, text=self.conceal_text(note.text), cases=cases)
+
+    def conceal_text(self, text: str) -> str:
+        """Replace the paths, ids and cells in a message, and keep its ordinary words and its counts."""
+        text = replace_phrases(hide_paths(text), self._conceal_phrase)
+        return _FILE_NAME.sub(self._conceal_file_name, text)
+
+    def _conceal_phrase(self, phrase: str, is_quoted: bool) -> str | None:
+        if not is_quoted:
+            is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
+            is_word = re.fullmatch("[a-z]{1,2}|[A-Z]" if phrase in self.case_ids else "[A-Za-z]+|N/A|n/a", phrase)
+            if is_count or is_word or not any(map(str.isalnum, phrase)):
+                return None
+        return self.ids.get(phrase) or self.cells.get(phrase)
+
+    def _conceal_file_name(self, match: re.Match[str]) -> str:
+        name = self.search.shorten(match[0]) if os.path.isabs(match[0]) else match[0]
+        return "..." if not _SETTING_OR_COLUMN.match(name) and self.search.is_named_in(name) else match[0]
+
+    def _conceal_cell(self, column: str, cell: str) -> str:
+        if is_identifying(column):
+            # a pseudonym of "unknown" would pass for the id of one patient when a copy of the data is read
+            return "" if names_nobody(cell) else self.cells.get(cell, cell)
+        return self.cells[cell] if (column, cell) in self.search.repeating_cells else cell
+
+    def _has_named_images(self, case: Case) -> bool:
+        images = _list_images(case)
+        if not images or has_code(case.notes, _NAMED_IMAGES.code):
+            return False
+        if any(map(self.search.is_named_in, images)):
+            return True
+        if case.case_id not in self.ids:
+            return False
+        words, name = list_naming_words(case.case_id), Path(case.case_id).name  # these may spell it in another way
+        return any(image == name or words & list_naming_words(image) for image in images)
+
+
+def _repeats_in_cell(spellings: set[str], cell: str) -> bool:
+    """Whether a cell repeats an identifier. A number may be a measurement, so only a long one counts."""
+    return any(not spelling.isdigit() or list_naming_words(spelling) for spelling in select_repeated(spellings, cell))
+
+
+def _choose_skipped(skipped: Iterable[str], search: _Search) -> set[str]:
+    """Return the ids of the unreadable cases that get pseudonyms. Their own identifiers are not known."""
+    names = {name for name in skipped if name not in search.case_ids and not is_pseudonym(name)}
+    return set(filter(search.is_unfamiliar, names)) if search.ids.isdisjoint(search.case_ids) else names
+
+
+def _make_pseudonyms(names: set[str]) -> dict[str, str]:
+    return dict(zip(names, pseudonyms("patient", names), strict=True))
+
+
+def _label_files(case: Case, case_id: str, search: _Search) -> dict[str, str]:
+    """Return what errors call the files of a case, and the folders that hold only its frames."""
+    labels = {}
+    for stream, source in case.streams.items():
+        if len(source.paths) == 1:
+            labels[source.paths[0]] = f"<{case_id}/{stream}>"
+            continue
+        for frame, path in enumerate(source.paths):
+            if path:
+                labels.setdefault(path, f"<{case_id}/{stream}/{frame}>")
+        folder = os.path.dirname(next(filter(None, source.paths), ""))
+        if search.folder_counts[folder] <= len(case.streams) and search.may_name_patient(folder, is_concealed=True):
+            labels[folder] = f"<{case_id}/{stream}>"
+    return labels
+
+
+def _find_folder(videos: Sequence[Case], root: Path | str | None) -> str:
+    """Return the folder of the data, or else the deepest one that holds all their files."""
+    if isinstance(root, Path):
+        return os.path.abspath(root if root.is_dir() else root.parent)
+    paths = (os.path.abspath(path) for video in videos for path in _list_first_paths(video))
+    return _find_common_folder(set(map(os.path.dirname, paths)))
+
+
+def _find_common_folder(paths: Iterable[str]) -> str:
+    try:
+        return os.path.commonpath(list(paths))
+    except ValueError:  # there are none, or they lie on several drives
+        return ""
+
+
+def _has_identifiers(index: Index) -> bool:
+    videos = () if index.synthetic else _list_videos(index)
+    return any(has_dicom_header(video) or list_identifying_cells(video) for video in videos)
+
+
+def _list_videos(index: Index) -> list[Case]:
+    return [video for case in (*index.cases, *index.unlabelled) for video in (case, *case.clips)]
+
+
+def _list_ids(case: Case) -> list[str]:
+    return [name for id_field in ID_FIELDS if (name := getattr(case, id_field))]
+
+
+def _list_first_paths(case: Case) -> list[str]:
+    """Return the first file of each stream that has any."""
+    return [path for source in case.streams.values() if (path := next(filter(None, source.paths), ""))]
 
 
 def _list_images(case: Case) -> list[str]:
     """Return the names of a case's images, without their endings; none if it is another kind of video."""
     source = case.streams["video"]
     return [Path(path).stem for path in source.paths] if source.reader == "frames" else []
-
-
-def _rename(case: Case, renamed: Mapping[str, str], telling: set[str]) -> Case:
-    """Replace a case's ids, and note if one of its images has a ``telling`` name, which identifies a patient."""
-    ids = {field: getattr(case, field) for field in ("case_id", "group_id", "listed_group", "study_id")}
-    return replace_fields(
-        case,
-        notes=(*case.notes, _NAMED_IMAGES) if telling and telling.intersection(_list_images(case)) else case.notes,
-        **{field: renamed.get(name, name) for field, name in ids.items()},
-        metadata={column: renamed.get(cell, cell) for column, cell in case.metadata.items()},
-        clips=tuple(_rename(clip, renamed, telling) for clip in case.clips),
-    )
-
-
-def _list_identifying_cells(case: Case) -> list[str]:
-    return [cell for column, cell in case.metadata.items() if is_identifying(column)]
-
-
-def _list_names(case: Case) -> list[str]:
-    """Return what outputs call a case, its patient and its study, apart from pseudonyms."""
-    names = (case.case_id, case.group_id, case.listed_group, case.study_id, *_list_identifying_cells(case))
-    return [name for name in names if name and not is_pseudonym(name)]
-
-
-def _find_repeated(case: Case) -> set[str]:
-    """Return the phrases of a case's names that identify its patient."""
-    source = case.streams["video"]
-    file_format = getattr(source.options, "file_format", source.reader)
-    is_dicom = bool(source.paths) and (file_format == "dicom" or bool(case.study_uid))
-    if not (is_dicom or case.metadata) or not (names := _list_names(case)):
-        return set()
-
-    def find_in(identifiers: Iterable[str]) -> set[str]:
-        spellings = set[str]().union(*map(_list_spellings, identifiers))
-        return spellings and spellings & set[str]().union(*map(_list_phrases, names))
-
-    def find_in_header() -> set[str]:
-        return find_in(format_named("dicom").read_identifiers(source.paths[0]))  # type: ignore[attr-defined]
-
-    repeated = find_in(_list_identifying_cells(case))
-    with suppress(DataError):  # a file that has become unreadable is reported when its frames are read
-        # The cache may hold no identifier, so it only spares the headers of files with harmless names.
-        file = FileVersion.require(source.paths[0], "file") if is_dicom else None
-        if file and recall(f"identifies {names}", file, bool, lambda: bool(find_in_header())):
-            repeated |= find_in_header()
-    return repeated
-
-
-def _split_words(text: str) -> list[str]:
-    """Return the runs of letters and of digits, without case and accents: ``JoséDoe_07`` has jose, doe and 07."""
-    plain = "".join(letter for letter in unicodedata.normalize("NFKD", text) if not unicodedata.combining(letter))
-    return re.findall(r"\d+|[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", plain).casefold())
-
-
-def _list_phrases(name: str) -> set[str]:
-    """Return each run of a name's words without separators and leading zeros, and long words without an initial."""
-    words = _split_words(name)
-    runs = {"".join(words[start:stop]) for stop in range(len(words) + 1) for start in range(stop)}
-    trimmed = {part for word in words if word.isalpha() and len(word) > 5 for part in (word[1:], word[:-1])}
-    return {run.lstrip("0") for run in runs} | trimmed
-
-
-def _list_spellings(identifier: str) -> set[str]:
-    """Return the phrases by which a name or number is recognised; none for ``P001`` or ``Anonymous^12``."""
-    words = _split_words(identifier)
-    spellings = {word.lstrip("0") for word in words if word.isdigit() and len(word.lstrip("0")) >= 5}
-    if any(map(_PLACEHOLDER.fullmatch, words)):
-        return spellings
-    if sum(len(word.lstrip("0").encode()) for word in words) >= 4:  # in bytes: one Chinese character is a whole name
-        spellings.add("".join(words).lstrip("0"))
-    if all(word.isalpha() for word in words):
-        with_given_name_first = "".join(words[1::-1])
-        spellings |= {word for word in (*words, with_given_name_first) if len(word.encode()) >= 3}
-    return spellings

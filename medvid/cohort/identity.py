@@ -48,6 +48,11 @@ def names_patients(column: str) -> bool:
     return bool(_PATIENT_COLUMN.fullmatch(keep_letters(column)))
 
 
+def names_nobody(cell: str) -> bool:
+    """Whether a cell of a patient column says that the patient is unknown, so that it joins no cases."""
+    return bool(_NOBODY.fullmatch(keep_letters(cell)))
+
+
 def names_its_patient(case: Case) -> bool:
     """Whether the group of a case is a patient's id, and neither the case's own name nor a placeholder."""
     return case.group_id != case.case_id and not has_code(case.notes, CineInfo.PLACEHOLDER)
@@ -185,7 +190,7 @@ def _list_aliases(case: Case, columns: Sequence[str], is_named: bool) -> set[str
         aliases.add(f"patient={case.group_id}")
     for column in columns:
         cell = case.metadata.get(column, "")
-        if not _NOBODY.fullmatch(keep_letters(cell)):
+        if not names_nobody(cell):
             words = re.findall(r"\d+|[^\W\d_]+", re.sub(r"\.0+$", "", cell.casefold()))
             aliases.add(f"{keep_letters(column)}:{' '.join(word.lstrip('0') for word in words)}")
             if not is_named and column == columns[0]:

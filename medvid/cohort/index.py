@@ -6,15 +6,16 @@
 ``data check`` needs no torch, so only the functions in which processes work together import it.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from medvid.cohort.accounting import describe_unread_files
-from medvid.cohort.concealing import conceal_ids
+from medvid.cohort.concealing import conceal_ids, reveal_paths
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
+from medvid.cohort.earlier_ids import find_shown_ids
 from medvid.cohort.fields import convert_fields
 from medvid.cohort.identity import identify, is_keyed
 from medvid.cohort.known_files import load_facts, remembering_files, store_facts
@@ -36,6 +37,7 @@ from medvid.cohort.targets import check_index
 from medvid.cohort.unlabelled import exclude_held_out
 from medvid.faults import summarise_failures
 from medvid.formatting import counted
+from medvid.runs.experiment import get_experiment_folder
 from medvid.settings.datasets import located, parse_loose_settings, refuse_part
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.split import SplitConfig
@@ -50,6 +52,7 @@ from medvid_core.data.readers import frame_size
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.plugins import registry
 from medvid_core.remarks import Note
+from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import DatasetSpec, OutputSpec, resolve
 from medvid_core.tasks import has_target, masks_of
 
@@ -57,12 +60,20 @@ if TYPE_CHECKING:
     from accelerate import Accelerator
 
 
-def index_data(composed: ResolvedConfig) -> Index:
-    """Index the data set that a run's settings name, as `index_dataset` does. Plan and training share the result."""
+def index_data(composed: ResolvedConfig, resumed: Path | None = None) -> Index:
+    """Index the data set that a run's settings name, as `index_dataset` does. Plan and training share the result.
+
+    A run that is ``resumed`` keeps its ids, and a new run of an experiment takes those of the others.
+    """
     config = composed.config
     root = located(config.data_root) if config.data_root else None
     arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled, config.split.keep_ids
-    return reused(arguments, lambda: index_dataset(*arguments, given=composed.given_data))
+    index = reused(arguments, lambda: index_dataset(*arguments, given=composed.given_data))
+    experiment = get_experiment_folder()
+    runs = [StoredRun(resumed)] if resumed else StoredRun.find(experiment) if experiment else []
+    if not (shown := find_shown_ids(index, runs)):
+        return index
+    return reused((arguments, shown), lambda: index_dataset(*arguments, given=composed.given_data, shown=shown))
 
 
 @collector_paused()
@@ -73,6 +84,7 @@ def index_dataset(
     unlabelled: bool = False,
     keep_ids: bool = False,
     given: Path | None = None,
+    shown: Set[str] = frozenset(),
 ) -> Index:
     """List and check the cases of a data set, and give the clips of one recording the same patient.
 
@@ -83,6 +95,7 @@ def index_dataset(
         unlabelled: whether to also list the videos without annotation, if the data set can.
         keep_ids: whether ids that identify a patient get no pseudonyms.
         given: the path that the user gave. If ``root`` was found below it, the files beside that are counted.
+        shown: see `conceal_ids`.
 
     Raises:
         DataError: there is no usable case, a case id occurs twice, a target is invalid, or the files are ambiguous.
@@ -92,7 +105,7 @@ def index_dataset(
         if isinstance(root, Path):
             unread = describe_unread_files(index, root, spec.name, given)
             index = replace(index, notes=(*index.notes, *unread))
-        return index if keep_ids else conceal_ids(index)
+        return reveal_paths(index) if keep_ids else conceal_ids(index, root, shown)
 
 
 def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlabelled: bool) -> Index:

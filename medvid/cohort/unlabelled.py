@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from medvid.cohort.concealing import conceal_ids
+from medvid.cohort.concealing import conceal_alike
 from medvid.cohort.identity import identify
 from medvid.cohort.known_files import remembering_files
 from medvid.cohort.new_data import NewData
@@ -49,14 +49,15 @@ def _join_listings(composed: ResolvedConfig, index: Index) -> Index:
     if composed.dataset.unlabelled or index.unannotated:
         try:
             own = NewData.list_videos(composed.dataset, root, config.dataset.config)
-            own = own if config.split.keep_ids else conceal_ids(own)
+            own = own if config.split.keep_ids else conceal_alike(own, index, root)
             videos += [case for case in own.cases if case.case_id not in known]
             skipped |= {name: reason for name, reason in own.skipped.items() if name not in known}
         except DataError as error:  # the labelled videos can still be trained on
             notes.append(f"the videos without labels cannot be listed: {error}")
     if config.train.unlabelled_data:
         further = _list_further_videos(config.train.unlabelled_data)
-        further = further if config.split.keep_ids else conceal_ids(further)
+        if not config.split.keep_ids:
+            further = conceal_alike(further, index, located(config.train.unlabelled_data))
         videos += [replace(case, case_id=_FURTHER + case.case_id) for case in further.cases]
         skipped |= {_FURTHER + name: reason for name, reason in further.skipped.items()}
     labelled = index.cases

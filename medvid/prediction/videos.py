@@ -127,7 +127,8 @@ def list_videos(composed: ResolvedConfig, counts_unread: bool = False) -> Index:
     if counts_unread and isinstance(root, Path):
         notes = describe_unread_files(index, root, spec.name, composed.given_data, counts_masks=False)
     cases = [replace(drop_masks(case), targets={}, frame_targets={}, points={}) for case in index.cases]
-    return conceal_ids(replace(index, cases=tuple(cases), notes=tuple(notes)))
+    index = replace(index, cases=tuple(cases), notes=tuple(notes))
+    return conceal_ids(index, root) if spec.unlabelled else index
 
 
 def _read_preprocessor(info: ModelInfo) -> Chosen:

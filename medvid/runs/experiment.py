@@ -15,6 +15,12 @@ def group_runs(folder: Path, rows: Mapping[Path, str] | None = None) -> Iterator
         yield
 
 
+def get_experiment_folder() -> Path | None:
+    """Return the folder of the experiment whose runs start now; None outside `group_runs`."""
+    current = _current.get()
+    return current and current[0]
+
+
 def describe_experiment(directory: Path) -> dict[str, str]:
     """Return the ``name`` of a run's experiment, its ``row``, and its folder in there as ``run``; empty without one."""
     if (current := _current.get()) is None:

@@ -78,6 +78,7 @@ class Printer:
 
     def record(self, text: str) -> None:
         """Add a text to the log. It waits in memory while there is no run, or while the disk fails."""
+        text = MedvidError.conceal(text)  # warnings and tracebacks may quote a patient's file too
         self.unlogged.extend(f"{time.strftime('%Y-%m-%d %H:%M:%S')}  {line}\n" for line in text.split("\n") if line)
         if self.log is not None:
             with suppress(OSError):

@@ -199,7 +199,7 @@ class ResumeState:
         if self.memory and (changed := self.memory.changed(data.unlabelled)):
             problem = f"{len(changed)} unlabelled video(s) of {self.directory} hold other recordings: {few(changed)}"
             raise DataError(f"{problem}. {advise_new_run(self.directory)}")
-        former = self.memory.former_ids(data.unlabelled) if self.memory and self._has_other_key else {}
+        former = self.memory.former_ids(data.unlabelled) if self.memory else {}  # pseudonyms may have changed
         available = {former.get(case.case_id, case.case_id): case for case in data.unlabelled}
         names = read_unlabelled(StoredRun(self.directory))
         return dataclasses.replace(data, unlabelled=[available.get(n) or _make_placeholder(n, n) for n in names])

@@ -22,7 +22,7 @@ def list_changes(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[Chang
         for case_id, problem, is_unavailable in zip(batch["case_id"], batch["problem"], may_pass, strict=True):
             has_failed = problem and case_id not in state.damaged
             if has_failed or (case_id in state.unavailable and not is_unavailable):
-                changes.append((case_id, problem, is_unavailable))
+                changes.append((case_id, DataError.conceal(problem), is_unavailable))  # a worker has not
     return changes
 
 

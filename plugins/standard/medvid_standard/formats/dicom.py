@@ -278,7 +278,7 @@ def _marks(*files: FileVersion) -> Marks | None:
 
 
 def read_identifiers(path: str) -> list[str]:
-    """Return the names, numbers and dates by which a file identifies its patient, see `medvid.cohort.concealing`."""
+    """Return the names, numbers and dates by which a file identifies its patient, see `medvid.cohort.identifiers`."""
     with open_header(path, header.IDENTIFIERS) as (dataset, _):
         return [text(dataset, keyword) for keyword in header.IDENTIFIERS]
 

@@ -45,6 +45,7 @@ _PLACEHOLDER = re.compile(
 
 IDENTIFIERS = (
     *("PatientName", "PatientID", "PatientBirthDate", "AccessionNumber", "StudyDate"),
+    *("OtherPatientIDs", "OtherPatientNames", "PatientBirthName"),
     *("StudyInstanceUID", "SeriesInstanceUID", "SOPInstanceUID"),
 )
 """Elements that exports like to name files after; they are read only to find such names."""

@@ -66,9 +66,16 @@ def naming(folder):
         ("", "4711", "a/4711_b", True),
         ("Anonymous", "ANON884001", "884001", True),
         ("Roe^Anna", "4711", "heroes/14711", False),
-        ("Anonymous", "1", "anonymous/1", False),
-        ("Phantom^Cardiac", "patient0012", "cardiac-phantom/patient0012", False),
-        ("", "P001", "P001", False),
+        ("Anonymous", "1", "anonymous/1", True),
+        ("Phantom^Cardiac", "patient0012", "cardiac-phantom/patient0012", True),
+        ("", "P001", "P001", True),
+        ("Walsh^Deidre", "", "Deidre_Walsh", True),
+        ("Case^Justin", "", "case-2", True),
+        ("Li^Bo", "", "li_4ch", True),
+        ("Müller^Jan", "", "Mueller", True),
+        ("Abernathy^Jane^2", "", "echoabernathy", True),
+        ("", "1234567890123456", "1234567890123456", True),
+        ("Anonymous", "ANONYMOUS", "ill/clip_1", False),
     ],
 )
 def test_which_ids_are_renamed(tmp_path, name, number, given, is_renamed):
@@ -77,7 +84,6 @@ def test_which_ids_are_renamed(tmp_path, name, number, given, is_renamed):
     (case,) = index.cases
     assert case.case_id == case.group_id == (conceal_id(given) if is_renamed else given)
     assert index.paths == ({case.case_id: str(path)} if is_renamed else {})
-    assert conceal_ids(index) == index
 
 
 def test_studies_other_files_of_the_patient_and_notes_follow(tmp_path):

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from medvid.cohort.concealing import is_identifying
+from medvid.cohort.identifiers import is_identifying
 from medvid.cohort.identity import names_patients
 from medvid.cohort.new_data import NewData
 from medvid.evaluation.analysis.shortcuts.columns import MOST_COLUMNS

@@ -15,7 +15,7 @@ from typing import IO, Any
 
 from accelerate import Accelerator
 
-from medvid.cohort.concealing import conceal_ids
+from medvid.cohort.concealing import conceal_alike
 from medvid.cohort.identity import identify
 from medvid.cohort.index import find_loose_videos, index_dataset
 from medvid.cohort.notes import case_notes, reword
@@ -174,7 +174,7 @@ def _open(data: str, settings: Sequence[str]) -> tuple[DatasetSpec, Index]:
     spec, root, config = compose_data(registry(), data, settings)
     index = index_dataset(spec, root, config, unlabelled=True, given=Path(data))
     if index.unlabelled:  # the index no longer says why these have no annotation
-        listed = conceal_ids(resolve(spec.index)(root, config))
+        listed = conceal_alike(resolve(spec.index)(root, config), index, root)
         damaged = {name: reason for name, reason in listed.skipped.items() if name not in listed.unannotated}
         index = replace(index, skipped={**index.skipped, **damaged})
     folder = str(root.parent if isinstance(root, Path) and root.is_file() else root)

@@ -112,7 +112,7 @@ def _list_videos(composed: ResolvedConfig, loose: Path | None, of_loose: Sequenc
             Path(composed.config.data_root), composed.config.dataset.config
         )
         progress.note(f"the videos are read without labels, which only training needs: {error}")
-        return conceal_ids(replace(index, outputs=()))
+        return conceal_ids(replace(index, outputs=()), Path(composed.config.data_root))
 
 
 def _write_measurements(

@@ -1,0 +1,113 @@
+"""Find the names and numbers that identify the patient of a case, and the texts that repeat them.
+
+A value is an identifier because of the column or DICOM tag in which it stands, whatever it says.
+"""
+
+import functools
+import re
+import unicodedata
+from collections.abc import Iterable, Sequence
+
+from medvid.cohort.known_files import recall
+from medvid.media.files import FileVersion
+from medvid_core.data.cases import Case
+from medvid_core.data.readers.formats import format_named
+from medvid_core.errors import DataError
+
+_COLUMN = re.compile(
+    r"(other)?(pat|pt|patients?|subject|participant|person)(first|middle|last|sur|family|given|full|birth)?names?"
+    r"|(first|fore|middle|last|sur|family|given|full|maiden|birth|vor|nach|patienten)name|nameof(the)?patient"
+    r"|(patient)?(mrn|empi|ssn|dob|birthdate|dateofbirth|birthday)|otherpatientids?|accession"
+    r"|(medicalrecord|hospital|nhs|chart|accession|socialsecurity|insurance)(number|num|no|nr)"
+)
+_MOST_WORDS = 32  # as many as a UID can have
+_LONG_NUMBER = 5  # digits
+
+
+@functools.cache
+def is_identifying(column: str) -> bool:
+    """Whether a column holds names, record numbers or birth dates. Its cells must be in a case's ``metadata``."""
+    return _COLUMN.fullmatch("".join(split_words(column))) is not None
+
+
+def list_identifying_cells(case: Case) -> list[str]:
+    """Return the cells of a case's identifying columns, the empty ones too."""
+    return [cell for column, cell in case.metadata.items() if is_identifying(column)]
+
+
+def has_dicom_header(case: Case) -> bool:
+    """Whether the video of a case is read from DICOM files."""
+    source = case.streams["video"]
+    file_format = getattr(source.options, "file_format", source.reader)
+    return bool(source.paths) and (file_format == "dicom" or bool(case.study_uid))
+
+
+def find_header_spellings(case: Case, texts: Sequence[str]) -> set[str]:
+    """Return the spellings of the identifiers in a case's DICOM header that some of the texts repeat."""
+    path = case.streams["video"].paths[0]
+
+    @functools.cache
+    def search_header() -> set[str]:
+        identifiers = format_named("dicom").read_identifiers(path)  # type: ignore[attr-defined]
+        return find_spellings(identifiers, texts)
+
+    try:
+        # The cache may hold no identifier, so it only spares the headers of files with harmless names.
+        is_repeated = recall(f"repeats {texts}", FileVersion.require(path, "file"), bool, lambda: bool(search_header()))
+        return search_header() if is_repeated else set()
+    except DataError:  # a file that has become unreadable is reported when its frames are read
+        return set()
+
+
+def find_spellings(identifiers: Iterable[str], texts: Sequence[str]) -> set[str]:
+    """Return the spellings of the identifiers that some of the texts repeat."""
+    spellings = set[str]().union(*map(_list_spellings, identifiers))
+    return set[str]().union(*(select_repeated(spellings, text) for text in texts)) if spellings else set()
+
+
+def select_repeated(spellings: set[str], text: str) -> set[str]:
+    """Return those of a few spellings that a text repeats as words. A long name may also be part of a word."""
+    letters = "".join(split_words(text))
+    within_words = {name for name in spellings if name.isalpha() and len(name.encode()) > 5 and name in letters}
+    return within_words | (spellings & list_phrases(text))
+
+
+def is_distinctive(spelling: str) -> bool:
+    """Whether a spelling is too long to stand by chance in a text that belongs to another case."""
+    return len(spelling.encode()) >= (3 if spelling.isalpha() else 4)  # one Chinese character is a whole name
+
+
+def list_naming_words(text: str) -> set[str]:
+    """Return the words of a text that could be a name or a record number: all but single letters and counters."""
+    return {word for word in split_words(text) if len(word.encode()) >= (_LONG_NUMBER if word.isdigit() else 2)}
+
+
+def split_words(text: str) -> list[str]:
+    """Return the runs of letters and of digits, without case and accents: ``JoséDoe_07`` has jose, doe and 07."""
+    if not text.isascii():
+        text = "".join(letter for letter in unicodedata.normalize("NFKD", text) if not unicodedata.combining(letter))
+    return re.findall(r"\d+|[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", text).casefold())
+
+
+def list_phrases(text: str) -> set[str]:
+    """Return each run of a text's words without separators and leading zeros, and long words without an initial."""
+    words = split_words(text)
+    bounds = ((start, stop) for stop in range(len(words) + 1) for start in range(max(0, stop - _MOST_WORDS), stop))
+    runs = {"".join(words[start:stop]).lstrip("0") for start, stop in bounds}
+    return runs | {part for word in words if word.isalpha() and len(word) > 5 for part in (word[1:], word[:-1])}
+
+
+def _list_spellings(identifier: str) -> set[str]:
+    """Return the phrases by which a name or number is recognised: the whole, and its longer words."""
+    identifier = re.sub(r"(?<=\d)\.0+$", "", identifier)  # a spreadsheet makes 4711.0 of a number
+    transcribed = identifier.lower().translate({ord("ä"): "ae", ord("ö"): "oe", ord("ü"): "ue"})
+    spellings = set()
+    for words in (split_words(identifier), split_words(transcribed)):
+        names = [word for word in words if word.isalpha()]
+        numbers = [word.lstrip("0") for word in words if word.isdigit()]
+        spellings.add("".join(words).lstrip("0"))
+        spellings.update(number for number in numbers if len(number) >= _LONG_NUMBER)
+        spellings.update(name for name in names if len(name.encode()) >= (4 if numbers else 2))
+        if not numbers:
+            spellings.add("".join(names[1::-1]))  # with the given name first
+    return spellings - {""}
