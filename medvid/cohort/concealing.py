@@ -98,6 +98,27 @@ def conceal_alike(listing: Index, index: Index, root: Path | str | None = None) 
     return conceal_ids(listing, root, set(pseudonyms("patient", names - hidden)), hidden)
 
 
+def conceal_message(text: str, cases: Mapping[str, Case], root: Path) -> str:
+    """Return an error about data that cannot be opened, without the names of their patients.
+
+    There will be no ``paths.csv``, so each case is called by its key in ``cases``, such as ``row 3``.
+    """
+    videos = list(cases.values())
+    if not _has_identifiers(Index(cases=tuple(videos), outputs=())):
+        return text
+    search = _Search.run(videos, _find_folder(videos, root))
+    ids, cells, files = dict[str, str](), dict[str, str](), dict[str, str]()
+    has_named_ids = not search.ids.isdisjoint(search.case_ids)
+    for key, case in cases.items():
+        ids |= {name: f"<{key}>" for name in _list_ids(case) if name in search.ids and name not in ids}
+        cells |= {cell: f"<{key}>" for cell in case.metadata.values() if cell in search.cells and cell not in cells}
+        if has_named_ids:  # the header of this case may be unreadable, so all are treated alike
+            ids[case.case_id] = f"<{key}>"
+        if search.with_named_files:
+            files |= {os.path.abspath(path): label for path, label in _label_files(case, key, search).items()}
+    return _Concealer(search, ids, cells, search.case_ids).conceal_text(hide_paths(text, files))
+
+
 def reveal_paths(index: Index) -> Index:
     """Return the data as they are. Errors name their files again, if an earlier call has concealed them."""
     mark_public(path for video in _list_videos(index) for source in video.streams.values() for path in source.paths)

@@ -35,16 +35,16 @@ def mark_public(paths: Iterable[str]) -> None:
         _LABELS.pop(os.path.dirname(path), None)
 
 
-def hide_paths(text: str) -> str:
-    """Return a text with a label in place of each private path."""
-    if not _LABELS:
+def hide_paths(text: str, labels: Mapping[str, str] = _LABELS) -> str:
+    """Return a text with a label in place of each private path, or of each absolute path in ``labels``."""
+    if not labels:
         return text
     folder = ""
     with suppress(OSError):  # the working directory has been removed
         folder = os.getcwd()
 
     def find_label(start: int, end: int) -> str | None:
-        return _LABELS.get(os.path.normpath(os.path.join(folder, text[start:end])))
+        return labels.get(os.path.normpath(os.path.join(folder, text[start:end])))
 
     return _replace_longest(text, _PATH_START, _PATH_END, _LONGEST_PATH, find_label)
 

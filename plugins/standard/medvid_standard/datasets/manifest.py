@@ -42,6 +42,7 @@ from medvid_standard.datasets.manifest_parts.manifest_rows import (
     read_rows,
 )
 from medvid_standard.datasets.manifest_parts.points import PointColumn, find_points
+from medvid_standard.datasets.manifest_parts.private_errors import concealing_errors
 from medvid_standard.datasets.manifest_parts.visits import Outlook, list_histories, name_series, next_output
 from medvid_standard.datasets.masks.joined_masks import READER as JOINED
 from medvid_standard.datasets.masks.joined_masks import join_masks
@@ -101,6 +102,11 @@ def index(root: Path | None, config: ManifestConfig) -> Index:
         DataError: if the table, a column, a file, a cell or a mask is missing or does not fit; the text names the row.
         ConfigError: if class names and mask values do not fit, or settings contradict each other.
     """
+    with concealing_errors(root):
+        return _list_cases(root, config)
+
+
+def _list_cases(root: Path | None, config: ManifestConfig) -> Index:
     rows, table, config = _read(root, config)
     listing = Listing(table.path, LAYOUT, notes=table.notes)
     unlabelled_rows = []
@@ -207,6 +213,11 @@ def unlabelled(root: Path | None, config: ManifestConfig) -> Index:
         DataError: if the table, a file or a cell is missing or does not fit; the text names the row.
         ConfigError: if settings contradict each other.
     """
+    with concealing_errors(root):
+        return _list_videos(root, config)
+
+
+def _list_videos(root: Path | None, config: ManifestConfig) -> Index:
     rows, table, config = _read(root, config, annotated=bool(config.progression))
     rows = rows if table.header else _drop_lone_split(rows)
     listing = Listing(table.path, "a table with a column file", notes=table.notes, left_out=_excuse_files(rows))

@@ -38,9 +38,9 @@ if TYPE_CHECKING:
 FILE = ("filename", "filepath", "path", "video", "videofile", "videopath", "clip")
 """Other names of the column ``file``."""
 
-_PATHS = ("file", "mask", "points", "frame_labels")
+PATHS = ("file", "mask", "points", "frame_labels")
 _IDS = {"group_id": "patient", "study_id": "study"}
-KNOWN = (*_PATHS, *_IDS, "label", "anomaly", "case_id", "split", "fps", "spacing_mm", "stratum", "view", "visit_time")
+KNOWN = (*PATHS, *_IDS, "label", "anomaly", "case_id", "split", "fps", "spacing_mm", "stratum", "view", "visit_time")
 SPLITS = {"train": "train", "training": "train", "test": "test", "testing": "test"}
 SPLITS |= dict.fromkeys(("val", "valid", "validation", "validate", "dev"), "val")
 
@@ -103,7 +103,7 @@ def read_rows(path: Path, config: ManifestConfig, annotated: bool = True) -> tup
         if not cells["file"] and not is_planned:
             why = ", but a measured visit needs a picture" if config.progression else ""
             raise DataError(f"{path}, row {number}: the column file is empty{why}. Name the clip, or remove the row.")
-        cells |= {name: respell_path(path.parent, cells[name]) for name in _PATHS if cells.get(name)}
+        cells |= {name: respell_path(path.parent, cells[name]) for name in PATHS if cells.get(name)}
     _complete_files(table)
     _put(rows, "split", _splits(table.column("split")))
     for name, kind in _IDS.items():
