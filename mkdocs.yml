@@ -89,6 +89,7 @@ nav:
       - Settings of the data sets: reference/dataset-settings.md
       - Fitting after training: reference/fitting.md
       - Losses and metrics: reference/losses-and-metrics.md
+      - Warnings about results: reference/warnings.md
       - How a heart is measured: reference/cardiac-measurements.md
       - Python reference: reference/python-api.md
       - Plugin reference: reference/plugin-api.md

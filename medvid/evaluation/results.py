@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from medvid.formatting import as_float
-from medvid.statistics.intervals import Estimate, deviation
+from medvid.statistics.intervals import Estimate, deviation, has_width
 from medvid_core.specs import OutputSpec
 
 BASELINES = {
@@ -26,6 +26,12 @@ BASELINES = {
     "mixed-model": "mixed model of earlier values",
 }
 """The labels of the baselines, by the names under which they are stored."""
+
+OF_THE_MODEL = ("untrained", "single-frames")
+"""The baselines that differ between models, and that look at the video."""
+
+SMALL = 10
+"""A result on fewer patients gets a caution."""
 
 
 @dataclass(frozen=True)
@@ -165,8 +171,27 @@ class Results[RowT_co: Row]:
 
     def beats(self, one: Row, other: Row) -> bool:
         """Whether one row has a better headline value than another; false if either is undefined."""
-        lead = one[self.headline].value - other[self.headline].value
-        return lead > 0 if self.is_higher_better(self.headline) else lead < 0
+        return is_better(one[self.headline].value, other[self.headline].value, self.is_higher_better(self.headline))
+
+    def beats_clearly(self, one: Row, baseline: Row) -> bool:
+        """Whether the whole interval of a row's headline value is better than a baseline's value.
+
+        Without an interval, as when all patients score alike, the value decides if there are enough patients.
+        """
+        if not self.beats(one, baseline):
+            return False
+        value = one[self.headline]
+        if not has_width(value.low, value.high):
+            return self.patients >= SMALL
+        return not value.low <= baseline[self.headline].value <= value.high
+
+    def doubt_lead(self, one: Row, baseline: Row) -> str:
+        """Return the words between a row and a baseline in a caution; empty for a clear lead, or without values."""
+        if not (one[self.headline].is_defined and baseline[self.headline].is_defined):
+            return ""
+        if not self.beats(one, baseline):
+            return "does not beat"
+        return "" if self.beats_clearly(one, baseline) else "may be no better than"
 
     @property
     def strongest_baseline(self) -> Row | None:
@@ -174,6 +199,13 @@ class Results[RowT_co: Row]:
         scored = [row for row in self.baselines.values() if row[self.headline].is_defined]
         choose = max if self.is_higher_better(self.headline) else min
         return choose(scored, key=lambda row: row[self.headline].value, default=None)
+
+
+def is_better(value: float, other: float, is_higher_better: bool) -> bool:
+    """Whether a value is better than another by more than the rounding of float32; false if either is undefined."""
+    if math.isclose(value, other, rel_tol=1e-6, abs_tol=1e-12):
+        return False
+    return value > other if is_higher_better else value < other
 
 
 def metric_of(name: str) -> str:

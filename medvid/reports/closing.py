@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from medvid.evaluation.analysis.breakdown import Breakdown
+from medvid.evaluation.results import SMALL
 from medvid.evaluation.scored import Scored
 from medvid.formatting import counted, joined, number
 from medvid.reports.breakdown import in_lines, looked_at
@@ -13,7 +14,7 @@ from medvid.reports.overview import count_digits, leave_out_classes, list_left_o
 from medvid.reports.render.tables import as_plain_text
 from medvid.reports.result_tables import tabulate_overview
 from medvid.reports.rundata import RunData, run_data
-from medvid.reports.summary import SMALL, describe_numbers, list_cautions
+from medvid.reports.summary import describe_numbers, list_cautions
 from medvid.runs.cautions import POSITION_CAUTION
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.system.progress import Progress
@@ -62,8 +63,8 @@ def _say_result(progress: Progress, run: RunData) -> None:
         progress.say(f"baseline {best.label}{fitted}", "closing")
     if math.isnan(run.result(name)):
         remarks.append(f"caution  {name} is undefined on these cases: the report says why")
-    elif best and not results.beats(results.rows[0], best):
-        remarks.append("caution  the model does not beat this baseline")
+    elif best and (doubt := results.doubt_lead(results.rows[0], best)):
+        remarks.append(f"caution  the model {doubt} this baseline")
     if 0 < patients < SMALL:
         remarks.append(f"caution  a result on only {counted(patients, 'patient')} is a rough estimate at best")
     said_with_scores = read_flaws(run.record).get(Flaw.MODEL_LABELLED, ())

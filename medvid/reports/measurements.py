@@ -1,12 +1,12 @@
 """The slope and the error by range of predicted numbers: in words, tables and ``measurements.csv``."""
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from medvid.evaluation.analysis.measurements import Measurement, Range, measurements_of
+from medvid.evaluation.analysis.measurements import FLAT, Measurement, Range, is_minor, measurements_of
 from medvid.formatting import in_brackets, metric_name, number
-from medvid.measuring.reasons import BY_CAMUS
 from medvid.reports.names import name_measured
 from medvid.reports.render.tables import Table
 from medvid.reports.rundata import RunData
@@ -18,8 +18,7 @@ def _title(found: Measurement) -> str:
 
 
 def _is_minor(found: Measurement) -> bool:
-    """Whether it is only for the tables: a volume behind an ejection fraction, or a value by CAMUS's formula."""
-    return found.from_masks and (found.name.endswith(("/edv", "/esv")) or found.name.startswith(BY_CAMUS))
+    return is_minor(found.name, found.from_masks)
 
 
 def _slope(found: Measurement) -> str:
@@ -37,18 +36,33 @@ def measurement_lines(measurements: Sequence[Measurement]) -> list[str]:
 
 
 def measurement_warnings(measurements: Sequence[Measurement]) -> list[str]:
-    """Return a warning for each number whose extremes are pulled to the mean."""
-    lines = []
-    for each in (each for each in measurements if each.pulled_to_mean and not _is_minor(each)):
-        evidence = f"The slope of predicted on true is {_slope(each)}, not 1."
-        if each.ranges:
-            low, high = each.ranges[0], each.ranges[-1]
-            evidence = (
-                f"True values around {low.true:.3g} are predicted as {low.predicted:.3g}, "
-                f"and those around {high.true:.3g} as {high.predicted:.3g}."
-            )
-        lines.append(f"{_title(each)}: extremes are pulled to the mean. {evidence}")
-    return lines
+    """Return a warning for each number whose slope is clearly too small."""
+    distorted = [number for number in measurements if number.distortion and not _is_minor(number)]
+    return [f"{_title(number)}: {_describe_distortion(number)}" for number in distorted]
+
+
+def _describe_distortion(measurement: Measurement) -> str:
+    """Say what is wrong with a slope. The lowest and the highest range are cited only if they show it too."""
+    is_reversed = measurement.distortion == "reversed"
+    claim = "predictions fall as the true value rises" if is_reversed else "predictions rise less than the true value"
+    by_slope = f"{claim}. The slope of predicted on true is {_slope(measurement)}, not 1."
+    if not measurement.ranges:
+        return by_slope
+    low, high = measurement.ranges[0], measurement.ranges[-1]
+    mean = measurement.overall.true
+    decimals = 2 - math.floor(math.log10(min(mean - low.true, high.true - mean) or 1))
+
+    def show(value: float) -> str:
+        return f"{round(value, decimals):.10g}"
+
+    examples = (
+        f"True values around {show(low.true)} are predicted as {show(low.predicted)}, "
+        f"and those around {show(high.true)} as {show(high.predicted)}."
+    )
+    if measurement.pulled_to_mean:
+        return f"extremes are pulled to the mean of {show(mean)}. {examples}"
+    slope_of_examples = (high.predicted - low.predicted) / (high.true - low.true)
+    return f"{by_slope} {examples}" if slope_of_examples < (0 if is_reversed else FLAT) else by_slope
 
 
 def _span(part: Range) -> str:
@@ -73,7 +87,7 @@ def measurement_tables(
         ["number", "slope (95 % interval)", *head],
         [[title(each), _slope(each), *_cells(each.overall)] for each in measurements],
         "The slope of predicted on true is 1 for a faithful measurement and 0 for a constant; its interval is over "
-        "patients. Below 1, extremes are pulled to the mean, which the overall bias does not show.",
+        "patients. Below 1, predictions rise less than the true value, which the overall bias does not show.",
     )
     ranges = [
         Table(f"{title(each)}, by true value", ["true value", *head], [[_span(r), *_cells(r)] for r in each.ranges])

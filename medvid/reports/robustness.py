@@ -1,46 +1,62 @@
 """How a model does away from its training data: on changed videos, on other data, and in judging its own masks."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from medvid.evaluation.analysis.estimate import BAD_DICE, GOOD_DICE
+from medvid.evaluation.analysis.robustness import is_large_loss
 from medvid.formatting import as_float, counted, joined, metric_name, number
 from medvid.reports.render.plots import ACCENT, INK, Axes, plot
 from medvid.reports.rundata import RunData
-
-SCORE_DROP, ERROR_RISE = 0.05, 0.25
-"""A model breaks if a score falls by more than the first, or if an error grows by more than the second, as a share."""
+from medvid.statistics.permutation import SIGNIFICANT, holm
 
 _FEW_PATIENTS = 20
 _ORANGE = "#d9662b"  # legible on light and on dark pages
 
 
-def list_breaks(found: Mapping[str, Any]) -> list[str]:
-    """Return the changes in a record's ``changed_cases`` under which the model is clearly worse, or gives no answer."""
+def list_losses(found: Mapping[str, Any]) -> list[str]:
+    """Return the changes in a record's ``changed_cases`` under which the score is much worse, or answers are lost."""
+    return [
+        name
+        for name, entry in found["changes"].items()
+        if entry["unanswered"]
+        or is_large_loss(as_float(entry["unchanged"]), as_float(entry["changed"]), found["higher_is_better"])
+    ]
 
-    def holds(entry: Mapping[str, Any]) -> bool:
-        changed, usual = as_float(entry["changed"]), as_float(entry["unchanged"])
-        if found["higher_is_better"]:
-            return round(usual - changed, 9) <= SCORE_DROP * max(1, abs(usual))
-        return changed - usual <= ERROR_RISE * abs(usual)
 
-    return [name for name, entry in found["changes"].items() if entry["unanswered"] or not holds(entry)]
+def _list_breaks(found: Mapping[str, Any]) -> list[str]:
+    """Return the losses that are no matter of chance: of answers, of any score, or significant among all changes."""
+    changes = found["changes"]
+    p_values = holm({name: entry.get("p_value", 1.0) for name, entry in changes.items()})
+    return [
+        name
+        for name in list_losses(found)
+        if changes[name]["unanswered"] or math.isnan(as_float(changes[name]["changed"])) or p_values[name] < SIGNIFICANT
+    ]
 
 
 def describe_changes(found: Mapping[str, Any]) -> str:
-    """Say in one sentence where the model breaks, or that it holds."""
+    """Say in one sentence where the model breaks, where it may, or that it holds."""
     changes, metric = found["changes"], metric_name(found["metric"])
     usual = f"{metric} {number(found['unchanged'])} unchanged"
-    if breaks := list_breaks(found):
-        where = joined([f"{name} ({_format_change(changes[name])})" for name in breaks])
-        verdict = f"The model breaks on videos that are {where}, against {usual}"
+
+    def list_values(names: Sequence[str]) -> str:
+        return joined([f"{name} ({_format_change(changes[name])})" for name in names])
+
+    breaks = _list_breaks(found)
+    unproven = list_values([name for name in list_losses(found) if name not in breaks])
+    if breaks:
+        clauses = [f"The model breaks on videos that are {list_values(breaks)}, against {usual}"]
+        if unproven:
+            clauses.append(f"the loss on those that are {unproven} may be chance")
+    elif unproven:
+        clauses = [f"The score is worse on videos that are {unproven}, against {usual}, but that may be chance"]
     else:
         values = [entry["changed"] for entry in changes.values()]
         worst = min(values) if found["higher_is_better"] else max(values)
-        verdict = f"None of {len(changes)} changes does clear harm, with {usual} and {number(worst)} at worst"
-    clauses = [verdict]
+        clauses = [f"None of {len(changes)} changes does clear harm, with {usual} and {number(worst)} at worst"]
     if (estimate := found["quality_estimate"]).get("bad"):
         bad = counted(estimate["bad"], "changed video")
         clauses.append(f"the caution found {estimate['bad_cautioned']} of {bad} below Dice {BAD_DICE}")
@@ -69,7 +85,7 @@ def show_changes(run: RunData) -> Changes | None:
     if not (found := run.record.get("changed_cases")):
         return None
     bars = {"unchanged": {"changed": found["unchanged"], "unanswered": 0}, **found["changes"]}
-    colours = {"unchanged": "#8a94a0"} | dict.fromkeys(list_breaks(found), _ORANGE)
+    colours = {"unchanged": "#8a94a0"} | dict.fromkeys(list_losses(found), _ORANGE)
     metric, direction = metric_name(found["metric"]), "higher" if found["higher_is_better"] else "lower"
 
     def draw(axes: Axes) -> None:
@@ -80,9 +96,7 @@ def show_changes(run: RunData) -> Changes | None:
             axes.set_xlim(min(0, *values), 1.005)
         for place, entry in enumerate(bars.values()):
             axes.text(1.015, place, _format_change(entry), transform=axes.get_yaxis_transform(), va="center")
-        axes.set_xlabel(
-            f"{metric} ({direction} is better){'; orange marks where the model breaks' * (len(colours) > 1)}"
-        )
+        axes.set_xlabel(f"{metric} ({direction} is better){'; orange marks a large loss' * (len(colours) > 1)}")
         axes.yaxis.grid(False)
         axes.invert_yaxis()
 

@@ -29,9 +29,9 @@ from medvid.reports.measurements import measurement_lines, measurement_warnings,
 from medvid.reports.next_round import describe_next_round
 from medvid.reports.overlay import write_overlays, write_predicted
 from medvid.reports.playback import TIMELINE, write_playback
-from medvid.reports.ranking import best_and_worst
+from medvid.reports.ranking import list_worst
 from medvid.reports.render.charts import render_charts
-from medvid.reports.robustness import describe_changes, describe_findings, list_breaks
+from medvid.reports.robustness import describe_changes, describe_findings, list_losses
 from medvid.reports.rundata import run_data
 from medvid.reports.studies import write_studies, write_study_tables
 from medvid.reports.summary import describe_frames_alone
@@ -133,7 +133,7 @@ def _assess_robustness(scored: Scored) -> dict[str, Any]:
     """Say where the model fails and whether it notices, and return what the record gains."""
     found = {"quality_estimate": check_estimate(scored.rows), **score_changed_cases(scored)}
     if changed := found.get("changed_cases"):
-        scored.progress.say(f"changes  {describe_changes(changed)}", "message" if list_breaks(changed) else "detail")
+        scored.progress.say(f"changes  {describe_changes(changed)}", "message" if list_losses(changed) else "detail")
     if not scored.trained:
         found["worst_cases"] = _list_worst_cases(scored)
         for label, sentence in describe_findings({**scored.record, **found}).items():
@@ -143,7 +143,7 @@ def _assess_robustness(scored: Scored) -> dict[str, Any]:
 
 def _list_worst_cases(scored: Scored) -> list[dict[str, Any]]:
     metric, rows = next(iter(scored.metrics)), {row["case_id"]: row for row in scored.rows}
-    _, worst = best_and_worst(scored.rows, metric, scored.metrics[metric], _WORST_CASES, scored.scorer.others)
+    worst = list_worst(scored.rows, metric, scored.metrics[metric], _WORST_CASES, scored.scorer.others)
     return [
         {
             "case_id": name,

@@ -8,19 +8,20 @@ from typing import Any
 from markupsafe import Markup
 
 from medvid.evaluation.analysis.withheld import reasons_of
+from medvid.evaluation.results import OF_THE_MODEL, SMALL
 from medvid.formatting import as_float, counted, joined, metric_name, number
 from medvid.reports.embed import Picture
 from medvid.reports.names import find_unit, spell_out
 from medvid.reports.overview import leave_out_classes, list_left_out, tabulate_first_screen
 from medvid.reports.render.pages import render
+from medvid.reports.result_tables import format_p_value
 from medvid.reports.robustness import describe_findings
 from medvid.reports.rundata import RunData
 from medvid.runs.cautions import NO_HEALTHY_FRAMES
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.statistics.intervals import FEWEST_ALIKE, has_width
+from medvid.statistics.permutation import SIGNIFICANT
 
-SMALL = 10
-"""With fewer patients, the report warns."""
 _MOST_NOTES = 20
 _PART = {"test": "held-out test", "val": "validation", "train": "training"}
 
@@ -130,27 +131,32 @@ def _judge(run: RunData) -> _Verdict:
     results = run.results
     if not results.baselines:
         return _Verdict(rest="No trivial baseline was scored, so there is nothing to compare the value with.")
-    beaten = []
-    unbeaten = {}
-    for key, row in results.baselines.items():
-        value = row[run.headline]
-        if results.beats(results.rows[0], row):
-            beaten.append(f"the {row.label} ({number(value.value)})")
-        elif value.is_defined:
-            unbeaten[key] = f"the {row.label} ({number(value.value)})"
+    model = results.rows[0]
+    scored = {key: row for key, row in results.baselines.items() if row[run.headline].is_defined}
+    named = {key: f"the {row.label} ({number(row[run.headline].value)})" for key, row in scored.items()}
+    unbeaten = [key for key, row in scored.items() if not results.beats(model, row)]
+    beaten = [named[key] for key, row in scored.items() if results.beats_clearly(model, row)]
+    narrow = [name for key, name in named.items() if key not in unbeaten and name not in beaten]
     if len(beaten) == len(results.baselines):
         of_them = {1: "the trivial baseline", 2: "both trivial baselines"}.get(len(beaten), "all trivial baselines")
         return _Verdict(f"The model beats {of_them}", "good", f": {joined(beaten)}.")
-    if not unbeaten:
+    if not unbeaten and not narrow:
         return _Verdict(f"The model beats {joined(beaten)}." if beaten else "", "good")
-    claim = f"The model {'does not beat' if len(unbeaten) == 1 else 'beats neither'} {' nor '.join(unbeaten.values())}."
+
     also = f" It does beat {joined(beaten)}." if beaten else ""
+    by_chance = f"scores better than {joined(narrow)}, but on these cases that may be chance."
+    if not unbeaten:
+        return _Verdict(rest=f"The model {by_chance}{also}")
+    if narrow:
+        also += f" It {by_chance}"
+    verb = "does not beat" if len(unbeaten) == 1 else "beats neither"
+    claim = f"The model {verb} {' nor '.join(named[key] for key in unbeaten)}."
     if "baselines_fitted_to" in run.record:  # on a few cases, or on one class, nothing can beat them
         return _Verdict(rest=claim + also)
-    if list(unbeaten) == ["single-frames"]:
+    if unbeaten == ["single-frames"]:
         return _Verdict(claim, "bad", f"{also} Following the video through time has not helped on these cases.")
     blind = "A predictor that never looks at the video does at least as well"
-    why = "Training has not helped" if list(unbeaten) == ["untrained"] else blind
+    why = "Training has not helped" if set(unbeaten) <= set(OF_THE_MODEL) else blind
     return _Verdict(claim, "bad", f"{also} {why}: this result is of no use yet.")
 
 
@@ -179,6 +185,9 @@ def describe_frames_alone(found: Mapping[str, Any]) -> str:
     if not has_width(low, high):
         interval = "too few patients for an interval" if found["patients"] < 2 else "the same in all patients"
         low = high = difference if found["patients"] >= FEWEST_ALIKE else math.nan
+    if found.get("p_value", 0) >= SIGNIFICANT:
+        interval += f"; p = {format_p_value(found['p_value'])}"
+        low = high = math.nan
     gains, loses = (low > 0, high < 0) if found["higher_is_better"] else (high < 0, low > 0)
     verdict = "These cases do not show that the model relies on other frames"
     if (gains or loses) and max(abs(low), abs(high)) < 0.01 * abs(whole):  # certain, but less than a hundredth

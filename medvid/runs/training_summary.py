@@ -11,6 +11,11 @@ FEWEST_PATIENTS = 5
 """Nothing is kept of a test on fewer. It proves little, and says too much about each of them."""
 
 
+def round_score(value: float) -> float:
+    """Round to three decimals, but keep two digits of a small error, so that it still differs from its baseline's."""
+    return float(f"{value:.2g}") if abs(value) < 0.01 else round(value, 3)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Score:
     """A model's result in the first metric of its run.

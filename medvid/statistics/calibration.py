@@ -29,10 +29,14 @@ def ece(p: Floats, y: Bools, count: int = BINS) -> float:
     return _error(p, y, bins_of(p, count))
 
 
-def ece_by_chance(p: Floats) -> float:
-    """Return the mean `ece` if these probabilities were exactly right and the cases independent, by simulation."""
+def ece_by_chance(p: Floats, groups: Integers | None = None) -> float:
+    """Return the mean `ece` if these probabilities were exactly right, by simulation.
+
+    Cases with the same number in ``groups`` [N], each below N, share one random draw. All others are independent.
+    """
     chance = np.random.default_rng(0)
-    return mean([ece(p, chance.random(len(p)) < p) for _ in range(200)])
+    draw_of_case = np.arange(len(p)) if groups is None else groups
+    return mean([ece(p, chance.random(len(p))[draw_of_case] < p) for _ in range(200)])
 
 
 def adaptive_ece(p: Floats, y: Bools) -> float:

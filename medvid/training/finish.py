@@ -29,7 +29,7 @@ from medvid.prediction.studies import count_studies, describe_pooling
 from medvid.prediction.videos import plan_clips
 from medvid.reports.show import show_scored
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, read_flaws
-from medvid.runs.training_summary import FEWEST_PATIENTS, Score, TrainingSummary
+from medvid.runs.training_summary import FEWEST_PATIENTS, Score, TrainingSummary, round_score
 from medvid.settings.origins import DEFAULT, Giver, read_origins
 from medvid.settings.run import AUTO_PRESET
 from medvid.system.devices import choose_backends
@@ -272,12 +272,13 @@ def _summarise_training(session: Session, results: Results) -> TrainingSummary:
     videos = [case for case in session.data.list_used("train") if case.case_id not in session.state.damaged]
     scored = read_results(record, record["metrics"], session.scorer.outputs, (row["group_id"] for row in results.rows))
     headline = scored.rows[0][scored.headline]
-    baseline = scored.strongest_baseline
+    simple = {name: row for name, row in scored.baselines.items() if name != "single-frames"}  # that one has learnt
+    baseline = replace(scored, baselines=simple).strongest_baseline
     result = Score(
         metric=scored.headline,
         is_higher_better=scored.is_higher_better(scored.headline),
-        value=round(headline.value, 3),
-        baseline=round(baseline[scored.headline].value, 3) if baseline else None,
+        value=round_score(headline.value),
+        baseline=round_score(baseline[scored.headline].value) if baseline else None,
         may_flatter=bool(read_flaws(record)),
     )
     return TrainingSummary(

@@ -19,7 +19,7 @@ from medvid.statistics import decisions
 from medvid.statistics.calibration import adaptive_ece, bins_of, brier, ece, ece_by_chance, intercept, slope
 from medvid.statistics.curves import auroc
 from medvid.statistics.intervals import bootstrap_places, bound_share, find_wilson_ends
-from medvid_core.arrays import Bools, Floats
+from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.metrics import ScoredCase
 from medvid_core.models.build import describe
 from medvid_core.models.info import Calibration
@@ -122,7 +122,17 @@ def reliability(finding: Finding) -> Plain:
         observed = [float(y.mean()), *find_wilson_ends(float(y.mean()), len(y))]
         found.append({"bin": number, "cases": len(p), "predicted": float(p.mean()), "observed": observed})
     measured = _measured(finding, lambda p, y: {measure.__name__: measure(p, y) for measure in MEASURES})
-    return measured | {"ece_by_chance": ece_by_chance(finding.p), "bins": found}
+    return measured | {"ece_by_chance": ece_by_chance(finding.p, _group_by_truth(finding)), "bins": found}
+
+
+def _group_by_truth(finding: Finding) -> Integers | None:
+    """Return the number of each case's patient [N] if the finding belongs to patients; None if it varies in them."""
+    patients = np.unique(finding.patients, return_inverse=True)[1]
+    mixed_count = len(np.intersect1d(patients[finding.y], patients[~finding.y]))
+    prevalence = finding.y.mean()
+    sizes = np.bincount(patients)
+    mixed_if_independent = (1 - prevalence**sizes - (1 - prevalence) ** sizes)[sizes > 1].sum()
+    return patients if mixed_count < mixed_if_independent / 2 else None
 
 
 def operating_points(finding: Finding, thresholds: Mapping[str, float], prevalence: float | None) -> list[Plain]:

@@ -3,12 +3,12 @@
 The main process does this alone, while it writes the report. So no failure here can leave the others waiting.
 
 The result is ``changed_cases`` in ``run.json``. For each of the ``changes``, it holds the number of ``unanswered``
-cases, and the first metric of the others, ``changed`` and ``unchanged``.
+cases, the first metric of the others, ``changed`` and ``unchanged``, and for a large loss its ``p_value``.
 """
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -24,12 +24,17 @@ from medvid.formatting import as_float
 from medvid.prediction.adapting.changes import CHANGES, change_case
 from medvid.prediction.adapting.form import read_form
 from medvid.prediction.adapting.reading import harmonise_all
+from medvid.statistics.jackknife import find_p_of_gain
 from medvid.system.private import open_private_folder
+from medvid_core.arrays import Integers
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.models.build import describe
 from medvid_core.tasks import task_of
+
+SCORE_DROP, ERROR_RISE = 0.05, 0.25
+"""A loss is large if a score falls by more than the first, or if an error grows by more than the second, as a share."""
 
 _LONG = 5
 """A case with so many times the mean number of frames comes last: a video among stills would break the budget."""
@@ -99,11 +104,9 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
     for name in scored.progress.track(names, "changes"):
         rows = _score_under(scored, harmonise_all(info, cases), name)
         all_rows += rows.values()
-        changes[name] = {
-            "changed": summarise(list(rows.values())),
-            "unchanged": summarise([usual[case_id] for case_id in rows]),
-            "unanswered": len(cases) - len(rows),
-        }
+        unchanged = [usual[case_id] for case_id in rows]
+        changes[name] = _compare_rows(unchanged, list(rows.values()), summarise, scored.metrics[first.name])
+        changes[name]["unanswered"] = len(cases) - len(rows)
     return {
         "metric": metric,
         "higher_is_better": scored.metrics[first.name],
@@ -114,6 +117,31 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
         "after_preparation": bool(scored.record.get("preprocess")) and scored.prepare_again is None,
         "quality_estimate": check_estimate(all_rows),
     }
+
+
+def is_large_loss(unchanged: float, changed: float, is_higher_better: bool) -> bool:
+    """Whether a value has become much worse, or undefined."""
+    if is_higher_better:
+        return not round(unchanged - changed, 9) <= SCORE_DROP * max(1, abs(unchanged))
+    return not changed - unchanged <= ERROR_RISE * abs(unchanged)
+
+
+def _compare_rows(
+    unchanged: Sequence[CaseRow],
+    changed: Sequence[CaseRow],
+    summarise: Callable[[Sequence[CaseRow]], float],
+    is_higher_better: bool,
+) -> dict[str, float]:
+    """Return the metric of the same cases without and with a change, and the p-value of a large loss."""
+
+    def measure_loss(indices: Integers) -> float:
+        before, after = (summarise([rows[index] for index in indices]) for rows in (unchanged, changed))
+        return before - after if is_higher_better else after - before
+
+    entry = {"changed": summarise(changed), "unchanged": summarise(unchanged)}
+    if is_large_loss(entry["unchanged"], entry["changed"], is_higher_better):
+        entry["p_value"] = find_p_of_gain([row["group_id"] for row in changed], measure_loss)
+    return entry
 
 
 def _score_under(scored: Scored, cases: Sequence[Case], name: str) -> dict[str, CaseRow]:

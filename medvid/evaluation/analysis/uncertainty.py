@@ -1,13 +1,19 @@
 """The 95 % intervals, over patients, of the results of a run, and of what it gains from seeing other frames."""
 
+import itertools
 import math
 from collections.abc import Collection, Sequence
 from typing import Any
 
+import numpy as np
+
 from medvid.evaluation.analysis.contrast import RunsCase, Scores
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
+from medvid.statistics.intervals import bootstrap_places
+from medvid_core.arrays import Integers
 from medvid_core.evaluation.scoring import CaseRow, summarise
+from medvid_core.metrics import CaseMetric, Metric
 
 RESAMPLES = 500
 """Resamples of patients, for metrics that exist only for all cases together."""
@@ -30,7 +36,20 @@ def estimate_intervals(scored: Scored) -> dict[str, tuple[float, float]]:
     metrics = [metric for metric in scored.scorer.metrics if metric.name in wanted]
     cases = list_cases(rows, {metric.name for metric in metrics})
     found = Scores(cases, metrics, scored.metrics, RESAMPLES).estimate_values()
-    return {name: (value.low, value.high) for name, value in found.items() if math.isfinite(value.high - value.low)}
+    ends = {name: (value.low, value.high) for name, value in found.items()}
+    if (first := metrics[0]).name not in ends and len(first.outputs) > 1:
+        ends[first.name] = _estimate_mean_of_outputs(rows, first)
+    return {name: (low, high) for name, (low, high) in ends.items() if math.isfinite(high - low)}
+
+
+def _estimate_mean_of_outputs(rows: Sequence[CaseRow], metric: Metric | CaseMetric) -> tuple[float, float]:
+    """Return the interval of a metric's mean over its outputs, which is a run's result."""
+
+    def score(indices: Integers) -> dict[str, float]:
+        return {metric.name: summarise([rows[index] for index in indices], [metric]).get(metric.name, math.nan)}
+
+    interval = bootstrap_places([row["group_id"] for row in rows], score, RESAMPLES)[metric.name]
+    return interval.low, interval.high
 
 
 def list_cases(rows: Sequence[CaseRow], metrics: Collection[str]) -> list[RunsCase]:
@@ -43,7 +62,10 @@ def list_cases(rows: Sequence[CaseRow], metrics: Collection[str]) -> list[RunsCa
 
 
 def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
-    """Return both scores in the first metric, and their paired difference; None if there are not both."""
+    """Return both scores in the first metric, and their paired difference; None if there are not both.
+
+    A bootstrap's interval is too narrow for few patients, so it comes with the ``p_value`` of a permutation test.
+    """
     usual = {row["case_id"]: row for row in scored.rows if row["scored_frames"]}
     alone = [row for row in scored.rows_alone if row["scored_frames"] and row["case_id"] in usual]
     if not alone:
@@ -55,6 +77,12 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
     differences = of_whole.estimate_differences(of_alone)
     name = metric.name if metric.name in differences else next(iter(differences))
     difference = differences[name]
+    is_mean = name in of_whole.of_cases and name in of_alone.of_cases
+    if is_mean:  # the difference is of the cases that have both values
+        is_paired = ~np.isnan(of_whole.of_cases[name] - of_alone.of_cases[name])
+        whole, alone = (list(itertools.compress(rows, is_paired)) for rows in (whole, alone))
+    if math.isnan(difference.difference):
+        return None
     return {
         "metric": name,
         "cases": len(alone),
@@ -64,5 +92,6 @@ def compare_frames_alone(scored: Scored) -> dict[str, Any] | None:
         "difference": difference.difference,
         "low": difference.low,
         "high": difference.high,
+        **({} if is_mean else {"p_value": difference.p_value}),
         "higher_is_better": scored.metrics[metric.name],
     }

@@ -33,6 +33,11 @@ def _lacks_prediction(row: Mapping[str, Any], value: str) -> bool:
     return has_truth and math.isnan(as_float(row.get(f"{value}/predicted")))
 
 
+def _has_pair(row: Mapping[str, Any], value: str) -> bool:
+    """Whether both the annotation and the prediction of a case give a value, so that it enters a mean."""
+    return not any(math.isnan(as_float(row.get(f"{value}/{side}"))) for side in ("true", "predicted"))
+
+
 def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return warnings on withheld values, exchanged frames and specks, given the scored rows of ``cases.csv``."""
     cases = list(rows)
@@ -46,8 +51,10 @@ def withheld_warnings(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     for metric, reasons in found.items():
         each = "; ".join(f"{reason} ({count})" for reason, count in reasons.most_common())
         values = (metric, f"{metric}/edv")
-        blames_model = any(_lacks_prediction(row, value) for row in cases for value in values)
-        flatters = reasons.total() < len(cases) and blames_model
+        withheld = [row for row in cases if metric in reasons_of(row)]
+        blames_model = any(_lacks_prediction(row, value) for row in withheld for value in values)
+        has_mean = any(_has_pair(row, value) for row in cases for value in values)
+        flatters = has_mean and blames_model
         lines.append(
             f"{metric_name(metric).replace(' error', '')} from masks: values of {reasons.total()} of "
             f"{counted(len(cases), 'case')} are withheld and enter no mean"

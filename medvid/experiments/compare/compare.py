@@ -6,7 +6,6 @@ cross-validation counts as one run that has tested the cases of all folds. Inter
 baselines is marked as having no result.
 """
 
-import math
 import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,7 +16,7 @@ from medvid.evaluation.alarms import own_alarms
 from medvid.evaluation.analysis.contrast import Metrics, Scores, cases_of, common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun, describe_flaws
 from medvid.evaluation.analysis.withheld import withheld_warnings
-from medvid.evaluation.results import Difference, Results, Row, read_baselines
+from medvid.evaluation.results import OF_THE_MODEL, Difference, Results, Row, is_better, read_baselines, read_results
 from medvid.experiments.compare.cost import Cost
 from medvid.experiments.compare.differing import find_differing_settings
 from medvid.experiments.showing import say_once
@@ -27,9 +26,6 @@ from medvid.runs.records import read_omitted
 from medvid.statistics.intervals import RESAMPLES
 from medvid.statistics.permutation import holm
 from medvid_core.remarks import Remark, make_remarks
-
-_OF_THE_MODEL = ("untrained", "single-frames")
-"""The baselines that differ between models."""
 
 
 @dataclass(frozen=True)
@@ -140,7 +136,7 @@ def compare(
     ]
     found = Comparison(
         rows=entries,
-        baselines={name: row for name, row in read_baselines(runs[0].record).items() if name not in _OF_THE_MODEL},
+        baselines={name: row for name, row in read_baselines(runs[0].record).items() if name not in OF_THE_MODEL},
         metrics=directions,
         outputs=runs[0].info.outputs,
         cases=len(runs[0].rows),
@@ -166,15 +162,16 @@ def _correct_p_values(rows: Mapping[str, Mapping[str, Difference]]) -> dict[str,
 
 def _find_defeat(group: Sequence[FinishedRun]) -> Defeat | None:
     """Return a trivial baseline that a model does not beat in its first metric, as the report of a run does."""
-    name, is_higher_better = next(iter(group[0].metrics.items()))
+    first = read_results(group[0].record, group[0].metrics, group[0].info.outputs, ())
+    name = first.headline
     results = [run.record.get("results", {}).get(name) for run in group]
     if None in results:
         return None
     result = statistics.fmean(results)
-    for kind, baseline in read_baselines(group[0].record).items():
-        is_trivial = kind not in _OF_THE_MODEL or (kind == "untrained" and group[0].trainings[0].steps)
+    for kind, baseline in first.baselines.items():
+        is_trivial = kind not in OF_THE_MODEL or (kind == "untrained" and group[0].trainings[0].steps)
         value = baseline[name].value
-        if is_trivial and (result <= value if is_higher_better else result >= value):
+        if is_trivial and baseline[name].is_defined and not is_better(result, value, first.is_higher_better(name)):
             return Defeat(baseline.label, name, result, value)
     return None
 
@@ -196,12 +193,8 @@ def _list_doubts(found: Comparison, entry: Entry, metrics: Metrics, part: str) -
     if defeat := entry.defeat:
         rival = f"{defeat.baseline} ({metric_name(defeat.metric)} {number(defeat.of_baseline)})"
         yield f"no result: the {rival} is at least as good in the run's own test"
-    value = entry[found.headline]
-    trivial = [] if entry.defeat else [row[found.headline].value for row in found.baselines.values()]
-    if any(value.low <= baseline <= value.high for baseline in trivial):
-        yield "may be no better than a trivial baseline, which lies within the interval"
-    elif any(math.isclose(value.value, baseline) for baseline in trivial):
-        yield "no better than a trivial baseline, which has the same result"
+    elif (baseline := found.strongest_baseline) and (doubt := found.doubt_lead(entry, baseline)):
+        yield f"{doubt} the {baseline.label} ({number(baseline[found.headline].value)})"
     for run in entry.runs:
         for fold in run.trainings:
             if remark := own_alarms(metrics, run.info.outputs, fold.record.get("alarm_thresholds") or {}, part):

@@ -99,9 +99,8 @@ def say_result(progress: Progress, found: CrossValidation) -> None:
     for row in found.rows_and_baselines:
         if all(row is not shown for shown in (found.pooled, found.over_folds, strongest)) and row[headline].is_defined:
             progress.say(f"also     {row.label}: {metric_name(headline)} {number(row[headline].value)}")
-    cautions = (
-        ["the model does not beat this baseline"] if strongest and not found.beats(found.pooled, strongest) else []
-    )
+    doubt = strongest and found.doubt_lead(found.pooled, strongest)
+    cautions = [f"the model {doubt} this baseline"] if doubt else []
     cautions += [found.pooled[headline].note, *tables.list_warnings(found), tables.describe_unbeaten_rivals(found)]
     say_cautions(progress, [*found.notes, *make_remarks("caution", cautions)])
     out = found.joined.directory

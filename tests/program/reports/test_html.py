@@ -213,6 +213,7 @@ def test_model_that_does_not_beat_the_constant(run_files):
 def test_lower_is_better(run_files):
     run_files.record["metrics"] = {"mae": False, "dice": True}
     run_files.record["baselines"] = {"untrained": {"mae": 0.4}, "constant": {"mae": 0.01}}
+    run_files.record["intervals"] = {"mae": [0.03, 0.07]}
     _, words, _ = report(run_files)
     assert "The model does not beat the best constant map (0.010). It does beat the untrained network (0.400)." in words
     assert words.index("case-0") < words.index("case-6")

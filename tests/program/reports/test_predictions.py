@@ -211,7 +211,7 @@ def test_undefined_baseline_is_no_defeat(tmp_path, record):
     constant = numbers(predicted=(46, 46, 46, 46))
     write_run(tmp_path, record, outputs, numbers(), metrics=("squared-correlation",), constant=constant)
     _, words, _ = checked(read_report(tmp_path))
-    assert "The model beats the untrained network (0.250)." in words
+    assert "The model scores better than the untrained network (0.250), but on these cases that may be chance" in words
     assert "Squared correlation is undefined (–) for the constant prediction: no comparison is possible there." in words
     assert "of no use" not in words
 

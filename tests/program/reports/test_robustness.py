@@ -30,11 +30,11 @@ GAIT = (
     ("higher", "value", "lost", "words"),
     [
         (True, 0.85, 0, "None of"),
-        (True, 0.5, 0, "breaks on videos that are tilted (0.500)"),
+        (True, 0.5, 0, "worse on videos that are tilted (0.500), against Dice 0.900 unchanged, but that may be chance"),
         (True, 0.9, 1, "tilted (0.900, no answer for 1 case)"),
         (True, None, 0, "tilted (undefined)"),
         (False, 0.5, 0, "None of"),
-        (False, 1.2, 0, "breaks"),
+        (False, 1.2, 0, "worse on"),
     ],
 )
 def test_the_verdict(higher, value, lost, words):

@@ -8,6 +8,7 @@ import numpy as np
 from medvid.evaluation.analysis.shortcuts.annotation import find_annotation_columns
 from medvid.evaluation.analysis.shortcuts.columns import PROPERTIES, categorise, read_columns
 from medvid.evaluation.analysis.shortcuts.lookup import HeldOut, Targets, predict
+from medvid.evaluation.results import is_better
 from medvid_core.arrays import Floats, Integers
 from medvid_core.data.cases import Case, Index
 from medvid_core.metrics import ScoredCase
@@ -92,8 +93,10 @@ def find_shortcuts(cases: Sequence[Case], outputs: Sequence[OutputSpec], index: 
         explained = held_out.explained(categories)
         if explained < (other.explained if other else LEAST_EXPLAINED):
             continue
+        accuracy, chance = scores = _accuracy(question, held_out.predict(categories))
+        if accuracy is not None and chance is not None and not is_better(accuracy, chance, is_higher_better=True):
+            continue
         if held_out.beats_chance(categories, LEVEL / len(tests)):
-            scores = _accuracy(question, held_out.predict(categories))
             found[column, question.name] = Shortcut(column, in_bands, output.name, question.name, explained, *scores)
     return sorted(found.values(), key=lambda shortcut: -shortcut.explained)
 

@@ -229,7 +229,7 @@ def test_every_video_in_the_folders_of_sites_is_predicted(load, new, names):
     ("order", "rules"), [([0, 2, 1], '"evaluate.map=[data/cyst:vein,data/vein:cyst]"'), ([0, 1, 2], "")]
 )
 def test_exchanged_masks_are_noticed(order, rules):
-    row = CaseRow()
+    row = CaseRow(group_id="a")
     row.pixels = (np.diag([900, 50, 30]) + 2)[order]
     assert [rules in note for note in warn_of_exchanged_classes([row], [TWO])] == [True] * bool(rules)
 
@@ -239,7 +239,8 @@ def test_exchanged_masks_are_noticed(order, rules):
     ("truths", "answers", "notes"), [("0011", "1100", 1), ("0001", "1111", 0), ("0000", "1111", 0)]
 )
 def test_exchanged_labels_are_noticed_but_no_constant_answer(task, truths, answers, notes):
-    rows, ids = [CaseRow() for _ in truths], {"case_id": "", "group_id": ""}
+    truths, answers = 3 * truths, 3 * answers
+    rows, ids = [CaseRow(group_id=str(patient)) for patient in range(len(truths))], {"case_id": "", "group_id": ""}
     for row, true, answer in zip(rows, map(int, truths), map(int, answers), strict=True):
         predicted = np.eye(2)[answer, int(task == "ordinal") :]
         if task == "frame_classification":

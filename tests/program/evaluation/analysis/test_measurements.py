@@ -33,13 +33,13 @@ def test_the_interval_counts_patients_and_holds_the_truth():
         true = random.normal(50, 12, 20)[patients]
         found = measure("ef", true, true + random.normal(0, 6, 20)[patients] + random.normal(0, 1, 100), patients)
         covered += found.low < 1 < found.high
-        alarms += found.pulled_to_mean
+        alarms += bool(found.distortion)
     assert 0.92 <= covered / 400 <= 0.98
     assert alarms / 400 <= 0.04
 
 
 def test_few_patients_or_constant_truth_give_no_verdict():
     few = measure("ef", np.array([20.0, 40, 60]), np.array([39.0, 40, 41]), np.arange(3))
-    assert (few.slope, math.isnan(few.low), few.pulled_to_mean, few.ranges) == (pytest.approx(0.05), True, False, ())
+    assert (few.slope, math.isnan(few.low), few.distortion, few.ranges) == (pytest.approx(0.05), True, "", ())
     assert measurements_of([{"case_id": n, "true/ef": 50.0, "predicted/ef": n} for n in range(9)], [EF]) == []
     assert measurements_of([], [EF]) == []

@@ -725,7 +725,7 @@ def test_a_row_that_learnt_nothing_is_marked_and_is_still_compared(tmp_path):
     second = compare([runs[1], runs[0]], tmp_path / "second").rows
     assert second[1].label == "blind (no result)"
     assert second[1].differences["accuracy"].difference == -found.rows[1].differences["accuracy"].difference < 0
-    assert found.notes[1].text.startswith("lucky: may be no better than a trivial baseline")
+    assert found.notes[1].text == "lucky: does not beat the constant prediction (0.340)."
     for kind in ("md", "tex", "html"):
         assert "blind (no result)" in (tmp_path / "out" / f"comparison.{kind}").read_text("utf-8")
     for kind in ("csv", "json"):
@@ -760,7 +760,7 @@ def test_the_console_gives_each_row_one_line_and_says_a_shared_doubt_once(tmp_pa
     assert legend.startswith("12 cases of 6 patients of views; in brackets the 95 % interval. Differences are from m0")
     assert printed.err.splitlines()[:-1] == [
         "differ   only in model",
-        "caution  All rows: may be no better than a trivial baseline, which lies within the interval.",
+        "caution  All rows: may be no better than the constant prediction (0.550).",
     ]
 
 
