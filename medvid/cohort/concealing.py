@@ -13,13 +13,13 @@ from pathlib import Path
 
 from medvid.cohort.identifiers import (
     find_header_spellings,
-    find_spellings,
     has_dicom_header,
     is_distinctive,
     is_identifying,
     list_identifying_cells,
     list_naming_words,
     list_phrases,
+    list_spellings,
     select_repeated,
 )
 from medvid.cohort.identity import names_nobody
@@ -156,7 +156,7 @@ class _Search:
         ids: those of cases, patients and studies that get pseudonyms.
         cells: those that get pseudonyms, in any column.
         repeating_cells: the column and the cell of those that are in no identifying column.
-        spellings: the distinctive spellings of identifiers that were found anywhere.
+        spellings: the distinctive spellings of all cells, and of the tags that some id or path repeats.
         with_named_files: the ids of the cases whose paths repeat an identifier.
         harmless_words: those in the ids and paths of all other cases.
         folder_counts: by folder, how many sources have their first file in it.
@@ -213,10 +213,10 @@ class _Search:
             cells = [cell for cell in cells if not is_pseudonym(cell)]
         ids = [name for name in _list_ids(case) if name in cells or not is_pseudonym(name)]
         files = self._list_files(case)
-        images = _list_images(case)
         others = {(column, cell) for column, cell in case.metadata.items() if not is_identifying(column)}
         texts = [*ids, *files, *sorted(cell for _, cell in others)]
-        spellings = find_spellings(cells, [*texts, *images])
+        spellings = set[str]().union(*map(list_spellings, cells))
+        self.spellings.update(filter(is_distinctive, spellings))
         if has_dicom_header(case) and (ids or any(map(str.isdigit, _list_ids(case)))):
             spellings |= find_header_spellings(case, [*_list_ids(case), *texts])
             ids += [name for name in _list_ids(case) if name.lstrip("0") in spellings]  # a number of 16 digits
@@ -230,7 +230,7 @@ class _Search:
             self.with_named_files.add(case.case_id)
         repeating = {(column, cell) for column, cell in others if _repeats_in_cell(distinctive, cell)}
         self.repeating_cells |= repeating
-        for text in (*repeating_ids, *files, *images):
+        for text in (*repeating_ids, *files):
             self.spellings |= select_repeated(distinctive, text)
         return others - repeating
 
@@ -279,7 +279,7 @@ class _Concealer:
             case,
             notes=(*case.notes, _NAMED_IMAGES) if self._has_named_images(case) else case.notes,
             **{name: self.ids.get(getattr(case, name), getattr(case, name)) for name in ID_FIELDS},
-            metadata={column: self._conceal_cell(column, cell) for column, cell in case.metadata.items()},
+            metadata={column: self._conceal_cell(case, column, cell) for column, cell in case.metadata.items()},
             clips=tuple(map(self.conceal_case, case.clips)),
         )
 
@@ -307,11 +307,13 @@ class _Concealer:
         name = self.search.shorten(match[0]) if os.path.isabs(match[0]) else match[0]
         return "..." if not _SETTING_OR_COLUMN.match(name) and self.search.is_named_in(name) else match[0]
 
-    def _conceal_cell(self, column: str, cell: str) -> str:
+    def _conceal_cell(self, case: Case, column: str, cell: str) -> str:
         if is_identifying(column):
             # a pseudonym of "unknown" would pass for the id of one patient when a copy of the data is read
             return "" if names_nobody(cell) else self.cells.get(cell, cell)
-        return self.cells[cell] if (column, cell) in self.search.repeating_cells else cell
+        if (column, cell) in self.search.repeating_cells:
+            return self.cells[cell]
+        return self.ids[cell] if cell in self.ids and cell in _list_ids(case) and list_naming_words(cell) else cell
 
     def _has_named_images(self, case: Case) -> bool:
         images = _list_images(case)
@@ -319,9 +321,9 @@ class _Concealer:
             return False
         if any(map(self.search.is_named_in, images)):
             return True
-        if case.case_id not in self.ids:
+        if case.case_id not in self.ids or self.search.is_named_in(case.case_id):
             return False
-        words, name = list_naming_words(case.case_id), Path(case.case_id).name  # these may spell it in another way
+        words, name = list_naming_words(case.case_id), Path(case.case_id).name  # the patient in an unknown spelling
         return any(image == name or words & list_naming_words(image) for image in images)
 
 

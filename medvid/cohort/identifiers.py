@@ -49,7 +49,7 @@ def find_header_spellings(case: Case, texts: Sequence[str]) -> set[str]:
     @functools.cache
     def search_header() -> set[str]:
         identifiers = format_named("dicom").read_identifiers(path)  # type: ignore[attr-defined]
-        return find_spellings(identifiers, texts)
+        return _find_spellings(identifiers, texts)
 
     try:
         # The cache may hold no identifier, so it only spares the headers of files with harmless names.
@@ -59,9 +59,9 @@ def find_header_spellings(case: Case, texts: Sequence[str]) -> set[str]:
         return set()
 
 
-def find_spellings(identifiers: Iterable[str], texts: Sequence[str]) -> set[str]:
+def _find_spellings(identifiers: Iterable[str], texts: Sequence[str]) -> set[str]:
     """Return the spellings of the identifiers that some of the texts repeat."""
-    spellings = set[str]().union(*map(_list_spellings, identifiers))
+    spellings = set[str]().union(*map(list_spellings, identifiers))
     return set[str]().union(*(select_repeated(spellings, text) for text in texts)) if spellings else set()
 
 
@@ -82,22 +82,25 @@ def list_naming_words(text: str) -> set[str]:
     return {word for word in split_words(text) if len(word.encode()) >= (_LONG_NUMBER if word.isdigit() else 2)}
 
 
-def split_words(text: str) -> list[str]:
+@functools.lru_cache(maxsize=1024)
+def split_words(text: str) -> tuple[str, ...]:
     """Return the runs of letters and of digits, without case and accents: ``JoséDoe_07`` has jose, doe and 07."""
     if not text.isascii():
         text = "".join(letter for letter in unicodedata.normalize("NFKD", text) if not unicodedata.combining(letter))
-    return re.findall(r"\d+|[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", text).casefold())
+    return tuple(re.findall(r"\d+|[^\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", text).casefold()))
 
 
-def list_phrases(text: str) -> set[str]:
+@functools.lru_cache(maxsize=1024)
+def list_phrases(text: str) -> frozenset[str]:
     """Return each run of a text's words without separators and leading zeros, and long words without an initial."""
     words = split_words(text)
     bounds = ((start, stop) for stop in range(len(words) + 1) for start in range(max(0, stop - _MOST_WORDS), stop))
     runs = {"".join(words[start:stop]).lstrip("0") for start, stop in bounds}
-    return runs | {part for word in words if word.isalpha() and len(word) > 5 for part in (word[1:], word[:-1])}
+    trimmed = {part for word in words if word.isalpha() and len(word) > 5 for part in (word[1:], word[:-1])}
+    return frozenset(runs | trimmed)
 
 
-def _list_spellings(identifier: str) -> set[str]:
+def list_spellings(identifier: str) -> set[str]:
     """Return the phrases by which a name or number is recognised: the whole, and its longer words."""
     identifier = re.sub(r"(?<=\d)\.0+$", "", identifier)  # a spreadsheet makes 4711.0 of a number
     transcribed = identifier.lower().translate({ord("ä"): "ae", ord("ö"): "oe", ord("ü"): "ue"})

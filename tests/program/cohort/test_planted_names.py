@@ -24,6 +24,7 @@ from pydicom.dataset import FileDataset, FileMetaDataset
 
 from medvid import open_dataset
 from medvid.cli.main import main
+from medvid.cohort import private_paths
 from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows, write_rows
@@ -228,6 +229,7 @@ def run(tmp_path, monkeypatch, capfd):
     monkeypatch.setenv("XDG_CACHE_HOME", os.path.abspath("cache"))
 
     def run(line, written):
+        private_paths._LABELS.clear()  # as in a new process
         with suppress(SystemExit):  # most commands end with an error for the damaged files
             main(shlex.split(line))
         printed = "".join(capfd.readouterr())
