@@ -296,9 +296,10 @@ class _Concealer:
         return _FILE_NAME.sub(self._conceal_file_name, text)
 
     def _conceal_phrase(self, phrase: str, is_quoted: bool) -> str | None:
+        """Return the pseudonym of an id or a cell, unless it may as well be a count or a word of the message."""
         if not is_quoted:
             is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
-            is_word = re.fullmatch("[a-z]{1,2}|[A-Z]" if phrase in self.case_ids else "[A-Za-z]+|N/A|n/a", phrase)
+            is_word = re.fullmatch("[A-Za-z]" if phrase in self.case_ids else "[A-Za-z]+", phrase)
             if is_count or is_word or not any(map(str.isalnum, phrase)):
                 return None
         return self.ids.get(phrase) or self.cells.get(phrase)

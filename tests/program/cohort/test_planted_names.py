@@ -287,6 +287,8 @@ def test_no_command_names_a_patient(run, tmp_path, layout, seed):
     if model == "unet":
         run(f"train --model unet {ON_DATA} train.unlabelled=true --out semi", "semi/report.html")
         run("annotate ../data --model run --out annotated", "annotated")
+        for masks in ("annotated", "predicted"):
+            run(f"data check {masks} --out check-{masks}", f"check-{masks}/check.html")
     for video in videos[6:8]:  # a file may fail, or be gone, after a run has begun
         damage(video, np.random.default_rng(seed), is_header_lost=False)
     run("evaluate run --split all --out later", "later")

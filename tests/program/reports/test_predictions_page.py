@@ -144,6 +144,23 @@ def test_a_single_file_holds_its_media_and_no_further_identifier(sent):
     assert "does not say what it has learnt from, nor how well it scored" in body
 
 
+def test_a_single_file_leaves_out_the_cases_of_earlier_commands(tmp_path):
+    model, out = made.finder(), tmp_path / "out"
+    for number, name in enumerate(("Abernathy", "Brzezinski")):
+        (tmp_path / name).mkdir()
+        for frame, image in enumerate(np.random.default_rng(number).integers(0, 255, (3, 64, 64), np.uint8)):
+            Image.fromarray(image).save(tmp_path / name / f"{frame}.png")
+        medvid.predict(model, tmp_path / name, out, video=False, single_file=True, progress=False)
+    html = (out / "predictions.html").read_text("utf-8")
+    assert ("Abernathy" in html, "Brzezinski" in html) == (False, True)
+    assert [row["case_id"] for row in read_rows(out / "predictions.csv")] == ["Abernathy", "Brzezinski"]
+    (tmp_path / "Brzezinski").rename(tmp_path / "Castellano")
+    (tmp_path / "Castellano/1.png").write_bytes(b"damaged")
+    with pytest.raises(medvid.MedvidError, match="could not be read"):
+        medvid.predict(model, tmp_path / "Castellano", out, video=False, single_file=True, progress=False)
+    assert not re.search("Abernathy|Brzezinski|Castellano", (out / "predictions.html").read_text("utf-8"))
+
+
 def test_a_file_that_cannot_be_read_is_only_counted_on_a_page_that_is_sent(tmp_path):
     unread = {f"DOE JO {n}": f"/scans/DOE/{n}.dcm is damaged." for n in (1, 2)}
     cards = {"a": measured(value=60)}

@@ -1,5 +1,6 @@
 """Ids that repeat a patient's name or number become pseudonyms, and their files can still be found."""
 
+import functools
 import json
 import os
 import re
@@ -14,7 +15,8 @@ from medvid import open_dataset
 from medvid.cli.main import main
 from medvid.cohort.concealing import conceal_id, conceal_ids, name_frames
 from medvid.cohort.folds import Folds
-from medvid.cohort.index import open_data
+from medvid.cohort.identity import identify
+from medvid.cohort.index import index_data, open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.unlabelled import add_unlabelled
@@ -22,6 +24,8 @@ from medvid.prediction.videos import list_videos
 from medvid.settings.composition import compose
 from medvid.testing.parity import load_module
 from medvid_core.data.cases import Case, Index, Source
+from medvid_core.data.readers import read_images
+from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
 from medvid_core.plugins import registry
 
@@ -204,3 +208,96 @@ def test_any_image_that_names_the_patient_makes_masks_numbered(middle, second):
     case = Case(case_id="clip", group_id="p1", frames=3, streams={"video": source}, metadata={"MRN": "884001"})
     (concealed,) = conceal_ids(Index(cases=(case,), outputs=())).cases
     assert name_frames(concealed)[1] == second
+
+
+def list_rows(names, **columns):
+    """Return cases with these ids, and with one cell of each column."""
+    return tuple(
+        Case(
+            case_id=name,
+            group_id=name,
+            frames=1,
+            streams={"video": Source(reader="video", paths=(f"data/{name}.mkv",))},
+            metadata={column: cells[number] for column, cells in columns.items()},
+        )
+        for number, name in enumerate(names)
+    )
+
+
+def test_every_cell_is_concealed_but_no_category_or_number_that_is_spelt_alike():
+    columns = {"patient_name": ["Justin Case", "Bo", "Test"], "mrn": ["1", "2", "1234567890123456"]}
+    others = {"arm": ["case", "case", "control"], "ed_frame": ["1", "2", "3"]}
+    index = conceal_ids(Index(cases=list_rows(["va", "vb", "vc"], **columns, **others), outputs=()))
+    assert [case.case_id for case in index.cases] == ["va", "vb", "vc"]
+    for column, cells in columns.items():
+        assert [case.metadata[column] for case in index.cases] == list(map(conceal_id, cells))
+    for column, cells in others.items():
+        assert [case.metadata[column] for case in index.cases] == cells
+
+
+def test_messages_keep_their_words_and_counts():
+    cases = list_rows(
+        ["Case", "1", "vc"], patient_name=["Justin Case", "Anonymous", "Test Patient"], mrn=["7", "1", "x"]
+    )
+    ordinary = "1 case of a patient is unknown in the test, such as Anonymous: set split.test or the column case_id"
+    index = conceal_ids(Index(cases=cases, outputs=(), notes=(ordinary, "Case and vc are Justin Case, not '1'")))
+    assert index.notes == (
+        ordinary,
+        f"{conceal_id('Case')} and {index.cases[2].case_id} are {conceal_id('Justin Case')}, not '{conceal_id('1')}'",
+    )
+
+
+def test_an_anonymisers_constant_joins_nobody_after_it_is_concealed(numbered):
+    cells = ["Anonymous", "Anonymous", "Ann Roe", "Ann Roe", "Bo Li", "Cy Wu"]
+    rows = [f"88400{number}_a.png,{'ab'[number % 2]},{cell}" for number, cell in enumerate(cells)]
+    (numbered / "manifest.csv").write_text("\n".join(["file,label,patient_name", *rows]))
+    index = open_dataset(numbered)
+    assert "Anonymous" not in str([case.metadata for case in index.cases])
+    for cases in (index.cases, identify(index).cases):  # as when shards are read
+        groups = [case.group_id for case in cases]
+        assert (len(set(groups)), groups[2]) == (5, groups[3])
+
+
+@pytest.mark.parametrize(("named", "is_renamed"), [(["Roe", "Poe", "Doe"], True), (["Roe", "vb", "vc"], False)])
+def test_a_name_in_another_spelling_is_concealed_if_most_files_are_named_after_patients(named, is_renamed):
+    cases = list_rows([*named, "WangFang"], surname=["Roe", "Poe", "Doe", "王"])
+    assert is_pseudonym(conceal_ids(Index(cases=cases, outputs=())).cases[3].case_id) == is_renamed
+
+
+def test_an_unreadable_case_keeps_its_id_only_if_it_is_named_like_the_others():
+    cases = list_rows(["clip1", "clip2"], surname=["Roe", "Poe"])
+    index = conceal_ids(Index(cases=cases, outputs=(), skipped={"clip3": "it is cut", "Doe": "Doe is cut"}))
+    assert index.skipped == {"clip3": "it is cut", conceal_id("Doe"): f"{conceal_id('Doe')} is cut"}
+    assert index.paths == {conceal_id("Doe"): "Doe"}
+
+
+def test_an_error_names_a_file_only_if_the_ids_are_kept(numbered):
+    for word, name in (("false", f"<{conceal_id('884000_a')}/video>"), ("true", "884000_a.png")):
+        case = index_data(compose(registry(), "unet", str(numbered), [f"split.keep_ids={word}"])).cases[0]
+        hidden = (numbered / "884000_a.png").rename(numbered.with_name("away"))
+        with pytest.raises(DataError, match=name):
+            read_images(case.streams["video"], [0])
+        hidden.rename(numbered / "884000_a.png")
+
+
+@pytest.mark.slow
+def test_runs_that_show_some_names_go_on_with_them(export, tmp_path, monkeypatch):
+    rows = [f"{'ab'[number % 2]}/{name}.dcm,{'ab'[number % 2]},Ann {name}" for number, name in enumerate(NAMES)]
+    (export / "manifest.csv").write_text("\n".join(["file,label,group_id", *rows]))
+    shown = {"a/Achterberg", "b/Bellweather", "Ann Achterberg", "Ann Cavanaugh"}
+    command = [*f"cv {QUICK} --folds 2 --resamples 100".split(), "--data", str(export), "--out", str(tmp_path / "cv")]
+    with monkeypatch.context() as patch:  # as release 0.9.0, which took some names for placeholders
+        conceal_others = functools.partial(conceal_ids, shown=set(map(conceal_id, shown)))
+        patch.setattr("medvid.cohort.index.conceal_ids", lambda index, root, _: conceal_others(index, root))
+        main([*command, "--max-folds", "1"])
+    fold = tmp_path / "cv/fold0"
+    splits = (fold / "splits.json").read_text("utf-8")
+    main(["train", "--resume", str(fold)])
+    assert (fold / "splits.json").read_text("utf-8") == splits
+    main(command)
+    rows = list(read_rows(tmp_path / "cv/cases.csv"))
+    assert len(rows) == len(NAMES)
+    assert {row[column] for row in rows for column in ("case_id", "group_id") if not is_pseudonym(row[column])} == shown
+    main(["evaluate", str(fold), "--out", str(tmp_path / "scored")])
+    assert len(list(read_rows(tmp_path / "scored/cases.csv"))) == len(json.loads(splits)["test"])
+    assert naming(tmp_path / "scored") == {"paths.csv"}
