@@ -8,6 +8,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +38,7 @@ from medvid.cohort.targets import check_index
 from medvid.cohort.unlabelled import exclude_held_out
 from medvid.faults import summarise_failures
 from medvid.formatting import counted
+from medvid.media.whole_folders import keep_folders
 from medvid.runs.experiment import get_experiment_folder
 from medvid.settings.datasets import located, parse_loose_settings, refuse_part
 from medvid.settings.resolved import ResolvedConfig
@@ -68,12 +70,14 @@ def index_data(composed: ResolvedConfig, resumed: Path | None = None) -> Index:
     config = composed.config
     root = located(config.data_root) if config.data_root else None
     arguments = composed.dataset, root, config.dataset.config, composed.loss.unlabelled, config.split.keep_ids
-    index = reused(arguments, lambda: index_dataset(*arguments, given=composed.given_data))
+    read = keep_folders(config.split.keep_folders)(partial(index_dataset, *arguments, given=composed.given_data))
+    key = (*arguments, config.split.keep_folders)
+    index = reused(key, read)
     experiment = get_experiment_folder()
     runs = [StoredRun(resumed)] if resumed else StoredRun.find(experiment) if experiment else []
     if not (shown := find_shown_ids(index, runs)):
         return index
-    return reused((arguments, shown), lambda: index_dataset(*arguments, given=composed.given_data, shown=shown))
+    return reused((key, shown), lambda: read(shown=shown))
 
 
 @collector_paused()

@@ -13,6 +13,7 @@ from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.formatting import counted
 from medvid.media.formats import stem
+from medvid.media.whole_folders import keep_folders
 from medvid.settings.composition import compose_data
 from medvid.settings.datasets import datasets_for, located
 from medvid.settings.resolved import ResolvedConfig
@@ -38,7 +39,8 @@ def index_unlabelled(composed: ResolvedConfig, index: Index) -> Index:
     """
     config = composed.config
     key = composed.dataset, config.data_root, config.dataset.config, "unlabelled", config.train.unlabelled_data
-    return reused(key, lambda: _join_listings(composed, index))
+    with keep_folders(config.split.keep_folders):
+        return reused((*key, config.split.keep_folders), lambda: _join_listings(composed, index))
 
 
 def _join_listings(composed: ResolvedConfig, index: Index) -> Index:

@@ -23,6 +23,8 @@ class SplitConfig:
         file: folds to use, as ``cv`` writes them (``folds.json``); null: no such file is used.
         fold: the fold of ``file`` to test on; null: train on all of its cases.
         keep_ids: whether ids that repeat a patient's name or number stay as they are, and get no pseudonyms.
+        keep_folders: whether a folder of frames is one video with all its images, though their names show several
+            recordings or a list gives fewer frames. Runs of releases up to 0.9.0 have this.
         keep_shared: whether patients stay on both sides of a given split, and are scored although the model has
             learnt from them. This repeats a published split, and marks the score as too optimistic.
     """
@@ -37,6 +39,7 @@ class SplitConfig:
     fold: int | None = None
     keep_ids: bool = False
     keep_shared: bool = False
+    keep_folders: bool = False
 
     @property
     def allows_shared(self) -> bool:

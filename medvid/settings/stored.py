@@ -37,6 +37,7 @@ def upgrade_config(settings: dict[str, Any], path: Path) -> dict[str, Any]:
     """
     if settings.keys() >= TOP_LEVEL.keys():
         settings = _drop_name_of_method(drop_removed_settings(settings))
+        settings.setdefault("split.keep_folders", True)  # up to 0.9.0
     if "format" in settings:
         current = upgraded("settings", settings, FORMAT, path, ConfigError)
         del current["format"]

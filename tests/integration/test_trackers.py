@@ -179,6 +179,7 @@ def test_settings_that_may_name_patients_or_places_are_kept_back(monkeypatch, tm
         "split.attempts": 10,
         "split.fold": 1,
         "split.keep_ids": False,
+        "split.keep_folders": False,
         "split.keep_shared": False,
     }
     assert {key for key in found if "." not in key} == {"preset", "seed", "metrics", "outputs"}

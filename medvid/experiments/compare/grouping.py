@@ -33,6 +33,7 @@ NOT_OF_THE_RECIPE = (
     "train.cache_gb",
     "train.workers",
     "split.keep_ids",
+    "split.keep_folders",
     "train.trackers",
 )
 """Runs that differ only in these settings are repetitions of each other."""

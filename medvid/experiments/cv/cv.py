@@ -40,7 +40,7 @@ from medvid_core.specs import PoolingSpec
 FINAL = "final"
 """Folder of the model trained on all cases."""
 
-_READING_KEYS = ("split.keep_ids", "dataset.stills", "dataset.accept_guesses")
+_READING_KEYS = ("split.keep_ids", "split.keep_folders", "dataset.stills", "dataset.accept_guesses")
 """The settings that decide which cases the data hold, and under which names. The stored folds list these names."""
 
 

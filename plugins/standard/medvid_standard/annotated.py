@@ -20,6 +20,7 @@ import numpy as np
 
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UnannotatedError, case_notes, refuse_guesses
+from medvid.media.whole_folders import keep_folders
 from medvid.settings.composition import compose_data
 from medvid.settings.datasets import datasets_for
 from medvid.system.file_names import safe_names
@@ -200,6 +201,17 @@ class AnnotatedFolder:
             ConfigError: several data sets can read the source, or a setting does not fit.
         """
         spec, root, config = self._compose_source()
+        if spec.name != "annotations":  # its prompts count the frames of a whole folder
+            with keep_folders(False):
+                index = self._list_videos(spec, root, config)
+            listed = {case.case_id for case in index.cases}
+            divided = {name.rpartition("/")[0] for name in listed} - listed
+            if divided.isdisjoint(video["case_id"] for video in self.videos.values()):
+                return index
+        with keep_folders():  # masks that were drawn on a whole folder keep their frame numbers
+            return self._list_videos(spec, root, config)
+
+    def _list_videos(self, spec: DatasetSpec, root: Path, config: Any) -> Index:
         all_videos: Index | None = resolve(spec.unlabelled)(root, config) if spec.unlabelled else None
         if all_videos is not None and spec.name == "annotations":  # its files are read as prompts
             return all_videos

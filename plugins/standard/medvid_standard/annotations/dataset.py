@@ -87,7 +87,9 @@ def unlabelled(root: Path | None, config: AnnotationsConfig) -> Index:
     """List every video, without reading annotations. DataError: there is none."""
     root = _require_root(root)
     found = list_videos(root, config.stills)
-    return replace(found, cases=tuple(_assign_patients(found.cases, Listing(root, LAYOUT, dict(found.skipped)))))
+    listing = Listing(root, LAYOUT, dict(found.skipped))
+    cases = listing.divide(_assign_patients(found.cases, listing))
+    return replace(found, cases=tuple(cases), skipped=listing.skipped)
 
 
 def index(root: Path | None, config: AnnotationsConfig) -> Index:

@@ -187,7 +187,7 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
     divide = functools.partial(_find_clips, root=root, stills=stills)
     is_frames = root.is_dir() and bool(list_files(root, IMAGES)) and not list_clips(root, volumes=True)
     try:
-        index = listed(root, nested=True, volumes=True, divide=divide)
+        index = listed(root, nested=True, volumes=True, divide=divide, by_recording=False)
     except DataError as error:
         if not root.is_dir():
             raise
@@ -199,10 +199,10 @@ def list_videos(path: Path, stills: Stills = None) -> Index:
         index = Index(cases=(), outputs=())
     cases = [case for case in index.cases if not _in_result(Path(case.streams["video"].paths[0]), root)]
     if is_frames and not cases:  # beside other videos, such images are previews or screenshots
-        index = listed(root, divide=divide)
+        index = listed(root, divide=divide, by_recording=False)
         cases = list(index.cases)
     elif is_frames and any(holds_annotations(image.with_suffix(".json")) for image in list_files(root, IMAGES)):
-        cases = [*listed(root, divide=divide).cases, *cases]  # but not if they were drawn on
+        cases = [*listed(root, divide=divide, by_recording=False).cases, *cases]  # but not if they were drawn on
     return replace(
         index, cases=tuple(join_namesakes(join_splits(cases, root), root, stills) if root.is_dir() else cases)
     )

@@ -15,7 +15,7 @@ from medvid_core.data.readers.formats import format_named
 from medvid_core.data.readers.info import CineInfo
 from medvid_core.errors import DataError, retry_reads
 from medvid_core.remarks import Note
-from medvid_standard.datasets.frame_order import with_order_notes
+from medvid_standard.datasets.divided_cases import check_frame_names
 from medvid_standard.formats import cines, dicom, nifti, nrrd, series
 from medvid_standard.formats.detect import clip_reader
 
@@ -103,7 +103,7 @@ class Media:
         case = info.case(
             case_id=self.named(name), group_id=group or info.patient or name, streams={"video": self.source()}
         )
-        return with_order_notes(case)
+        return check_frame_names(case)
 
     def __str__(self) -> str:
         return f"{self.origin} ({self.label})" if self.label else str(self.origin)

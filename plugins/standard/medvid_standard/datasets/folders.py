@@ -128,6 +128,9 @@ def pair(frames: Sequence[Path], masks: Sequence[Path], where: str, *, sparse: b
     if not by_key[0].keys() & by_key[1].keys():
         numbers = _by_number(frames, masks), _by_number(masks, frames)
         by_key = numbers if numbers[0].keys() & numbers[1].keys() else by_key
+    if not by_key[0].keys() & by_key[1].keys():  # in a folder of several recordings, no single number tells them apart
+        numbers = _by_all_numbers(frames), _by_all_numbers(masks)
+        by_key = numbers if numbers[0].keys() & numbers[1].keys() else by_key
     frame_of, mask_of = by_key
     stray = [path for key, path in mask_of.items() if key not in frame_of]
     shift = _shift(frames, masks) if stray else 0
@@ -187,6 +190,12 @@ def _by_number(paths: Sequence[Path], others: Sequence[Path]) -> dict[str, Path]
         beside = [DIGITS.findall(path.stem) for path in others]
         places = _telling(beside) if len(beside[0]) == len(rows[0]) else []
     return {str(int(row[places[0]])): path for row, path in zip(rows, paths, strict=True)} if places else {}
+
+
+def _by_all_numbers(paths: Sequence[Path]) -> dict[str, Path]:
+    """Map all the numbers of each name to its file; empty unless they distinguish the files."""
+    by_numbers = {" ".join(str(int(digits)) for digits in DIGITS.findall(path.stem)): path for path in paths}
+    return by_numbers if len(by_numbers) == len(paths) and "" not in by_numbers else {}
 
 
 def called_frame(paths: Sequence[Path]) -> list[int]:

@@ -21,7 +21,7 @@ from medvid_core.errors import DataError
 _WHOLE = re.compile(r"(-?)([0-9]+)")
 _DECIMAL = re.compile(r"(-?)((?<![0-9][.,])[0-9]+[.,][0-9]+(?:e-[0-9]{2})?(?![.,]?[0-9])|[0-9]e-0[0-9]\b|[0-9]+)")
 _FRACTION = re.compile(r"(?<![0-9][.,])(?<![0-9])[0-9]+[.,]([0-9]+)(?![.,]?[0-9])")
-_CLOCK = re.compile(
+CLOCK = re.compile(
     r"(?<![0-9])([012]?[0-9])([-_.:])([0-5][0-9])\2([0-5][0-9](?:\.[0-9]+)?)(?:\s?([ap])m\b)?(?=[^0-9]*$)"
 )
 _COPY = re.compile(r"(?:[-_ ]+(?:copy|kopie|copie|copia)(?: [0-9]+)?)?(?: ?\([0-9]+\))?$")
@@ -31,7 +31,7 @@ _UNITS = ("h", "m", "min", "s")
 
 _GAPS = "the numbers of its frame files have gaps: frames are counted without the missing ones, as if evenly spaced"
 _DOUBT = "the names of its frame files can be put in more than one order: number the files 1, 2, 3 … to be sure"
-_RESTART = "the numbers of its frame files start again, as if of several sequences: these are read one after the other"
+RESTART = "the numbers of its frame files start again, as if of several sequences: these are read one after the other"
 
 
 class _Name(NamedTuple):
@@ -49,7 +49,7 @@ class _Name(NamedTuple):
 def frame_order(names: Sequence[str]) -> list[str]:
     """Sort the names of frame files, given in natural order. That order stays unless their numbers say otherwise."""
     stems = [_stem(name) for name in names]
-    if not any(mark in stem for stem in stems for mark in ".,-:(") and not (stems and _CLOCK.search(stems[0])):
+    if not any(mark in stem for stem in stems for mark in ".,-:(") and not (stems and CLOCK.search(stems[0])):
         return list(names)
     read, _, natural = _read(stems)
     if natural:
@@ -116,7 +116,7 @@ def _read(stems: Sequence[str]) -> tuple[list[_Name], bool, bool]:
 
 def _in_24_hours(stems: Sequence[str]) -> list[str]:
     """Rewrite times of day so that they rise, past noon and past midnight; other names stay."""
-    clocks = [found for stem in stems if (found := _CLOCK.search(stem))]
+    clocks = [found for stem in stems if (found := CLOCK.search(stem))]
     if len(clocks) < len(stems):
         return list(stems)
     hours = [int(clock[1]) % 12 + 12 * (clock[5] == "p") if clock[5] else int(clock[1]) for clock in clocks]
@@ -194,7 +194,7 @@ def order_notes(paths: Sequence[str]) -> tuple[str, ...]:
     places = _varying(names)
     if len({name.texts[:-1] for name in names}) > 1 and places and numbers != sorted(numbers):
         doubt = True
-    checks: dict[str, Callable[[Sequence[_Name], list[int]], bool]] = {_GAPS: _has_gaps, _RESTART: _restarts}
+    checks: dict[str, Callable[[Sequence[_Name], list[int]], bool]] = {_GAPS: _has_gaps, RESTART: _restarts}
     return (*([_DOUBT] if doubt else []), *(note for note, applies in checks.items() if applies(names, places)))
 
 

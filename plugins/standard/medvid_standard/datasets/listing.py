@@ -16,8 +16,9 @@ from medvid_core.data.cases import Case, Index
 from medvid_core.errors import DataError, few
 from medvid_core.remarks import Note, Remark, has_code
 from medvid_core.specs import OutputSpec
+from medvid_standard.datasets.divided_cases import divide_case
 from medvid_standard.datasets.folders import list_files
-from medvid_standard.datasets.frame_order import with_order_notes
+from medvid_standard.datasets.recordings import drop_other_streams
 
 BESIDE_CINE = Remark(
     "note",
@@ -72,7 +73,7 @@ class Listing:
 
         It is skipped without pictures and, unless these are new data, without the folder of its ``masks``.
         """
-        frames = list_files(folder, SUFFIXES)
+        frames = drop_other_streams(list_files(folder, SUFFIXES))
         if not frames:
             self.skipped[name] = "the folder holds no images"
         elif masks and not masks.is_dir() and not NewData.get_current():
@@ -80,12 +81,17 @@ class Listing:
             return []
         return frames
 
-    def make_index(self, cases: Iterable[Case], outputs: Iterable[OutputSpec] = ()) -> Index:
-        """Return the index of these cases. DataError: none can be used, or two share a name."""
-        usable = []
+    def divide(self, cases: Iterable[Case]) -> list[Case]:
+        """Return a case for each recording in the folders of these. One whose frames have no clear order is skipped."""
+        divided = []
         for case in cases:
             with self.skipping(case.case_id):
-                usable.append(with_order_notes(case))
+                divided += divide_case(case)
+        return divided
+
+    def make_index(self, cases: Iterable[Case], outputs: Iterable[OutputSpec] = ()) -> Index:
+        """Return the index of these cases, see `divide`. DataError: none can be used, or two share a name."""
+        usable = self.divide(cases)
         if not usable:
             why = summarise_failures(self.skipped | self.unwanted) or "Nothing there looks like one"
             raise DataError(f"No usable clip in {self.root}. {why}. Expected: {self.layout}.")

@@ -14,7 +14,7 @@ from medvid_core.data.readers.masks import squares
 from medvid_core.errors import DataError
 from medvid_standard.datasets.clips import Media, clips_of
 from medvid_standard.datasets.folders import list_files
-from medvid_standard.datasets.masks.mask_names import MASK_WORD
+from medvid_standard.datasets.name_words import MASK_WORD
 from medvid_standard.formats.detect import clip_reader
 
 _MARKED = re.compile(rf"(?:^|[-_. ])(?:{MASK_WORD.pattern}|roi)(?:$|[-_. 0-9])", re.IGNORECASE)

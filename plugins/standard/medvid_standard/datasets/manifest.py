@@ -17,6 +17,7 @@ from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.faults import together
 from medvid.measuring.vocabulary import term
 from medvid.media.formats import stem
+from medvid.media.whole_folders import keep_folders
 from medvid.statistics.forecasting import SERIES
 from medvid_core.data.cases import Case, Index, Source, Target
 from medvid_core.data.readers import image_size
@@ -252,7 +253,8 @@ def _list_forecasts(
             planned.setdefault(whose, []).append(row.number)
     clips, rows_of_clips = _RowReader(listing, config.covariates, columns=[column]).read(recorded)
     lines = {clip.case_id: row.number for clip, row in zip(clips, rows_of_clips, strict=True)}
-    found = listing.make_index(clips)
+    with keep_folders():  # a visit is one clip
+        found = listing.make_index(clips)
     known = {name_series(clip.group_id, each) for clip in clips for each in ("", clip.metadata.get(SERIES, ""))}
     for whose in sorted(planned.keys() - known):
         listing.skipped[f"row {planned[whose][0]}"] = "it plans a visit, but no clip has its group_id and series"
@@ -362,7 +364,7 @@ class _RowReader:
         table = self.listing.root
         name = row.cells.get("case_id") or _default_name(row.cells["file"])
         find_clips = functools.partial(locate_all, cine=_extra(row, "cine"), masks=row.cells.get("mask", ""))
-        clips = _locate(table, row, "file", find_clips)
+        clips = [class_lists.take_listed_frames(images, row) for images in _locate(table, row, "file", find_clips)]
         cell = row.cells.get("mask", "") if self.masks else ""
         if self.needs_mask and not cell:
             self.listing.skip_unannotated(name, f"row {row.number} has no mask")

@@ -17,6 +17,7 @@ from medvid_standard.datasets.folders import is_fan_mask, list_files, list_folde
 from medvid_standard.datasets.frame_order import in_frame_order
 from medvid_standard.datasets.listing import BESIDE_CINE
 from medvid_standard.datasets.masks.mask_files import is_one_per_frame
+from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.formats import cines, dicom, nifti, series
 from medvid_standard.formats.detect import clip_reader, reader_by_name
 
@@ -58,7 +59,7 @@ def join_frames(folder: Path, frames: Sequence[Path]) -> Media:
             f"{folder} holds {len(images)} image(s) (first: {images[0].name}) and {len(clips)} video(s) (first: "
             f"{clips[0].name}): neither one case of frames nor a folder of videos. Move one kind elsewhere."
         )
-    return Media("frames", tuple(frames), fault=fault)
+    return Media("frames", tuple(drop_other_streams(frames)), fault=fault)
 
 
 def locate(base: Path, text: str) -> Media:
@@ -110,7 +111,7 @@ def _at(base: Path, text: str, masks: str) -> list[Media]:
             drawn = {base / masks, *(base / name for name in glob.glob(masks, root_dir=base))}
             images = in_frame_order([image for image in images if image not in drawn])
         if images:
-            return [Media("frames", tuple(images))]
+            return [Media("frames", tuple(drop_other_streams(images)))]
         clips = list_clips(path) or [clip for inside in list_folders(path) for clip in list_clips(inside)]
         if not clips:
             raise DataError(f"the folder {path} holds no images ({', '.join(frame_files.SUFFIXES)})")

@@ -19,7 +19,8 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Remark
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import list_folders
-from medvid_standard.datasets.masks.mask_names import Words, are_parallel, split_words, strip_roles
+from medvid_standard.datasets.masks.mask_names import are_parallel, strip_roles
+from medvid_standard.datasets.name_words import Words, split_words
 
 STILLS = Remark(
     "note",

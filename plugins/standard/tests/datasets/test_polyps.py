@@ -148,9 +148,13 @@ def test_sun_segs_frames_are_in_the_authors_order_and_its_weak_labels_are_no_mas
     for kind in ("Edge", "Polygon", "Scribble"):
         images(tmp_path / "TrainDataset" / kind / "case1_1", ".png", *names, value=255)
     assert compose(registry(), "unet", str(tmp_path)).dataset.name == "polyps"
-    (case,) = index(tmp_path).cases
-    assert [Path(path).stem for path in case.streams["video"].paths] == names
-    assert case.streams["mask"].paths == tuple(str(tmp_path / f"TrainDataset/GT/case1_1/{name}.png") for name in names)
+    cases = index(tmp_path).cases
+    assert [(case.case_id, case.group_id) for case in cases] == [
+        (f"TrainDataset/case1_1/a{cut}", "case1") for cut in (2, 9, 10)
+    ]
+    assert [Path(path).stem for case in cases for path in case.streams["video"].paths] == names
+    masks = [path for case in cases for path in case.streams["mask"].paths]
+    assert masks == [str(tmp_path / f"TrainDataset/GT/case1_1/{name}.png") for name in names]
 
 
 @pytest.mark.parametrize("above", ["", "MICCAI-VPS-dataset/"])

@@ -36,6 +36,7 @@ from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.masks.mask_names import are_parallel
 from medvid_standard.datasets.media import is_one_series, join_frames, name_in
+from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.stills import Stills, divide_stills, join_namesakes
 from medvid_standard.formats import dicom
 from medvid_standard.formats.detect import reader_by_name
@@ -253,7 +254,7 @@ class _ClipFinder:
         files, pictures, folders = self._list_folder(folder, self.volumes)
         for media in clips_of(files):
             yield f"{folder.name}/{name_in(folder, media)}", "", media
-        runs = sequences(pictures)
+        runs = sequences(drop_other_streams(pictures))
         for run in sorted(runs, key=natural_key):
             video = re.match(r"bowel_[0-9]+(?=_score_)", run)  # Nerthus files a video's segments under several grades
             yield f"{folder.name}/{run or folder.name}", video[0] if video else "", Media("frames", tuple(runs[run]))

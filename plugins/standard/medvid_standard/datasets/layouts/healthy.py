@@ -17,9 +17,10 @@ from medvid_standard.datasets.folders import is_result, list_folders
 from medvid_standard.datasets.layouts.pairing import PairedFolder, list_cases, walk_pairs
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.masks.joined_masks import join_masks
-from medvid_standard.datasets.masks.mask_names import has_mask_word, is_healthy
+from medvid_standard.datasets.masks.mask_names import is_healthy
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, plan
 from medvid_standard.datasets.masks.matching import settle
+from medvid_standard.datasets.name_words import has_mask_word
 from medvid_standard.datasets.stills import DECISIONS
 
 _HEALTHY = "clips without masks in a folder called healthy or normal are taken to show no class in any frame"

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from medvid.media.formats import stem
 from medvid.media.frames import SUFFIXES
+from medvid.media.whole_folders import are_folders_kept
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_standard.datasets.clips import Media, clips_of, list_clips
@@ -22,12 +23,12 @@ from medvid_standard.datasets.masks.mask_names import (
     find_owners,
     find_owners_by_number,
     find_suffix,
-    has_mask_word,
     is_healthy,
-    split_words,
     strip_roles,
 )
 from medvid_standard.datasets.media import name_in
+from medvid_standard.datasets.name_words import has_mask_word, split_words
+from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
 from medvid_standard.datasets.stills import Stills, divide_stills, find_numbered_folder, join_namesakes
 
 _DEPTH = 6
@@ -135,8 +136,11 @@ def list_cases(
 
 def _list_clips(folder: PairedFolder) -> list[Media]:
     """Return the video files, and the pictures as one clip, or one for each name like ``scan7`` in ``scan7_01``."""
-    series = sequences(folder.pictures)
-    if not (1 < len(series) <= len(folder.pictures) / 2 and all(re.search("[0-9]", name) for name in series)):
-        series = {"": folder.pictures}
+    frames = {*drop_other_streams(folder.pictures), *folder.masks}
+    images = [path for path in folder.pictures if path in frames]
+    series = sequences(images) if are_folders_kept() else find_recordings(images, is_collection=True)
+    # Series without a number may be classes of stills. If they are recordings, the index divides them.
+    if not (1 < len(series) <= len(images) / 2 and all(re.search("[0-9]", name) for name in series)):
+        series = {"": images}
     pictures = [Media("frames", tuple(paths), label=name) for name, paths in series.items() if paths]
     return [*clips_of(folder.videos), *pictures]

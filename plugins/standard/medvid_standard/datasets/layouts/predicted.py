@@ -16,6 +16,7 @@ from medvid.cohort.new_data import NewData
 from medvid.cohort.recordings import video_fingerprint
 from medvid.formatting import counted
 from medvid.media.frames import SUFFIXES
+from medvid.media.whole_folders import keep_folders
 from medvid.settings.composition import compose_data
 from medvid.settings.datasets import datasets_for
 from medvid_core.data.cases import Case, Index, drop_masks
@@ -177,7 +178,14 @@ def _named_place(root: Path, named: str) -> Path:
 
 
 def _at(place: Path) -> Iterator[Sequence[Case]]:
-    """Yield the videos at a path in each way that ``predict`` may have read them."""
+    """Yield the videos at a path in each way that ``predict`` may have read them, also in earlier releases."""
+    yield from _list_in_each_way(place)
+    with keep_folders():
+        of_whole_folders = list(_list_in_each_way(place))
+    yield from of_whole_folders
+
+
+def _list_in_each_way(place: Path) -> Iterator[Sequence[Case]]:
     for spec in datasets_for(registry(), place):
         if spec.index != f"{__name__}:index":
             with suppress(ConfigError, DataError):

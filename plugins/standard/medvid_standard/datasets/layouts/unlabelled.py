@@ -21,6 +21,7 @@ from medvid_standard.datasets.folders import is_result, list_files, list_folders
 from medvid_standard.datasets.frame_order import in_frame_order
 from medvid_standard.datasets.layouts.ovarian import list_frames
 from medvid_standard.datasets.layouts.videos import LAYOUT, VideosConfig
+from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.media import are_dicom, join_frames, locate_all, name_in
@@ -75,6 +76,7 @@ def listed(
     volumes: bool = False,
     divide: Divide = lambda media: [media],
     chosen: Sequence[Path] = (),
+    by_recording: bool = True,
 ) -> Index:
     """List what is at a path: a video, DICOM or NIfTI file, a folder of frames, or a folder of any of these.
 
@@ -90,6 +92,7 @@ def listed(
         volumes: whether NRRD files count even if their folder has other clips.
         divide: returns the clips of a file or a folder of pictures.
         chosen: files, folders or patterns below ``path``; if there are any, only these are listed.
+        by_recording: whether to divide folders of several recordings. If not, the caller does so later.
 
     Raises:
         DataError: nothing exists there, or nothing readable.
@@ -118,6 +121,8 @@ def listed(
         elif (folder := path / name).is_dir() and any(clip_reader(clip) == "dicom" for clip in list_clips(folder)):
             name, reason = conceal(folder, media), "its folder cannot be read as one cine: give its files one by one"
         skipped[name] = reason
+    if by_recording:
+        cases = Listing(path, LAYOUT, skipped).divide(cases)
     return Index(cases=tuple(cases), outputs=(), skipped=skipped, paths=paths)
 
 

@@ -24,6 +24,7 @@ from medvid_standard.datasets.layouts.healthy import index_with_masks
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.masks.masks import MaskConfig, MaskPlan, default_classes, plan
 from medvid_standard.datasets.masks.model_masks import are_predicted
+from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.tables import read_label_file
 
@@ -73,7 +74,7 @@ def index(root: Path | None, config: VOSConfig) -> Index:
         raise DataError(f"{root} has no folders JPEGImages and Annotations with cases. Expected: {LAYOUT}.")
     level = _find_resolution(root / "JPEGImages")
     images = root / "JPEGImages" / level
-    frames = {folder.name: list_files(folder, SUFFIXES) for folder in list_folders(images)}
+    frames = {folder.name: drop_other_streams(list_files(folder, SUFFIXES)) for folder in list_folders(images)}
     lists = root / "ImageSets"
     splits = read_splits(lists, list(frames), images)
     listing = Listing(root, LAYOUT)

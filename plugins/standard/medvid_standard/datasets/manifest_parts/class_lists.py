@@ -11,21 +11,26 @@ from pathlib import Path, PureWindowsPath
 from medvid.cohort.new_data import NewData
 from medvid.formatting import counted
 from medvid.media.formats import stem
+from medvid.media.frames import SUFFIXES as IMAGES
+from medvid.media.whole_folders import are_folders_kept
 from medvid_core.errors import DataError
 from medvid_core.plugins import registry
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import DatasetSpec, resolve
 from medvid_standard import limits
+from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.folders import list_files
 from medvid_standard.datasets.manifest_parts.listed_videos import index_files
 from medvid_standard.datasets.manifest_parts.manifest_config import ManifestConfig
 from medvid_standard.datasets.manifest_parts.manifest_rows import FILE, SPLITS, Row, manifests_in
-from medvid_standard.datasets.masks.mask_names import split_words
+from medvid_standard.datasets.name_words import split_words
+from medvid_standard.datasets.recordings import drop_other_streams
 from medvid_standard.datasets.tables import respell_path
 from medvid_standard.formats.detect import reader_by_name
 from medvid_standard.tables import Table, read_label_file
 from medvid_standard.tables.text import decode
 
+_FRAME_COUNT = "listed frames"
 _ENDINGS = (".csv", ".tsv", ".txt")
 _PARTS = ("test", "val", "train")  # a video stays in the first of these that lists it
 _WORD = re.compile(r'[^\s,;"]+')
@@ -132,10 +137,13 @@ def read_lists(lists: dict[Path, str], config: ManifestConfig) -> tuple[list[Row
     has_frame_counts = any(len(line.cells) == 2 and not reader_by_name(line.name) for line in lines)  # MMAction2
     rows: dict[Path, Row] = {}
     for line, file in zip(lines, _find_videos(lines, base), strict=True):
-        label = _read_label(line, has_frame_count=has_frame_counts and file.is_dir())
+        has_frame_count = has_frame_counts and file.is_dir()
+        label = _read_label(line, has_frame_count)
         earlier_label = rows[file].cells["label"] if file in rows else ""
         if not earlier_label:
             cells = {"file": str(file), "case_id": _name_case(file, base), "label": label, "split": lists[line.path]}
+            if has_frame_count and line.cells and not are_folders_kept():
+                cells[_FRAME_COUNT] = _read_frame_count(line, file)
             rows[file] = Row(line.number, cells)
         elif label and label != earlier_label:
             raise line.make_error(f"another line gives {line.name!r} another class. Correct one of them.")
@@ -169,6 +177,24 @@ def _read_label(line: _Line, has_frame_count: bool) -> str:
     if len(cells) > 1 or any(map(_FRACTION.fullmatch, cells)):
         raise line.make_error(f"{' '.join(line.cells)!r} is not one class. {_FORM}")
     return "" if cells in ([], ["-1"]) else cells[0]
+
+
+def _read_frame_count(line: _Line, folder: Path) -> str:
+    """Return how many of a folder's frames a line takes. MMAction2 reads the first, and its flow has one fewer."""
+    count, present = line.cells[0], len(drop_other_streams(list_files(folder, IMAGES)))
+    if not count.isdecimal() or (present and not 0 < int(count) <= present):
+        raise line.make_error(
+            f"it gives {line.name!r} {count} frames, but the folder holds {present}. Extract the frames again, or "
+            "correct the number."
+        )
+    return count
+
+
+def take_listed_frames(images: Media, row: Row) -> Media:
+    """Return as many frames as the line of a list takes; all, for any other row."""
+    if images.reader != "frames" or _FRAME_COUNT not in row.cells:
+        return images
+    return replace(images, paths=images.paths[: int(row.cells[_FRAME_COUNT])])
 
 
 def _name_case(video: Path, base: Path) -> str:

@@ -11,8 +11,9 @@ from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
 from medvid_core.data.readers import image_size, read_masks
 from medvid_core.remarks import Remark
-from medvid_standard.datasets.masks.mask_names import find_suffix, split_words
+from medvid_standard.datasets.masks.mask_names import find_suffix
 from medvid_standard.datasets.masks.masks import MaskPlan
+from medvid_standard.datasets.name_words import split_words
 from medvid_standard.formats.placed_masks import Stack
 
 READER = f"{__name__}:read_mask_union"

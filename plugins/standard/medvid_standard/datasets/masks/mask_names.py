@@ -11,17 +11,9 @@ from pathlib import Path
 from medvid.media.formats import stem
 from medvid_core.errors import few
 from medvid_core.remarks import Note, Remark
+from medvid_standard.datasets.name_words import MASK_WORD, Words, has_mask_word, split_words
 
-Words = tuple[str, ...]
-
-MASK_WORD = re.compile(r"(gt|(ground[-_. ]?)?truth|mask|seg|segmentation|label|labelmap|ann|annotation)s?")
 _ROLE_WORD = re.compile(rf"{MASK_WORD.pattern}|(image|img|picture|frame|video|original|input|jpegimage)s?")
-
-
-def split_words(name: str) -> Words:
-    """Return the words and numbers of a name in lower case, without leading zeros."""
-    spaced = re.sub(r"(?<=[a-z]{3})(?=[A-Z])", " ", name)
-    return tuple(word.lstrip("0") or "0" for word in re.findall(r"ground[-_. ]truths?|\d+|[^\W\d_]+", spaced.lower()))
 
 
 def strip_roles(name: str) -> Words:
@@ -32,11 +24,6 @@ def strip_roles(name: str) -> Words:
 def is_healthy(folder_name: str) -> bool:
     """Whether the name of a folder says that its clips show no lesion."""
     return strip_roles(folder_name) in (("healthy",), ("normal",))
-
-
-def has_mask_word(name: str) -> bool:
-    """Whether a word of a name means mask."""
-    return any(map(MASK_WORD.fullmatch, split_words(name)))
 
 
 def are_parallel(folders: Sequence[Path]) -> bool:

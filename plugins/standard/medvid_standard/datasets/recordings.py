@@ -1,0 +1,170 @@
+"""The one rule by which every layout tells the recordings in a folder of frames apart.
+
+A file's name consists of a frame number and the rest, which names its series: ``a9_0001`` is frame 1 of ``a9``.
+
+| series | are |
+| --- | --- |
+| ``a9_1 a9_2 a10_1 a10_2``, ``left_1 left_2 right_1 right_2`` | recordings: each counts its own frames |
+| ``part1_1 part1_2 part2_3 part2_4`` | one recording: the count runs on |
+| ``00m59s 01m00s``, ``0_00 … 0_24 1_00`` | one recording: the names are a clock |
+| ``img_1 img_2 flow_x_1 flow_y_1`` | one recording, with streams that were computed from it |
+| ``img_1 img_2 other_1 other_2`` | unclear. They stay together, and `order_notes` refuses them |
+"""
+
+import itertools
+import os
+import re
+import statistics
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from medvid.media.whole_folders import are_folders_kept
+from medvid_standard.datasets.frame_order import CLOCK, sequences
+from medvid_standard.datasets.name_words import Words, has_mask_word, split_words
+
+_NUMBER = re.compile(r"([0-9]+)")
+_LAST_DIGITS = re.compile(r"[0-9]+$")
+_SEPARATORS = "-_. "
+_FRAME_WORD = re.compile(r"(frame|frm|f|image|img|im|picture|pic|rgb|colou?r)s?")
+_TIME_WORD = re.compile(r"t|time|h|m|min|s|sec|ms")
+_STREAM_WORD = re.compile(r"(optical)?flow[xyuv]?|optical|[xyuv]|depth|disp(arity)?|overlay|thumb(nail)?")
+_LEAST_BASE = 10
+"""A place of a clock counts at least so many values before the next place rises."""
+
+
+class _Series(NamedTuple):
+    """The files that are named alike but for their frame numbers, and these numbers."""
+
+    name: str
+    paths: list[Path]
+    numbers: list[int]
+
+    @property
+    def words(self) -> Words:
+        """The words and numbers of its name, except those that only mean frame."""
+        return tuple(word for word in split_words(self.name) if not _FRAME_WORD.fullmatch(word))
+
+
+def drop_other_streams(paths: Sequence[Path]) -> list[Path]:
+    """Return the images of a folder without streams such as optical flow or depth that lie beside their frames."""
+    series = [] if are_folders_kept() else _list_series(paths)
+    by_words = {one.words: one for one in series}
+    others: set[Path] = set()
+    for stream in series:
+        frames = by_words.get(_strip_streams(stream.words), stream)
+        shared = len({*stream.numbers} & {*frames.numbers})
+        if frames.words != stream.words and shared >= max(2, len(stream.numbers) - 1):  # flow may count from 0
+            others.update(stream.paths)
+    return [path for path in paths if path not in others]
+
+
+def find_recordings(paths: Sequence[Path], is_collection: bool = False) -> dict[str, list[Path]]:
+    """Return the frames of each recording by the name of its series; of a single one, under the empty name.
+
+    Args:
+        paths: the images of one folder, in their order.
+        is_collection: whether the folder need not stand for one video. Series with numbers in their names are then
+            recordings, unless these are times of day or have a unit of time.
+    """
+    series = [] if are_folders_kept() else _list_series(paths)
+    if 1 < len(series) <= len(paths) / 2 and _are_recordings(series, is_collection):
+        return {one.name: one.paths for one in series}
+    return {"": list(paths)}
+
+
+def _list_series(paths: Sequence[Path]) -> list[_Series]:
+    """Group files by their names without the frame number. Nothing if one has no number, or all are plainly alike."""
+    stems = [path.stem for path in paths]
+    if len({_LAST_DIGITS.sub("", stem) for stem in stems}) < 2 or len(set(map(os.path.dirname, paths))) > 1:
+        return []
+    rows = [_NUMBER.split(stem) for stem in stems]  # text, number, text, …
+    place = _find_frame_number(rows)
+    if place is None:
+        return []
+    number_of = {path: int(row[place]) for path, row in zip(paths, rows, strict=True)}
+    groups: dict[str, list[Path]] = {}
+    if place == -2 and not any(row[-1] for row in rows):
+        groups = sequences(paths)  # it also knows seconds with a point
+    else:
+        for path, row in zip(paths, rows, strict=True):
+            around = ("".join(row[:place]).rstrip(_SEPARATORS), "".join(row[place + 1 :]).lstrip(_SEPARATORS))
+            groups.setdefault("_".join(filter(None, around)), []).append(path)
+    return [_Series(name, own, [number_of[path] for path in own]) for name, own in groups.items()]
+
+
+def _find_frame_number(rows: Sequence[Sequence[str]]) -> int | None:
+    """Return the index, from the end, of the last number that varies; in ``frame7_cam2``, of the one before it."""
+    shared = range(-2, -1 - min(map(len, rows)), -2)
+    counts = {place: len({int(row[place]) for row in rows}) for place in shared}
+    varying = [place for place in shared if counts[place] > 1]
+    if len(varying) > 1:
+        last, earlier = varying[:2]
+        is_frame = not _names_something(rows[0][earlier - 1]) and counts[earlier] > counts[last]
+        if is_frame and _names_something(rows[0][last - 1]):
+            return earlier
+    return varying[0] if varying else None
+
+
+def _names_something(text: str) -> bool:
+    """Whether the text before a number ends in a word such as ``cam`` or ``a``, which means neither frame nor time."""
+    word = (split_words(text) or ("",))[-1]
+    return word.isalpha() and not (_FRAME_WORD.fullmatch(word) or _TIME_WORD.fullmatch(word))
+
+
+def _are_recordings(series: Sequence[_Series], is_collection: bool) -> bool:
+    are_numbered = all(_NUMBER.search(one.name) for one in series)
+    if are_numbered and _is_clock(series, is_collection):
+        return False
+    if are_numbered and is_collection:
+        return True
+    has_lone_file = min(len(one.paths) for one in series) == 1
+    are_named_alike = are_numbered and len({_NUMBER.sub("#", one.name) for one in series}) == 1
+    if _may_hold_streams(series) or (has_lone_file and not are_named_alike):  # it may be a copy, or no frame
+        return False
+    numbers = [number for one in series for number in one.numbers]
+    return len(set(numbers)) < len(numbers) or (are_numbered and _has_pauses(series))
+
+
+def _may_hold_streams(series: Sequence[_Series]) -> bool:
+    """Whether the names allow that two series show the same moments, as frames and their masks do."""
+    names = [one.words for one in series]
+    if len({has_mask_word(one.name) for one in series}) > 1 or _has_extension(names):
+        return True
+    return len(set(map(_strip_streams, names))) < len(names)
+
+
+def _has_extension(names: Sequence[Words]) -> bool:
+    """Whether one name is another with further words, as that of a stream is."""
+    known = set(names)
+    parts = (part for name in names for end in range(len(name)) for part in (name[:end], name[len(name) - end :]))
+    return any(part in known for part in parts)
+
+
+def _strip_streams(name: Words) -> Words:
+    return tuple(word for word in name if not _STREAM_WORD.fullmatch(word))
+
+
+def _is_clock(series: Sequence[_Series], is_collection: bool) -> bool:
+    """Whether the names of numbered series differ only in a higher place of a clock."""
+    first, second = (_NUMBER.split(one.name) for one in series[:2])
+    place = next((place for place, pair in enumerate(zip(first, second, strict=False)) if pair[0] != pair[1]), 0)
+    if place % 2 == 0:  # they differ in a word
+        return False
+    unit = (split_words(first[place + 1]) or ("",))[0]
+    if _names_something(first[place - 1]):
+        return False
+    ends_in_clock = all((clock := CLOCK.search(one.paths[0].stem)) and clock.end() > len(one.name) for one in series)
+    if ends_in_clock or (_TIME_WORD.fullmatch(unit) and first[place + 1][0].isalpha()):
+        return True
+    starts, ends = [one.numbers[0] for one in series], [one.numbers[-1] for one in series]
+    # Unlike recordings, the places of a clock are all full, except the first and the last.
+    carries = len(set(ends[:-1])) == 1 and ends[-1] <= ends[0] and set(starts[1:]) == {0} and ends[0] + 1 >= _LEAST_BASE
+    return not is_collection and (carries or len(set(starts)) > 1)
+
+
+def _has_pauses(series: Sequence[_Series]) -> bool:
+    """Whether the series follow each other, with numbers missing between them."""
+    step = statistics.median(later - earlier for one in series for earlier, later in itertools.pairwise(one.numbers))
+    ordered = sorted(series, key=lambda one: one.numbers[0])
+    return all(later.numbers[0] - earlier.numbers[-1] > 2 * step for earlier, later in itertools.pairwise(ordered))

@@ -1,0 +1,205 @@
+"""Folders that hold the frames of several recordings, or other streams beside their frames."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+import yaml
+from PIL import Image
+
+from medvid import open_dataset, read_images
+from medvid.cohort.index import find_loose_videos
+from medvid.system.file_names import natural_key
+from medvid_core.data.readers import read_masks
+from medvid_core.errors import DataError
+from medvid_standard.annotated import AnnotatedFolder, KnownVideo
+from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
+
+
+def name_files(patterns, numbers=range(1, 5)):
+    names = (f"{pattern.format(number)}.png" for pattern in patterns.split("|") for number in numbers)
+    return list(map(Path, sorted(names, key=natural_key)))
+
+
+@pytest.mark.parametrize(
+    "patterns",
+    [
+        "case_M_0000_1_001-1_a9_ayy_image{:04}|case_M_0000_1_001-1_a10_ayy_image{:04}",
+        "left_{}|right_{}",
+        "1_{:04}|2_{:04}",
+        "video_1_frame_{}|video_2_frame_{}",
+        "frame{:03}_cam1|frame{:03}_cam2",
+        "a9_{}_frame|a10_{}_frame",
+        "20240131_101500_{}|20240131_103012_{}",
+        "bmode_{}|flow_{}",
+    ],
+)
+def test_series_that_count_their_own_frames_are_recordings(patterns):
+    paths = name_files(patterns)
+    assert drop_other_streams(paths) == paths
+    expected = sorted(name_files(pattern) for pattern in patterns.split("|"))
+    for is_collection in (False, True):
+        assert sorted(find_recordings(paths, is_collection).values()) == expected
+
+
+@pytest.mark.parametrize(
+    "stems",
+    [
+        [f"{second // 60:02}m{second % 60:02}s" for second in range(50, 130)],
+        [f"12-{second // 60:02}-{second % 60:02}" for second in range(130)],
+        [f"{frame // 25}_{frame % 25:02}" for frame in range(60)],
+        [f"IMG_{123000 + ms // 1000}_{ms % 1000:03}" for ms in range(417, 4000, 170)],
+        [f"{frame / 10:.1f}" for frame in range(35)],
+        [f"{frame / 30:.3f}" for frame in range(70)],
+        [f"part{frame // 4}_{frame}" for frame in range(12)],
+        [f"{frame:03}_class{frame % 2}" for frame in range(12)],
+        [f"frame{frame}_t{frame * 33}" for frame in range(12)],
+        ["img_5", "img_6", "frame_7", "frame_8"],
+    ],
+    ids=lambda stems: stems[3],
+)
+def test_a_clock_or_a_count_that_runs_on_is_one_recording(stems):
+    assert list(find_recordings([Path(f"{stem}.png") for stem in stems])) == [""]
+
+
+def test_a_pause_between_numbered_series_divides_them():
+    paths = [*name_files("scan7_{}"), *name_files("scan8_{}", range(100, 104))]
+    assert list(find_recordings(paths)) == ["scan7", "scan8"]
+
+
+@pytest.mark.parametrize(
+    ("frames", "others"),
+    [
+        ("img_{:05}", "flow_x_{:05}|flow_y_{:05}"),
+        ("img_{:05}", "x_{:05}|y_{:05}"),
+        ("rgb{}", "depth{}"),
+        ("{:04}", "{:04}_depth"),
+        ("a1_{}|a2_{}", "a1_flow_u_{}|a2_flow_u_{}"),
+    ],
+)
+def test_streams_beside_the_frames_are_left_out(frames, others):
+    for numbers in (range(1, 5), range(3)):
+        assert drop_other_streams([*name_files(frames), *name_files(others, numbers)]) == name_files(frames)
+
+
+@pytest.mark.parametrize("patterns", ["img_{}|thermal_{}", "flow_x_{}|flow_y_{}", "us_{}|mask_{}", "a1_{}|a1_{}_edge"])
+def test_what_may_be_a_stream_is_no_recording(patterns):
+    paths = name_files(patterns)
+    assert find_recordings(drop_other_streams(paths)) == {"": paths}
+
+
+def save(path, pixels):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    Image.fromarray(pixels.astype(np.uint8)).save(path)
+
+
+def draw_mask(frame):
+    mask = np.zeros((32, 32), np.uint8)
+    mask[4:12, 4 : 8 + frame] = 255
+    return mask
+
+
+NAMES = [f"exam_{recording}_image{number}" for recording in ("a9", "a10") for number in (1, 2, 3)]
+LAYOUTS = {
+    "polyps": ("Frame/{video}/{name}", "GT/{video}/{name}"),
+    "vtus": ("Train/{video}/{name}", "Train_GT/{video}/{name}_mask"),
+    "vos": ("JPEGImages/{video}/{name}", "Annotations/{video}/{name}"),
+    "buv": ("rawframes/benign/{video}/{name}", "masks/benign/{video}/{name}"),
+    "paired": ("images/{video}/{name}", "masks/{video}/{name}"),
+    "manifest": ("frames/{video}/{name}", "masks/{video}/{name}"),
+    "class-folders": ("{label}/{video}/{name}", ""),
+    "normal-videos": ("{video}/{name}", ""),
+}
+
+
+def lay_out(root, layout, has_flow=False):
+    """Write four folders of two recordings. The first pixel of a frame tells its place in the folder."""
+    for video in range(4):
+        scene = np.random.default_rng(video).integers(0, 255, (32, 32))
+        for frame, name in enumerate(NAMES):
+            image, mask = (each.format(video=f"v{video}", name=name, label="ab"[video % 2]) for each in LAYOUTS[layout])
+            scene[0, 0] = frame
+            save(root / f"{image}.png", scene)
+            if has_flow:
+                save(root / f"{image.replace('_image', '_flow_x_')}.png", scene)
+            if mask:
+                save(root / f"{mask}.png", draw_mask(frame))
+    if layout == "manifest":
+        (root / "manifest.csv").write_text("file,mask\n" + "".join(f"frames/v{n},masks/v{n}\n" for n in range(4)))
+    return root
+
+
+def assert_divided(cases):
+    read = [read_images(case.streams["video"], range(case.frames))[:, 0, 0, 0].tolist() for case in cases]
+    assert read == [[0, 1, 2], [3, 4, 5]] * 4
+    assert [case.group_id for case in cases[::2]] == [case.group_id for case in cases[1::2]]
+    assert not any("start again" in str(note) for case in cases for note in case.notes)
+    for case, frames in zip(cases, read, strict=True):
+        if "mask" in case.streams:
+            expected = [draw_mask(frame) > 0 for frame in frames]
+            np.testing.assert_array_equal(read_masks(case.streams["mask"], range(3)), expected)
+
+
+@pytest.mark.parametrize("has_flow", [False, True])
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_every_layout_divides_a_folder(tmp_path, layout, has_flow):
+    root = lay_out(tmp_path / ("normal" if layout == "normal-videos" else "data"), layout, has_flow)
+    cases = open_dataset(root).cases
+    assert_divided(cases)
+    assert len({case.group_id for case in cases}) == 4
+
+
+def test_folders_to_predict_on_are_divided(tmp_path):
+    lay_out(tmp_path, "normal-videos", has_flow=True)
+    assert_divided(find_loose_videos(tmp_path).cases)
+    assert [case.case_id for case in find_loose_videos(tmp_path / "v0").cases] == ["v0/a9", "v0/a10"]
+
+
+def test_annotations_that_count_the_frames_of_the_folder_follow_them(tmp_path):
+    lay_out(tmp_path, "manifest")
+    first, *others = (Image.fromarray(draw_mask(frame)) for frame in range(6))
+    first.save(tmp_path / "stack.tif", save_all=True, append_images=others)
+    (tmp_path / "labels.csv").write_text("frame,label\n" + "".join(f"{n},{'aabbab'[n]}\n" for n in range(6)))
+    rows = "".join(f"frames/v{n},stack.tif,labels.csv\n" for n in range(4))
+    (tmp_path / "manifest.csv").write_text(f"file,mask,frame_labels\n{rows}")
+    cases = open_dataset(tmp_path).cases
+    assert_divided(cases)
+    assert [list(case.frame_targets.values()) for case in cases[:2]] == [[(0, 0, 1)], [(1, 0, 1)]]
+
+
+def test_a_list_takes_as_many_frames_as_it_says(tmp_path):
+    for video in range(2):
+        for path in name_files("img_{:05}|flow_x_{:05}|flow_y_{:05}"):
+            save(tmp_path / f"v{video}" / path, np.random.default_rng(video).integers(0, 255, (32, 32)))
+    (tmp_path / "train.txt").write_text("v0 4 0\nv1 3 1\n")
+    cases = open_dataset(tmp_path / "train.txt").cases
+    names = [[Path(Path(path).name) for path in case.streams["video"].paths] for case in cases]
+    assert names == [name_files("img_{:05}"), name_files("img_{:05}", range(1, 4))]
+    (tmp_path / "train.txt").write_text("v0 4 0\nv1 9 1\n")
+    with pytest.raises(DataError, match="line 2: it gives 'v1' 9 frames, but the folder holds 4"):
+        open_dataset(tmp_path / "train.txt")
+
+
+def test_a_folder_that_was_annotated_whole_stays_whole(tmp_path):
+    folder = AnnotatedFolder(tmp_path / "out", lay_out(tmp_path / "data", "polyps"))
+    assert len(folder.list_source().cases) == 8
+    folder.videos["v0"] = KnownVideo(case_id="v0", recording="")
+    assert [case.frames for case in folder.list_source().cases] == [6] * 4
+
+
+@pytest.mark.slow
+def test_a_run_of_an_earlier_release_keeps_its_cases(medvid, tmp_path):
+    data, run = lay_out(tmp_path / "data", "polyps"), tmp_path / "run"
+    words = "--model unet preset=tiny train.max_steps=1 train.workers=0 split.keep_folders=true"
+    medvid(*words.split(), "--data", data, "--out", run)
+    settings = yaml.safe_load((run / "config.yaml").read_text("utf-8"))
+    record = json.loads((run / "run.json").read_bytes())
+    del settings["split"]["keep_folders"], record["origins"]["split.keep_folders"]
+    (run / "config.yaml").write_text(yaml.safe_dump(settings), "utf-8")
+    (run / "run.json").write_text(json.dumps(record), "utf-8")
+    medvid("evaluate", run, "--out", tmp_path / "again")
+    (tested,) = json.loads((run / "splits.json").read_bytes())["test"]
+    assert f"\n{tested}," in (tmp_path / "again/cases.csv").read_text("utf-8")
+    medvid("predict", run, data, "--out", tmp_path / "predicted")
+    assert [case.frames for case in open_dataset(tmp_path / "predicted").cases] == [3] * 8
