@@ -1,6 +1,5 @@
 """A program that follows the manual keeps working: nothing is gone, narrowed or changed without its upgrade step."""
 
-import asyncio
 import json
 import lzma
 import re
@@ -10,17 +9,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from medvid_deploy.serve.guard import Guard
-from medvid_deploy.serve.limits import Limits
-
 surface = SimpleNamespace(**runpy.run_path(str(Path(__file__).with_name("surface.py"))))
 RELEASES = sorted(Path(__file__).with_name("stored").glob("*.json.xz"))
 ROOT = Path(__file__).parents[2]
-ROUTES = {
-    "GET": "/ /config /theme.css /favicon.ico /manifest.json /assets/a.js /static/a.js /svelte/a.js /gradio_api/info "
-    "/gradio_api/upload_progress /gradio_api/queue/data /gradio_api/heartbeat/a",
-    "POST": "/gradio_api/upload /gradio_api/queue/join",
-}
 
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda path: path.name.removesuffix(".json.xz"))
@@ -78,25 +69,6 @@ def test_the_routes_of_the_api(released):
 def test_the_routes_of_annotate(released):
     pytest.importorskip("starlette")
     assert list_unexplained("annotate routes", released, surface.annotate_routes()) == []
-
-
-def test_the_routes_of_the_page_are_let_through(tmp_path):
-    reached, asked = [], [(method, path) for method, paths in ROUTES.items() for path in paths.split()]
-
-    async def page(scope, receive, send):
-        reached.append((scope["method"], scope["path"]))
-
-    async def receive():
-        return {"type": "http.request", "body": b"{}"}
-
-    async def send(message):
-        pass
-
-    guard = Guard(page, tmp_path, Limits(), loopback=True, password="")
-    headers = [(b"host", b"localhost"), (b"content-length", b"2")]
-    for method, path in asked:
-        asyncio.run(guard({"type": "http", "method": method, "path": path, "headers": headers}, receive, send))
-    assert reached == asked
 
 
 @pytest.mark.parametrize(

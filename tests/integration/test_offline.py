@@ -81,7 +81,7 @@ def work():
     for words in steps:
         subprocess.run([sys.executable, *words], check=True)
         assert count_attempts() == counted, words
-    if importlib.util.find_spec("gradio") or os.environ.get("MEDVID_REQUIRE_BROWSER"):
+    if importlib.util.find_spec("uvicorn") or os.environ.get("MEDVID_REQUIRE_BROWSER"):
         for words in (["-m", "medvid", "serve", "run"], ["-c", ANNOTATE_WITHOUT_WEIGHTS, str(PAGE_TESTS)]):
             open_page(*words)
             assert count_attempts() == counted, words

@@ -52,7 +52,7 @@ def test_loader_workers_give_the_same_result(tmp_path):
     assert (runs[0] / "cases.csv").read_bytes() == (runs[1] / "cases.csv").read_bytes()
 
 
-@pytest.mark.skipif(not importlib.util.find_spec("gradio"), reason="needs the dependency group serve")
+@pytest.mark.skipif(not importlib.util.find_spec("uvicorn"), reason="needs the dependency group serve")
 @pytest.mark.parametrize("page", ["serve", "annotate"])
 def test_a_server_answers_and_leaves_nothing_when_it_is_killed(tiny_run, tmp_path, page):
     for folder in ("clips/a", "temp"):

@@ -115,7 +115,7 @@ def test_a_clone_installs_without_a_compiler(locked, system, python):
     platforms = SYSTEMS[system]
     accepted = {*cpython_tags((3, python), [f"cp3{python}"], platforms), *compatible_tags((3, python), None, platforms)}
     needed = {each.name: tags for each, tags in locked if not each.marker or each.marker.evaluate(markers)}
-    assert {"torch", "numba", "gradio", "pytest"} <= {*needed}
+    assert {"torch", "numba", "fastapi", "pytest"} <= {*needed}
     assert [name for name, tags in needed.items() if not tags & accepted] == []
 
 

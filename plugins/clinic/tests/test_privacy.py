@@ -96,7 +96,7 @@ OTHERS = {
 }
 
 EXEMPT = {
-    "serve": "needs Gradio and a browser; what its page shows is searched, see write_page",
+    "serve": "needs a server and a browser; what its page shows is searched, see write_page",
     "annotate": "needs the weights of SAM 2; its own tests search what it writes for a DICOM cine",
     "plugins": "lists what is installed; takes no data",
     "doctor": "tests the scan kernels on random numbers",

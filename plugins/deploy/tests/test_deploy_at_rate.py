@@ -147,13 +147,13 @@ def test_the_server_answers_for_all_frames_and_plays_some_at_their_times(tmp_pat
     ("rate", "options", "frames"), [(1.0, [], FRAMES_AT_RATE), (0.0, [], 1000), (1.0, ["--max-frames", "1000"], 1000)]
 )
 def test_the_server_takes_long_recordings_for_a_model_with_a_rate(rate, options, frames, tmp_path, monkeypatch):
-    pytest.importorskip("gradio")
+    pytest.importorskip("uvicorn")
     from medvid_deploy.serve import server
 
     served = []
     monkeypatch.setattr(os, "environ", dict(os.environ))
     monkeypatch.setattr(server, "on_stop", lambda *_: None)
-    monkeypatch.setattr(server, "_application", lambda trial, *_: served.append(trial.limits.frames))
+    monkeypatch.setattr(server, "create_page", lambda trial, *_: served.append(trial.limits.frames))
     monkeypatch.setattr(server, "run_server", lambda *_: None)
     save_model(build(DECODER, rate=rate), tmp_path / "model.safetensors")
     main(["serve", str(tmp_path / "model.safetensors"), "--port", "0", *options])

@@ -1,11 +1,10 @@
-"""The parts of the page that need no Gradio: answers, limits, the guard, and what stays on disk."""
+"""The parts of the page that need no browser: answers, limits, the guard, and what stays on disk."""
 
 import asyncio
 import base64
 import gzip
 import html
 import io
-import json
 import os
 import re
 import shutil
@@ -25,11 +24,11 @@ import pytest
 import torch
 from PIL import Image, ImageDraw
 from pydicom import uid
-from starlette.requests import Request
 
 import medvid
 import medvid_core
 from medvid.cli.main import main
+from medvid.media.formats import clip_suffixes
 from medvid.media.text import iterate_shown
 from medvid.prediction.colours import palette
 from medvid.testing.parity import load_module
@@ -37,11 +36,13 @@ from medvid_core import Task
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
 from medvid_deploy.serve import command, server, workspace
-from medvid_deploy.serve.clips import Clip, take
+from medvid_deploy.serve.clips import Clip
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
-from medvid_deploy.serve.page import heading, with_prompt
+from medvid_deploy.serve.page import heading, read_gestures, with_prompt
+from medvid_deploy.serve.page_routes import RESULT, STATUS, create_page
 from medvid_deploy.serve.trial import Trial
+from medvid_deploy.serve.wording import reword_for_page
 from medvid_standard.formats import nifti
 
 ROOT = Path(__file__).parents[3]
@@ -199,7 +200,7 @@ def test_a_dicom_cine_gets_overlay_and_measurements_in_units_and_loses_its_name(
     assert "end diastole, frame 0 end systole, frame 4" in text
     assert "does not name its view" in text
     assert re.search(r"biased: ejection fraction, end-diastolic volume[^.]*, area of lv\.", text)
-    assert "marks outside the sector are blacked out" in text
+    assert re.search(r"Marks outside the sector are blacked out\. They cover [\d.]+ % of the image, and include", text)
     assert np.abs(first[480, 256] - (0.68 * 220 + 0.32 * palette(1)[1])).max() < 12
     assert np.abs(first[768 + 480, 256] - 220).max() < 12  # the lower half has no overlay
     assert max(first[:90, :180].max(), first[774:855, :180].max()) < 40
@@ -291,16 +292,60 @@ def test_a_long_video_is_refused_before_it_is_decoded(answer, monkeypatch):
         answer(finder(), Clip("clip.ts", as_video("mpegts", "mpeg2video", np.zeros((40, 16, 16), np.uint8))), frames=5)
 
 
-def test_an_upload_leaves_the_disk_and_loses_its_name(tmp_path):
-    upload = tmp_path / "DOE JOHN.MP4"
-    upload.write_bytes(bytes(10**6))
-    assert take(upload, Limits(megabytes=1)) == Clip("clip.mp4", bytes(10**6))
-    with pytest.raises(DataError, match="Drop the clip again"):
-        take(upload, Limits())
-    upload.write_bytes(bytes(10**6 + 1))
-    with pytest.raises(DataError, match="more than 1 MB"):
-        take(upload, Limits(megabytes=1))
-    assert os.listdir(tmp_path) == []
+def test_reasons_are_in_words_for_one_clip(answer, tmp_path):
+    video, model = as_video(frames=np.tile(cine(), (10, 1, 1))), finder()
+    copy = "Copy it again from its source."
+    for name, content, limits, ending in [
+        ("clip.mkv", video[: len(video) // 2], {}, f"The video has no end: it is truncated. {copy}"),
+        ("clip.dcm", as_dicom(tmp_path)[:-9999], {}, f"it is truncated or damaged. {copy}"),
+        ("clip.dcm", as_dicom(tmp_path, (16,)), {}, "check it yourself and save it as a video."),
+        ("clip.dcm", as_dicom(tmp_path, SliceVector=[1, 2, 1, 2]), {}, "takes one cine. Export one slice."),
+        (
+            "clip.nii",
+            as_nifti(cine())[:999],
+            {},
+            f"The NIfTI file ends before its 4 frames do: it is truncated. {copy}",
+        ),
+        ("clip.nii", bytes(999), {}, f"cannot be read: it is truncated, damaged or not a NIfTI file. {copy}"),
+        ("clip.mkv", as_video(), {"frames": 3}, "The clip has more than 3 frames. Shorten it."),
+        ("clip.mkv", as_video(), {"side": 99}, "the server takes 99 a side. Scale it down."),
+        ("clip", b"%PDF-1.7", {}, " ".join(clip_suffixes()) + "."),
+    ]:
+        with pytest.raises(DataError) as refusal:
+            answer(model, Clip(name, content), **limits)
+        assert reword_for_page(str(refusal.value)).endswith(ending)
+
+
+@pytest.mark.parametrize(
+    ("text", "reworded"),
+    [
+        (
+            "clip.nii.gz has no video stream. Remove it from the data, or convert it.",
+            "The file has no video stream. Convert it.",
+        ),
+        (
+            "The video was mirrored for the model; clip.adapt=false turns that off.",
+            "The video was mirrored for the model.",
+        ),
+        ("It may be wrong. In predict and evaluate, clip.adapt=true scales it robustly.", "It may be wrong."),
+        ("Its size changes. Rescale it with 'ffmpeg -i IN -vf scale=W:H OUT.mp4'.", "Its size changes. Rescale it."),
+        ("Clip clip: Give prompts (medvid-run predict --prompts FILE), or stop.", "Give prompts, or stop."),
+        ("Case 'clip' needs clip.fan_crop=mask", "The clip needs clip.fan_crop=mask."),
+        ("No size: a--b is 1.5 mm (n=3); check it, or measure it. Is it a cine?", None),
+    ],
+)
+def test_only_advice_for_commands_is_left_out(text, reworded):
+    assert reword_for_page(text) == (reworded or text)
+
+
+def test_remarks_are_in_words_for_one_clip(answer, monkeypatch):
+    monkeypatch.setattr("medvid_deploy.serve.view.SHORTEST", 128)
+    model = finder()
+    model.medvid = replace(model.medvid, fps=(1.0,))
+    text = words(answer(model, Clip("clip.mkv", as_video(frames=0 * cine()))))
+    assert "far from the rate of this clip (25): its answers may be wrong." in text
+    assert "The frames are black, so the answer means nothing." in text
+    assert not re.search("dataset=|data set|255", text)
 
 
 @pytest.mark.slow
@@ -332,6 +377,7 @@ def test_a_model_that_needs_prompts_shows_the_clip_to_point_at(answer):
     page = answer(model, clip)
     assert "pointable" in page
     assert "No result yet" in page
+    assert "medvid-run" not in page
     page = answer(model, replace(clip, prompts=with_prompt((), {"frame": 1, "point": [64, 80]}, "lv", True)))
     assert "No result yet" not in page
     assert "Area of lv" in page
@@ -347,6 +393,15 @@ def test_a_new_box_replaces_the_old_one():
     assert prompts == (where | {"points": [[1, 2]], "labels": [0]}, where | {"box": [1, 1, 9, 9]})
     with pytest.raises(DataError, match="neither a point nor a box"):
         with_prompt((), {"frame": 0, "mask": "../other.png"}, "lv", True)
+
+
+@pytest.mark.parametrize("structure", [None, -1, 2, "lv", 0.5])
+def test_a_gesture_names_a_structure_of_the_model_and_no_file(structure):
+    gesture = {"frame": 0, "point": [1, 2], "inside": True, "mask": "../other.png"}
+    prompt = {"frame": 0, "class": "la", "points": [[1, 2]], "labels": [1]}
+    assert read_gestures([gesture | {"structure": 1}], ["lv", "la"]) == (prompt,)
+    with pytest.raises(DataError, match="no such structure"):
+        read_gestures([gesture | {"structure": structure}], ["lv", "la"])
 
 
 def test_a_stop_ends_the_running_prediction_and_waits_for_its_files(tmp_path):
@@ -373,22 +428,11 @@ def test_a_stop_ends_the_running_prediction_and_waits_for_its_files(tmp_path):
     assert failed
 
 
-def test_abandoned_uploads_and_folders_of_killed_servers_are_removed(tmp_path, monkeypatch):
+def test_folders_of_killed_servers_are_removed(tmp_path, monkeypatch):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(workspace, "ABANDONED_S", 0.1)
     (tmp_path / "medvid-serve-killed/uploads").mkdir(parents=True)
     with workspace.workspace() as first, workspace.workspace() as second:
         assert sorted(os.listdir(tmp_path)) == sorted([first.name, second.name])
-        fresh, old = first / "uploads/fresh", first / "uploads/hash/old"
-        with tempfile.TemporaryDirectory() as outside:
-            Path(outside, "hash").mkdir()
-            for file in (Path(outside, "fresh"), Path(outside, "hash/old")):
-                file.touch()
-            os.utime(Path(outside, "fresh"), (time.time() + 3600,) * 2)
-            for moved in (fresh, old.parent):
-                Path(outside, moved.name).rename(moved)
-        assert any(time.sleep(0.02) or not old.parent.exists() for _ in range(5000))
-        assert fresh.exists()
     assert os.listdir(tmp_path) == []
 
 
@@ -405,72 +449,56 @@ def test_a_killed_server_leaves_no_file(tmp_path):
     assert any(time.sleep(0.02) or not os.listdir(tmp_path) for _ in range(5000))
 
 
-def status(uploads: Path, path: str, body=None, password="", loopback=True, token="", **headers) -> int:
-    """Send a request through the guard, to an application that answers 200 if it receives the body."""
-    content, sent = b"" if body is None else json.dumps(body).encode(), []
-    parts = [{"body": content[:5], "more_body": True}, {"body": content[5:]}]
+@pytest.fixture
+def ask(tmp_path):
+    """Send a request through the guard to the page's routes, and return the status; no file may stay."""
+    trial = Trial(finder(), tmp_path, Limits(megabytes=1))
+    page, fingerprint = create_page(trial, ""), trial.fingerprint_model()
 
-    async def receive():
-        return {"type": "http.request", **parts.pop(0)}
+    def ask(path: str, body=None, password="", loopback=True, token="", model=fingerprint, **headers) -> int:
+        messages, sent = [{"type": "http.request", "body": body or b""}], []
 
-    async def send(message):
-        sent.append(message)
+        async def receive():
+            return messages.pop() if messages else await asyncio.Future()
 
-    async def app(scope, receive, send):
-        assert await Request(scope, receive).body() == content
-        await send({"type": "http.response.start", "status": 200, "headers": []})
+        async def send(message):
+            sent.append(message)
 
-    headers = {"host": "localhost:7860", "content_length": str(len(content)), **headers}
-    pairs = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
-    scope = {"type": "http", "method": "GET" if body is None else "POST", "path": path, "headers": pairs}
-    asyncio.run(Guard(app, uploads, Limits(megabytes=1), loopback, password, token=token)(scope, receive, send))
-    return sent[0]["status"]
+        headers = {"host": "localhost:7860", "content_length": str(len(body or b"")), **headers}
+        pairs = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
+        scope = {"type": "http", "method": "GET" if body is None else "POST", "path": path, "headers": pairs}
+        scope["query_string"] = f"model={model}".encode()
+        asyncio.run(Guard(page, None, loopback, password, token)(scope, receive, send))
+        assert os.listdir(tmp_path) == []
+        return sent[0]["status"]
+
+    return ask
 
 
-def test_the_guard(tmp_path):
-    for path in ("/gradio_api/file=/etc/passwd", "/gradio_api/proxy=x", "/static/../x", "/gradio_api/deep_link"):
-        assert status(tmp_path, path) == 404
-    assert status(tmp_path, "/assets/index-a_1.js") == 200
-    assert status(tmp_path, "/", host="[::1]:1") == 200
-    assert status(tmp_path, "/", host="rebound.example:7860") == 403
-    assert status(tmp_path, "/", host="ward.example", loopback=False) == 200
-    upload, event = "/gradio_api/upload", "/gradio_api/queue/join"
-    assert status(tmp_path, upload, "", origin="http://localhost:7860") == 200
-    assert status(tmp_path, upload, "", origin="http://localhost:8000") == 403
-    assert status(tmp_path, upload, "", content_length="2000000") == 413
-    assert status(tmp_path, upload, "", transfer_encoding="chunked") == 411
-    assert status(tmp_path, event, {"data": [{"path": str(tmp_path / "hash/clip.mp4")}]}) == 200
-    for path in ("https://example.org/a.mp4", __file__, tmp_path / "../x/key", tmp_path / "hash", ["x"]):
-        assert status(tmp_path, event, {"data": [[{"path": str(path)}]]}) == 403
+def test_the_guard(ask):
+    for path in ("/page.html", "/scripts/queue.js", "/static/../key", "/docs", "/openapi.json"):
+        assert ask(path) == 404
+    assert ask("/", host="[::1]:1") == 200
+    assert ask("/", host="rebound.example:7860") == 403
+    assert ask("/", host="ward.example", loopback=False) == 200
+    assert ask(RESULT, b"no clip", origin="http://localhost:7860") == 422
+    assert ask(RESULT, b"no clip", origin="http://localhost:8000") == 403
+    assert ask(RESULT, b"", content_length="2000000") == 413
+    assert ask(RESULT, bytes(10**6 + 1)) == 413
+    assert ask(RESULT, b"no clip", transfer_encoding="chunked") == 411
+    assert ask(RESULT, b'{"path": "clip.mp4"}', content_type="application/json") == 415
+    assert ask(RESULT, b"no clip", model="another") == ask(STATUS, model="another") == 409
     for given, code in (("me:sésame", 200), ("me:sesame", 401), ("sésame:", 401)):
         basic = f"Basic {base64.b64encode(given.encode()).decode()}"
-        assert status(tmp_path, "/config", password="sésame", authorization=basic) == code
-    assert status(tmp_path, "/", password="sésame") == 401
+        assert ask(STATUS, password="sésame", authorization=basic) == code
+    assert ask("/", password="sésame") == ask(RESULT, b"no clip", password="sésame") == 401
 
 
-def test_every_route_needs_the_token(tmp_path):
-    for path, body in (("/", None), ("/config", None), ("/gradio_api/upload", "")):
-        assert status(tmp_path, f"/secret{path}", body, token="secret") == 200
+def test_every_route_needs_the_token(ask):
+    for path, body, status in (("/", None, 200), (STATUS, None, 200), (RESULT, b"no clip", 422)):
+        assert ask(f"/secret{path}", body, token="secret") == status
         for start in ("", "/", "/secre", "/secrets", "/sécret", "/x/secret"):
-            assert status(tmp_path, start + path, body, token="secret") == 403
-    assert status(tmp_path, "/secret/gradio_api/file=clip.mp4", token="secret") == 404
-    assert status(tmp_path, "/secret/gradio_api/queue/join", {"data": [{"path": __file__}]}, token="secret") == 403
-
-
-def test_only_a_broken_off_upload_is_no_error(tmp_path):
-    async def app(scope, receive, send):
-        await Request(scope, receive).body()
-        raise RuntimeError
-
-    def upload(more: bool):
-        parts = [{"type": "http.request", "body": b"a", "more_body": more}, {"type": "http.disconnect"}]
-        headers = [(b"host", b"localhost"), (b"content-length", b"2")]
-        scope = {"type": "http", "method": "POST", "path": "/gradio_api/upload", "headers": headers}
-        asyncio.run(Guard(app, tmp_path, Limits(), True, "")(scope, lambda: asyncio.sleep(0, parts.pop(0)), None))
-
-    upload(more=True)
-    with pytest.raises(RuntimeError):
-        upload(more=False)
+            assert ask(start + path, body, token="secret") == 403
 
 
 def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatch):
@@ -480,7 +508,7 @@ def test_the_network_gets_the_page_only_on_request_and_with_a_warning(monkeypatc
         main(["serve", "run", "--port", "0", *words])
         return found
 
-    monkeypatch.setitem(sys.modules, "gradio", json)  # any module will do
+    monkeypatch.setattr(command, "_LIBRARIES", ())
     monkeypatch.delenv(command.PASSWORD, raising=False)
     host, password, said = started()
     assert (host, password, "warning" in said) == ("127.0.0.1", "", False)
@@ -507,44 +535,8 @@ def test_a_taken_port_gets_advice_that_works():
         Limits(frames=0)
 
 
-def test_without_gradio_the_command_says_how_to_install_it(monkeypatch, capsys):
-    monkeypatch.setitem(sys.modules, "gradio", None)
+def test_without_its_extra_the_command_says_how_to_install_it(monkeypatch, capsys):
+    monkeypatch.setitem(sys.modules, "uvicorn", None)
     with pytest.raises(SystemExit, match="2"):
         main(["serve", "runs/mine"])
-    assert re.search(r'needs Gradio. Type: .*pip install .*"medvid-deploy\[serve\]"$', capsys.readouterr().err)
-
-
-@pytest.mark.parametrize("chunk", [1, 50, 1000])
-def test_each_upload_gets_a_name_of_its_own_and_keeps_its_content(tmp_path, chunk):
-    """Gradio would store the same clip from two visitors as one file."""
-    head, tail = (
-        b'--b\r\nContent-Disposition: form-data; name="files"; filename="',
-        b'a.mp4"\r\n\r\n; filename="\r\n--b--',
-    )
-    body, arrived = head + tail, []
-
-    async def app(scope, receive, send):
-        messages = [await receive()]
-        while messages[-1]["more_body"]:
-            messages.append(await receive())
-        arrived.append(b"".join(message["body"] for message in messages))
-
-    def upload():
-        parts = [
-            {"body": body[at : at + chunk], "more_body": at + chunk < len(body)} for at in range(0, len(body), chunk)
-        ]
-        headers = [(b"host", b"localhost"), (b"content-length", b"%d" % len(body))]
-        scope = {"type": "http", "method": "POST", "path": "/gradio_api/upload", "headers": headers}
-        asyncio.run(Guard(app, tmp_path, Limits(), True, "")(scope, lambda: asyncio.sleep(0, parts.pop(0)), None))
-
-    upload(), upload()
-    assert arrived[0] != arrived[1]
-    assert all(re.fullmatch(re.escape(head) + rb"\w+-" + re.escape(tail), each) for each in arrived)
-
-
-def test_only_the_folders_of_uploads_that_were_taken_are_removed(tmp_path):
-    for name in ("taken", "waiting"):
-        (tmp_path / name).mkdir()
-    (tmp_path / "waiting/clip.mp4").touch()
-    assert status(tmp_path, "/gradio_api/queue/data") == 200
-    assert os.listdir(tmp_path) == ["waiting"]
+    assert re.search(r'needs uvicorn.*. Type: .*pip install .*"medvid-deploy\[serve\]"$', capsys.readouterr().err)

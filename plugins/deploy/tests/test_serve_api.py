@@ -56,7 +56,7 @@ class Served:
         folder.mkdir()
         self.folder, self.trial = folder, Trial(model, folder, Limits(**limits), adapt=adapt)
         api = routes.create_api(self.trial, "Research on adults.", password=bool(password))
-        self.app = Guard(None, folder, self.trial.limits, True, password, api)
+        self.app = Guard(None, api, True, password)
         self.document = api.openapi()
 
     async def call(self, body=VIDEO, path=routes.PREDICT, query=(), leave=None, sent_bytes=None, **headers):
@@ -334,7 +334,7 @@ def test_bad_requests_get_a_status_and_a_sentence(served):
 
 
 def test_a_form_is_refused_before_its_parts_fill_the_memory(served, monkeypatch):
-    monkeypatch.setattr(routes, "_LINGER_S", 0)
+    monkeypatch.setattr("medvid_deploy.serve.calls._LINGER_S", 0)
     monkeypatch.setattr(workspace, "ABANDONED_S", 1)
     api = served(made.finder(), megabytes=5)
     text = b'--b\r\nContent-Disposition: form-data; name="prompts"\r\n\r\n' + bytes(4 * 10**6) + b"\r\n--b--\r\n"
@@ -410,7 +410,7 @@ def test_callers_wait_in_a_bounded_line_and_hanging_up_ends_a_prediction(served,
         return usual(batch)
 
     model.forward = first_for_ever
-    monkeypatch.setattr(routes, "VISITORS", 3)
+    monkeypatch.setattr("medvid_deploy.serve.calls.CALLERS", 3)
     api = served(model)
 
     async def in_line(**options):

@@ -50,7 +50,7 @@ main(sys.argv[1:])
 @pytest.fixture(scope="module")
 def browser():
     chromium = shutil.which("chromium") or shutil.which("chromium-browser")
-    missing = [name for name in ("gradio", "playwright") if not importlib.util.find_spec(name)]
+    missing = [name for name in ("uvicorn", "playwright") if not importlib.util.find_spec(name)]
     if missing := missing + ([] if chromium else ["chromium"]):
         end = pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip
         end(f"needs {', '.join(missing)}: uv sync --all-groups installs all but Chromium")
@@ -69,11 +69,10 @@ class Server:
         self.home.mkdir()
         places = dict.fromkeys(("TMPDIR", "TEMP", "TMP", "HOME", "XDG_CONFIG_HOME", "XDG_CACHE_HOME"), str(self.home))
         own = {name: value for name, value in os.environ.items() if name != "MEDVID_KEY_FILE"}
-        risky = {"GRADIO_ALLOWED_PATHS": str(folder), "GRADIO_SHARE": "True", "GRADIO_ANALYTICS_ENABLED": "True"}
         libraries = dict.fromkeys(("MPLCONFIGDIR", "TORCHINDUCTOR_CACHE_DIR"), str(folder / "libraries"))
         self.process = subprocess.Popen(
             [sys.executable, "-c", WATCHED, "serve", *map(str, words), "--port", "0"],
-            env=own | places | risky | libraries,
+            env=own | places | libraries,
             cwd=self.home,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -136,10 +135,10 @@ def drop(page, name: str, content: bytes) -> None:
 
 def look(page, frame: int) -> np.ndarray:
     """Move the slider to a frame, and return what is on the screen, [128,128,3]."""
-    page.wait_for_function("document.querySelector('.screen video')?.readyState > 1")
+    page.wait_for_function("() => document.querySelector('.screen video')?.readyState > 1")
     page.get_by_label("Frame").fill(str(frame))
     page.get_by_text(f"frame {frame} of 0–3").wait_for()
-    page.wait_for_function("(v => !v.seeking && v.paused && v.readyState > 1)(document.querySelector('video'))")
+    page.wait_for_function("() => (v => !v.seeking && v.paused && v.readyState > 1)(document.querySelector('video'))")
     picture = Image.open(io.BytesIO(page.locator(".screen").screenshot())).convert("RGB")
     return np.asarray(picture.resize((128, 128), Image.Resampling.BOX)).astype(int)
 
@@ -210,7 +209,7 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
 
         for name, content, sentence in [
             ("DOE.mp4", made.as_video()[:99], "damaged"),
-            ("DOE.mp4", bytes(10**6 + 1), "more than 1 MB"),
+            ("DOE.avi", bytes(10**6 + 1), "more than 1 MB"),
             ("DOE.txt", b"a letter", "cannot read this kind of file"),
         ]:
             drop(page, name, content)
@@ -220,52 +219,27 @@ def test_drop_a_clip_and_look(browser, pulled, tmp_path):
         assert server.files() == ["key", "lock"]
         assert odd == []
 
-        # another visitor's upload, and the machine's files
-        form = b'--x\r\nContent-Disposition: form-data; name="files"; filename="a.mp4"\r\n\r\nsecret\r\n--x--\r\n'
-        _, answer = server.ask("/gradio_api/upload", form, **{"Content-Type": "multipart/form-data; boundary=x"})
-        (upload,) = json.loads(answer)
-        (tmp_path / "private.mp4").write_bytes(made.as_video())
-        assert Path(upload).read_bytes() == b"secret"
-        for path in (upload, tmp_path / "private.mp4", "https://example.org/"):
-            assert server.ask(f"/gradio_api/file={path}")[0] == 404
-        event = {"data": [{"path": str(tmp_path / "private.mp4"), "meta": {"_type": "gradio.FileData"}}], "fn_index": 0}
-        assert server.ask("/gradio_api/queue/join", json.dumps(event).encode())[0] == 403
         assert server.ask("/", Host="rebound.example")[0] == 403
         server.root = ""  # another user of the machine knows only the port
-        assert {server.ask(path)[0] for path in ("/", "/config", "/api/v1/model", "/guess/api/v1/model")} == {403}
+        assert {server.ask(path)[0] for path in ("/", "/page/status", "/api/v1/model", "/guess/api/v1/model")} == {403}
         server.stop(signal.SIGINT)
 
 
-def test_a_second_clip_replaces_the_first_and_a_lost_server_is_said(browser, pulled, tmp_path):
+def test_a_killed_server_is_said_and_the_result_stays(browser, pulled, tmp_path):
     from playwright.sync_api import expect
-
-    long = made.as_video(frames=np.tile(made.cine(), (250, 1, 1)))
-    record = """() => new MutationObserver(() => {
-        const viewer = document.querySelector(".viewer");
-        if (viewer) window.seen.push(`${document.querySelector(".clip-name").textContent} ${viewer.dataset.frames}`);
-    }).observe(document.querySelector("#shown"), {childList: true, subtree: true, attributes: true})"""
-
-    def start_long_clip() -> None:
-        drop(page, "first.mkv", long)
-        expect(page.locator(".clip-name")).to_have_text("first.mkv")
-        expect(page.locator(".waiting")).to_be_visible()
 
     with serving(tmp_path, pulled) as server:
         page, odd = visit(browser, server)
-        start_long_clip()
-        page.evaluate("window.seen = []")
-        page.evaluate(record)
-        drop(page, f"{ODD}.mkv", made.as_video())
+        drop(page, "short.mkv", made.as_video())
         look(page, 1)
-        expect(page.locator("#lost")).to_be_hidden()
-        assert set(page.evaluate("window.seen")) == {f"{ODD}.mkv 4"}
-        assert odd == []
-
-        start_long_clip()
+        drop(page, "long.mkv", made.as_video(frames=np.tile(made.cine(), (250, 1, 1))))
+        expect(page.locator(".waiting")).to_contain_text("With the model")
         server.process.kill()
         expect(page.get_by_text("The connection to the server is lost")).to_be_visible()
-        expect(page.locator(".waiting")).to_be_hidden()
-        expect(page.locator("#drop")).to_be_hidden()
+        expect(page.locator(".waiting")).to_contain_text("Waiting for the connection")
+        page.locator(".choose", has_text="short.mkv").click()
+        assert dice(tinted(look(page, 2)), made.ellipse(12)) > 0.92
+        assert odd == []
 
 
 def test_point_at_it_behind_a_password(browser, tmp_path):
@@ -291,7 +265,7 @@ def test_point_at_it_behind_a_password(browser, tmp_path):
         password = re.search(r"password (\S+);", server.said)[1]
         assert (
             server.ask("/")[0]
-            == server.ask("/config", Authorization=f"Basic {base64.b64encode(b'a:b').decode()}")[0]
+            == server.ask("/page/status", Authorization=f"Basic {base64.b64encode(b'a:b').decode()}")[0]
             == 401
         )
         page, odd = visit(browser, server, http_credentials={"username": "anyone", "password": password})
@@ -343,8 +317,8 @@ def test_point_at_it_behind_a_password(browser, tmp_path):
 
 
 def test_the_examples_of_the_manual_call_the_model(tmp_path):
-    if not importlib.util.find_spec("gradio") or not shutil.which("curl"):
-        (pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip)("needs Gradio and curl")
+    if not importlib.util.find_spec("uvicorn") or not shutil.which("curl"):
+        (pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip)("needs uvicorn and curl")
     from pycocotools import mask as coco
 
     manual = (made.ROOT / "docs/how-to/deploy.md").read_text("utf-8").partition("### Call the model")[2]
@@ -386,9 +360,6 @@ def test_the_examples_of_the_manual_call_the_model(tmp_path):
                 connection.request(
                     "POST", f"{server.root}/api/v1/predict", clip.read_bytes(), {"Content-Length": str(length)}
                 )
-        with closing(http.client.HTTPConnection("127.0.0.1", server.port)) as connection:  # and a visitor of the page
-            headers = {"Content-Length": "99999", "Content-Type": "multipart/form-data; boundary=x"}
-            connection.request("POST", f"{server.root}/gradio_api/upload", b"--x\r\n", headers)
         assert server.ask("/api/v1/model")[0] == 200
         assert any(time.sleep(0.05) or server.files() == idle for _ in range(20 * PATIENCE_S))
         server.stop(signal.SIGINT)
@@ -430,7 +401,7 @@ def test_a_click_on_a_timeline_plays_the_video_from_there(browser, tmp_path):
     with serving(tmp_path, run) as server:
         page, odd = visit(browser, server)
         drop(page, "clip.mp4", video.read_bytes())
-        page.wait_for_function("document.querySelector('.screen video')?.readyState > 1")
+        page.wait_for_function("() => document.querySelector('.screen video')?.readyState > 1")
         assert click(page, page.locator(".clock .lane")) == pytest.approx(0.6, abs=0.02)
         _, answer = server.ask("/api/v1/predict", video.read_bytes())
         assert json.loads(answer)["segments"]["frame_label"][-1]["end_s"] == 1.2

@@ -16,8 +16,8 @@ def test_the_frame_that_is_sought_is_the_frame_that_is_named(times, at_300_ms):
     script = f"""
         const node = {{dataset: {{times: "{times}", fps: "25", frames: "5"}}, pause() {{}}}};
         const element = {{querySelector: () => node, addEventListener() {{}}}}, requestAnimationFrame = () => {{}};
-        const document = element, setInterval = () => {{}};
-        {files("medvid_deploy.serve").joinpath("page.js").read_text("utf-8")}
+        const document = {{getElementById: () => element}};
+        {files("medvid_deploy.serve").joinpath("scripts/viewer.js").read_text("utf-8")}
         const named = [0, 1, 2, 3, 4].map((number) => (show(number), frame()));
         node.currentTime = 0.3;
         console.log(JSON.stringify([named, frame()]));

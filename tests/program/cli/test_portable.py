@@ -113,7 +113,7 @@ if __name__ == "__main__":
     run("export", "run", "--out", "onnx")
     run("push", "run", "hub", "--yes")
     run("pull", "hub", "--out", "pulled")
-    sys.modules["gradio"] = None  # it has an environment of its own, which serve explains
+    sys.modules["uvicorn"] = None  # it has an environment of its own, which serve explains
     with contextlib.suppress(SystemExit):
         run("serve", "pulled")
     run("doctor")
@@ -136,7 +136,7 @@ def test_every_command_runs_without_what_only_posix_has(tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
-    assert "serve needs Gradio" in done.stderr
+    assert "serve needs uvicorn" in done.stderr
     from medvid.cli.main import commands
 
     assert [name for name in commands() if not re.search(rf"^== {name}\b", done.stdout, re.MULTILINE)] == []

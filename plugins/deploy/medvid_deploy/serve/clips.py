@@ -40,22 +40,6 @@ class Clip:
     prompts: tuple[Mapping[str, Any], ...] = ()
 
 
-def take(upload: Path, limits: Limits) -> Clip:
-    """Read an uploaded file, and remove it.
-
-    Raises:
-        DataError: it is too large, or gone.
-    """
-    try:
-        if upload.stat().st_size > limits.bytes:
-            raise DataError(limits.too_large)
-        return Clip(f"clip{ending_of(upload.name)}", upload.read_bytes())
-    except FileNotFoundError as error:
-        raise DataError("The upload has not arrived. Drop the clip again.") from error
-    finally:
-        upload.unlink(missing_ok=True)
-
-
 def ending_of(name: str) -> str:
     """Return the ending of a file's name if it is that of a clip, or else nothing."""
     return next((each for each in clip_suffixes() if name.lower().endswith(each)), "")

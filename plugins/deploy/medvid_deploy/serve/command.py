@@ -12,12 +12,14 @@ import secrets
 import socket
 
 from medvid.cli.options import add_options
+from medvid.formatting import joined
 from medvid.system.packages import install_command
 from medvid_core.errors import ConfigError
 from medvid_deploy.serve.limits import FRAMES_AT_RATE, Limits
 from medvid_standard.hosting import listen
 
 PASSWORD = "MEDVID_SERVE_PASSWORD"
+_LIBRARIES = ("fastapi", "uvicorn", "python_multipart", "pycocotools")
 _EXPOSED = (
     "Other machines can reach this page, and nothing is encrypted. For patients' clips, use an SSH tunnel instead"
 )
@@ -82,8 +84,8 @@ def run(arguments: argparse.Namespace) -> None:
     adapt = parse_adapt(arguments.settings)
     frames, at_rate = (Limits.frames, FRAMES_AT_RATE) if arguments.max_frames is None else (arguments.max_frames, None)
     limits = Limits(arguments.max_megabytes, frames, arguments.max_side, wait)
-    if importlib.util.find_spec("gradio") is None:
-        raise ConfigError(f"serve needs Gradio. Type: {install_command('medvid-deploy[serve]')}")
+    if missing := [name for name in _LIBRARIES if importlib.util.find_spec(name) is None]:
+        raise ConfigError(f"serve needs {joined(missing)}. Type: {install_command('medvid-deploy[serve]')}")
     from medvid_deploy.serve.api.routes import OPENAPI
     from medvid_deploy.serve.server import serve
 

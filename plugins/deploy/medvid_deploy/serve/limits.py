@@ -7,6 +7,9 @@ from medvid_core.errors import ConfigError, DataError
 FRAMES_AT_RATE = 500_000
 """The usual limit for a model with ``clip.rate``, which analyses few of the frames: over five hours at 25 fps."""
 
+CALLERS = 16
+"""Programs whose clips the server holds at one time; as many pages again."""
+
 
 class TooLargeError(DataError):
     """A clip beyond the limits."""

@@ -7,13 +7,9 @@ import signal
 import socket
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
-
-from fastapi import FastAPI
 
 from medvid.cohort.pseudonyms import KEY_FILE
 from medvid.prediction.predictor import Predictor
-from medvid.reports.render.pages import read_resource
 from medvid_core.models.build import describe
 from medvid_core.runs.stored import StoredRun
 from medvid_deploy.publish.bundle import MANIFEST, read_manifest
@@ -21,11 +17,10 @@ from medvid_deploy.serve import page
 from medvid_deploy.serve.api.routes import create_api
 from medvid_deploy.serve.guard import Guard
 from medvid_deploy.serve.limits import Limits
+from medvid_deploy.serve.page_routes import create_page
 from medvid_deploy.serve.trial import Trial
 from medvid_deploy.serve.workspace import UPLOADS, workspace
 from medvid_standard.hosting import on_stop, run_server
-
-_STYLES = ("medvid_deploy/serve/page.css", "medvid/reports/templates/card.css", "medvid/reports/render/timeline.css")
 
 
 def serve(
@@ -66,15 +61,12 @@ def serve(
     top = page.heading(predictor.info, intended_use, synthetic, list(map(describe, predictor.members)))
     on_stop(signal.default_int_handler)
     with workspace() as folder:
-        for name in [name for name in os.environ if name.startswith("GRADIO_")]:  # these could open what is closed here
-            del os.environ[name]
-        os.environ["GRADIO_TEMP_DIR"], os.environ["GRADIO_ANALYTICS_ENABLED"] = str(folder / UPLOADS), "False"
         os.environ[KEY_FILE] = str(folder / "key")  # the page's pseudonyms need not last
         (folder / "key").write_text(secrets.token_hex(32), "ascii")
-        trial = Trial(predictor.model, folder, limits, adapt=adapt)
+        trial = Trial(predictor.model, folder / UPLOADS, limits, adapt=adapt)
         loopback = ipaddress.ip_address(listener.getsockname()[0]).is_loopback
         api = create_api(trial, intended_use, synthetic, bool(password), token)
-        app = Guard(_application(trial, top, token), folder / UPLOADS, limits, loopback, password, api, token)
+        app = Guard(create_page(trial, top), api, loopback, password, token)
         try:
             run_server(app, listener, announcement)
         finally:
@@ -87,24 +79,3 @@ def purpose(home: Path) -> tuple[str, bool]:
         manifest = read_manifest(home, home)
         return manifest.intended_use, manifest.synthetic
     return "", StoredRun(home).synthetic
-
-
-def _application(trial: Trial, top: str, token: str) -> Any:
-    """Return Gradio as an ASGI application. Its own ``launch``, which can open tunnels, is never called."""
-    import gradio as gr
-
-    fonts = {"font": ["system-ui", "sans-serif"], "font_mono": ["ui-monospace", "monospace"]}  # its own are Google's
-    return gr.mount_gradio_app(
-        FastAPI(openapi_url=None),
-        page.build(trial, top),
-        f"/{token}",
-        theme=gr.themes.Base(primary_hue="sky", neutral_hue="slate", **fonts),
-        css="".join(map(read_resource, _STYLES)),
-        max_file_size=trial.limits.bytes,
-        footer_links=[],
-        run_history=False,  # it would keep results in the browser
-        enable_monitoring=False,
-        ssr_mode=False,
-        mcp_server=False,
-        show_error=False,
-    )

@@ -16,10 +16,12 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from medvid.apply import check_positions, predict_into
 from medvid.media.formats import format_notes
 from medvid.media.held import hold_frames
+from medvid.prediction.case_folders import made_by
 from medvid.prediction.outcome import Prediction
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.results import Predicted
 from medvid.system.cards import use_card
+from medvid.system.hashes import hash_of
 from medvid.system.open_files import release_files
 from medvid_core.errors import DataError, MedvidError, StoppedError
 from medvid_core.io.json import write_json
@@ -59,6 +61,10 @@ class Trial:
         self._changed = threading.Condition()
         self._stopped = False
         self._line: list[threading.Event] = []  # whether each clip is given up; the first has its turn
+
+    def fingerprint_model(self) -> str:
+        """Return a hash of all that determines the results, which is the same after a restart with the same model."""
+        return hash_of(made_by(self.predictor.model, **self._settings))
 
     def answer(self, clip: Clip, unwanted: threading.Event | None = None) -> str:
         """Return the result as HTML, with its video inside. ``unwanted`` is for `giving_up`.

@@ -1,4 +1,4 @@
-"""A prediction as HTML: the card of ``predictions.html``, beside a video that ``page.js`` plays."""
+"""A prediction as HTML: the card of ``predictions.html``, beside a video that ``viewer.js`` plays."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -27,6 +27,7 @@ from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
+from medvid_deploy.serve.wording import reword_for_page
 
 SHORTEST, LONGEST = 512, 960
 """Sides of the video that is shown, in pixels."""
@@ -48,6 +49,7 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
     """
     case = predicted.case
     card = make_card(predicted.prediction)
+    remarks = [replace(remark, text=reword_for_page(remark.text, case.case_id)) for remark in card.remarks]
     height, width = image_size(case.streams["video"])
     video, fps = _draw_video(predicted, fitted_size(height, width, SHORTEST, LONGEST, case.shown_aspect))
     timelines = predicted.prediction.shown_timelines
@@ -55,7 +57,7 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
     classes = prompted.classes if prompted else ()
     return render(
         "medvid_deploy/serve/result.html",
-        card=card,
+        card=replace(card, remarks=remarks),
         case=case,
         height=height,
         width=width,
@@ -72,18 +74,13 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
     )
 
 
-def render_problem(text: str) -> Markup:
-    """Return the sentence that stands in place of a result."""
-    return Markup('<p class="problem" role="alert">{}</p>').format(text)
-
-
 def _show_segments(case: Case, timeline: Timeline, doubt: str) -> Markup:
     sheet, shape = draw_segment_pictures(case, timeline)
     return render_cards(timeline, data_uri(sheet, "image/jpeg"), shape, doubt)
 
 
 def _plot_curves(predicted: Predicted) -> Markup:
-    """Return the curves of all that has no timeline, each with a cursor that ``page.js`` moves over its span."""
+    """Return the curves of all that has no timeline, each with a cursor that ``viewer.js`` moves over its span."""
     found = predicted.prediction
     outputs = [output for output in found.outputs if not has_segments(output)]
     plotted = replace(found, outputs=outputs, pixels=found.pixels if found.organ_areas else None)

@@ -64,8 +64,14 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
 def text_notes(found: Mapping[str, Marks]) -> list[str]:
     """Return how much is blacked out, given the marks of ultrasound cases by id."""
     lines = []
-    if shares := [100 * marks.share for marks in found.values() if marks.share]:
-        with_text = sum(marks.text_outside for marks in found.values())
+    shares = [100 * marks.share for marks in found.values() if marks.share]
+    with_text = sum(marks.text_outside for marks in found.values())
+    if shares and len(found) == 1:
+        lines.append(
+            f"marks outside the sector are blacked out. They cover {shares[0]:.1f} % of the image"
+            + (", and include text" if with_text else "")
+        )
+    elif shares:
         lines.append(
             f"marks outside the sector are blacked out in {len(shares)} of {counted(len(found), 'ultrasound clip')} "
             f"looked at. They cover {statistics.mean(shares):.1f} % of a picture on average, and at most "

@@ -25,7 +25,8 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import ends, masks_of, task_of
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.api.masks import encode_masks
-from medvid_deploy.serve.page import NOTICE, VISITORS
+from medvid_deploy.serve.limits import CALLERS
+from medvid_deploy.serve.page import NOTICE
 from medvid_deploy.serve.trial import Trial
 
 
@@ -63,7 +64,7 @@ def describe_model(trial: Trial, intended_use: str, synthetic: bool) -> schema.M
         prompts=trial.prompted is not None,
         prepared=bool(info.preprocess),
         endings=list(clip_suffixes()),
-        limits=schema.Limits(**asdict(trial.limits), callers=VISITORS),
+        limits=schema.Limits(**asdict(trial.limits), callers=CALLERS),
     )
 
 

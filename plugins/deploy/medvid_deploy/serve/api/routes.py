@@ -2,11 +2,7 @@
 
 # no postponed annotations: FastAPI evaluates those of the routes
 import asyncio
-import logging
-import tempfile
 import threading
-from collections.abc import AsyncIterator, Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, get_args
@@ -14,34 +10,23 @@ from typing import Annotated, Any, get_args
 from fastapi import Depends, FastAPI, Query, Request
 from fastapi.responses import FileResponse, JSONResponse
 from starlette.exceptions import HTTPException
-from starlette.requests import ClientDisconnect
 from starlette.types import Receive, Scope, Send
 
 from medvid.media.formats import clip_suffixes
-from medvid_core.errors import ConfigError, DataError, StoppedError
 from medvid_deploy.serve import workspace
 from medvid_deploy.serve.api import schema
 from medvid_deploy.serve.api.answer import describe_model, write_answer
 from medvid_deploy.serve.api.masks import with_mask_files
 from medvid_deploy.serve.api.request import FORM, HOW, JSON, parse_prompts, receive_clip
+from medvid_deploy.serve.calls import Callers, answer_disk_error, refuse
 from medvid_deploy.serve.clips import checked, ending_by_content
-from medvid_deploy.serve.limits import TooLargeError
-from medvid_deploy.serve.page import VISITORS
-from medvid_deploy.serve.trial import BusyError, Trial
+from medvid_deploy.serve.trial import Trial
 
 MODEL = "/api/v1/model"
 PREDICT = "/api/v1/predict"
 OPENAPI = "/api/v1/openapi.json"
 ZIP = "application/zip"
 
-ERROR_HEADERS = {
-    401: {"www-authenticate": 'Basic realm="medvid", charset="UTF-8"'},
-    408: {"connection": "close"},
-    503: {"retry-after": "10"},
-}
-_LINGER_S = 10
-_STATUS = {TooLargeError: 413, BusyError: 503, StoppedError: 503, DataError: 422, ConfigError: 422}
-"""By the first kind that an error is of; any other is the server's fault."""
 _ERRORS_OF_ALL = {
     401: "The password is missing or wrong.",
     403: "The address lacks the token, or the request comes from another site, or names another host.",
@@ -92,27 +77,18 @@ def create_api(
         token: what its paths begin with; empty for none.
     """
     model = describe_model(trial, intended_use, synthetic)
-    callers = asyncio.Semaphore(VISITORS)
-    threads = ThreadPoolExecutor(VISITORS, "medvid-api")
+    callers = Callers(trial)
     api = FastAPI(
         title=f"{model.name} · medvid",
         version="1",
         description=model.notice,
         servers=[{"url": f"/{token}"}],
         responses=_describe_errors(_ERRORS_OF_ALL),
-        exception_handlers={HTTPException: _answer_error, OSError: _answer_disk_error},
+        exception_handlers={HTTPException: _answer_error, OSError: answer_disk_error},
         generate_unique_id_function=lambda route: route.name,
         openapi_url=None,  # with it would come pages that load scripts from elsewhere
         redirect_slashes=False,
     )
-
-    async def admit_caller() -> AsyncIterator[Path]:
-        """Yield a folder for the clip and its answer, so that a slow caller does not hold up the model."""
-        if callers.locked():
-            raise HTTPException(503, f"The server is busy with {VISITORS} other clips. Send this one again later.")
-        async with callers:
-            with tempfile.TemporaryDirectory(dir=trial.folder, ignore_cleanup_errors=True) as folder:
-                yield Path(folder)
 
     @api.get(MODEL)
     async def describe() -> schema.Model:
@@ -128,7 +104,7 @@ def create_api(
     )
     async def predict(
         request: Request,
-        folder: Annotated[Path, Depends(admit_caller)],
+        folder: Annotated[Path, Depends(callers.admit)],
         masks: Annotated[schema.MaskForm, Query(description=_MASKS)] = "rle",
         prompts: Annotated[str, Query(description=_LONG_PROMPTS)] = "[]",
         ending: Annotated[str, Query(description=_ENDING)] = "",
@@ -149,7 +125,7 @@ def create_api(
                 predicted = trial.predict(file, list(with_mask_files(entries, scratch, trial.limits)))
                 write_answer(folder / "answer", trial.info, predicted, masks)
 
-        await _run_while_wanted(write, request, trial, threads)
+        await callers.run_while_wanted(write, request)
         return _AnswerFile(folder / "answer", media_type=ZIP if masks == "png" else JSON)
 
     @api.get(OPENAPI)
@@ -179,30 +155,6 @@ async def _check_parameters(request: Request) -> None:
             raise HTTPException(400, f"The parameter {name} must be one of: {' '.join(allowed).strip()}")
 
 
-async def _run_while_wanted(
-    work: Callable[[threading.Event], None], request: Request, trial: Trial, threads: ThreadPoolExecutor
-) -> None:
-    """Run a prediction in a thread, and stop it if the caller hangs up. HTTPException: it has failed."""
-    unwanted = threading.Event()
-    job = asyncio.wrap_future(threads.submit(work, unwanted))
-    hung_up = asyncio.ensure_future(request.receive())  # after the body, nothing else can arrive
-    with suppress(asyncio.CancelledError):  # the server is stopping, which the caller is told below
-        await asyncio.wait([job, hung_up], return_when=asyncio.FIRST_COMPLETED)
-    hung_up.cancel()
-    try:
-        if not job.done():
-            with trial.giving_up(unwanted):
-                await job
-        job.result()
-    except DataError as error:  # as which `Trial.turn` raises all of medvid's errors
-        status = next((status for kind, status in _STATUS.items() if isinstance(error.__cause__, kind)), 500)
-        raise HTTPException(status, str(error)) from None
-    except Exception as error:
-        logging.getLogger("uvicorn.error").exception("The model failed on a clip.")
-        failure = f"The model failed on this clip ({type(error).__name__}). See the server's terminal."
-        raise HTTPException(500, failure) from None
-
-
 class _AnswerFile(FileResponse):
     """Gives up a caller who stops reading, so that the answer leaves the disk."""
 
@@ -220,18 +172,3 @@ async def _answer_error(request: Request, error: HTTPException) -> JSONResponse:
     response = await refuse(request, error.status_code, of_routing.get(error.status_code, error.detail))
     response.headers.update(headers)
     return response
-
-
-async def _answer_disk_error(request: Request, error: OSError) -> JSONResponse:
-    logging.getLogger("uvicorn.error").error("A clip could not be stored.", exc_info=error)
-    return await refuse(request, 500, "The server cannot keep the clip. See its terminal.")
-
-
-async def refuse(request: Request, status: int, sentence: str) -> JSONResponse:
-    """Return an error. First drop the rest of the body, for a while: many clients read nothing until it is sent."""
-    if status != 408 and "expect" not in request.headers:
-        with suppress(TimeoutError, ClientDisconnect, RuntimeError):  # the last: all of it has been read
-            async with asyncio.timeout(_LINGER_S):
-                async for _ in request.stream():
-                    pass
-    return JSONResponse({"error": sentence}, status, ERROR_HEADERS.get(status))

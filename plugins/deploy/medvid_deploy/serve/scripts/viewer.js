@@ -1,7 +1,7 @@
 // Plays the result's video in step with slider and curves, and reports what the visitor points at.
-// Gradio runs this once, and provides `element`, `props` and `trigger`. Every result changes what `element` holds.
-const one = (selector) => element.querySelector(selector);
-const all = (selector) => element.querySelectorAll(selector);
+const resultElement = document.getElementById("result");
+const one = (selector) => resultElement.querySelector(selector);
+const all = (selector) => resultElement.querySelectorAll(selector);
 const about = (name) => Number(one(".viewer").dataset[name]);
 const clamp = (value, low, high) => Math.min(Math.max(value, low), high);
 // When each frame is shown, in seconds, if they are not evenly spaced.
@@ -19,15 +19,19 @@ function show(number) {
   one("video").currentTime = uneven.length ? uneven[number] + 0.0005 : (number + 0.5) / about("fps");
 }
 
+// `html` is what the server has rendered, or empty. A new result for the same clip keeps the choice of outlines.
+function showResult(html, isSameClip) {
+  const hidesOutlines = isSameClip && one(".overlay:not(:checked)");
+  resultElement.innerHTML = html;
+  if (!html) return;
+  if (hidesOutlines) one(".overlay")?.click();
+  if (!one("video").autoplay) show(about("start"));
+}
+
 function follow() {
   requestAnimationFrame(follow);
   const video = one("video");
   if (!video || !video.readyState) return;
-  if (video.source !== video.getAttribute("src") || video.start !== about("start")) {
-    [video.source, video.start, video.muted] = [video.getAttribute("src"), about("start"), true];
-    if (video.autoplay) video.play().catch(() => {});
-    else show(about("start"));
-  }
   const now = frame();
   const say = (node, text) => node.textContent === text || (node.textContent = text);
   one("[type=range]").value = now;
@@ -41,8 +45,8 @@ function follow() {
 }
 follow();
 
-element.addEventListener("input", (event) => event.target.type === "range" && show(Number(event.target.value)));
-element.addEventListener("click", (event) => {
+resultElement.addEventListener("input", (event) => event.target.type === "range" && show(Number(event.target.value)));
+resultElement.addEventListener("click", (event) => {
   const [seek, curve] = [event.target.closest("[data-seek]"), event.target.closest(".curve")];
   if (event.target.closest(".play")) one("video").paused ? one("video").play() : one("video").pause();
   if (seek) show(Number(seek.dataset.seek));
@@ -62,48 +66,30 @@ function place(event) {
 }
 
 let pressed = null;
+let pressedFrame = 0; // a new result may arrive during a drag, and rest at another frame
 function dragged(event) {
   const [[x0, y0], [x1, y1]] = [place(pressed), place(event)];
   return [Math.min(x0, x1), Math.min(y0, y1), Math.max(x0, x1), Math.max(y0, y1)];
 }
 
-element.addEventListener("pointerdown", (event) => {
+resultElement.addEventListener("pointerdown", (event) => {
   if (event.button || !event.target.closest(".pointable")) return;
-  show(frame());
+  pressedFrame = frame();
+  show(pressedFrame);
   pressed = event;
   event.target.setPointerCapture(event.pointerId);
 });
-element.addEventListener("pointermove", (event) => {
+resultElement.addEventListener("pointermove", (event) => {
   if (!pressed) return;
   const [x, y, right, bottom] = dragged(event);
   Object.entries({ x, y, width: right - x, height: bottom - y }).forEach((pair) => one(".drag").setAttribute(...pair));
 });
-element.addEventListener("pointercancel", () => (pressed = null));
-element.addEventListener("pointerup", (event) => {
+resultElement.addEventListener("pointercancel", () => (pressed = null));
+resultElement.addEventListener("pointerup", (event) => {
   if (!pressed) return;
   const far = Math.min(Math.abs(event.clientX - pressed.clientX), Math.abs(event.clientY - pressed.clientY)) > 6;
-  trigger("select", far ? { frame: frame(), box: dragged(event) } : { frame: frame(), point: place(pressed) });
+  const shape = far ? { box: dragged(event) } : { point: place(pressed) };
   one(".drag").removeAttribute("width");
   pressed = null;
+  resultElement.dispatchEvent(new CustomEvent("gesture", { detail: { frame: pressedFrame, ...shape } }));
 });
-
-// Gradio would wait for ever for a server that has gone. One that is started again has forgotten this page.
-const heartbeat = setInterval(async () => {
-  const answer = await fetch("api/v1/model", { signal: AbortSignal.timeout(60000) }).catch(() => null);
-  if (answer?.ok) return;
-  clearInterval(heartbeat);
-  document.querySelector(".gradio-container").classList.add("lost");
-}, 2000);
-
-// Gradio would answer a file that is too large with the bare word "Error".
-for (const kind of ["change", "drop"]) {
-  const check = (event) => {
-    const file = (event.dataTransfer ?? event.target).files?.[0];
-    if (!event.target.closest("#drop") || !(file?.size > props.most_bytes)) return;
-    event.preventDefault();
-    event.stopPropagation();
-    if (kind === "change") event.target.value = "";
-    trigger("clear", { name: file.name });
-  };
-  document.addEventListener(kind, check, true);
-}
