@@ -319,7 +319,7 @@ def test_a_mask_that_was_edited_in_another_program_is_kept(editor):
 
 
 def test_only_the_page_itself_is_answered(editor):
-    for name in ("starlette", "httpx"):
+    for name in ("starlette", "httpx2"):
         pytest.importorskip(name)
     from starlette.testclient import TestClient
 
