@@ -3,6 +3,7 @@
 The sketch of a case is a text that holds grey thumbnails of its frames. One case is a copy of another if three frames
 from the middle of the one, its probes, are all among the frames of the other, and move in the same way there.
 Stills are also compared by what sets them apart from the other stills, to find mirrored and slightly cropped copies.
+Thumbnails hide small things, so ``subjects.py`` looks again at what is found here.
 """
 
 import base64
@@ -49,6 +50,9 @@ _LEAST_TEXTURE = 1 / 3
 _MARGINS = (0.025, 0.05)
 """The shares of a still that a crop may have taken from each side."""
 
+_FEWEST_IN_A_SCENE = 6
+"""So many cases that look alike are more likely of a fixed camera than copies."""
+
 _ROUNDS = 16
 _BLOCK = 512
 _BITS = 24
@@ -75,13 +79,13 @@ def keep_probes(sketch: str) -> str:
     """Return a sketch without its other frames, for storing."""
     if not sketch:
         return ""
-    frames = _decode(sketch)
-    return base64.b64encode(frames[_choose_probes(len(frames))].tobytes()).decode()
+    frames = decode_sketch(sketch)
+    return base64.b64encode(frames[choose_probes(len(frames))].tobytes()).decode()
 
 
 def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
     """Return pairs of places, the lower first, that connect all copies of a recording. Empty sketches are in none."""
-    clips = {place: _decode(sketch) for place, sketch in enumerate(sketches) if sketch}
+    clips = {place: decode_sketch(sketch) for place, sketch in enumerate(sketches) if sketch}
     if len(clips) < 2:
         return []
     owners = np.repeat(list(clips), [len(clip) for clip in clips.values()])
@@ -97,7 +101,21 @@ def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
     return sorted(pairs)
 
 
-def _choose_probes(frames: int) -> list[int]:
+def find_common_scenes(sketches: Sequence[str]) -> dict[int, float]:
+    """Return the places of the sketches whose middle frame looks like many others, with the fraction of these."""
+    places = np.flatnonzero([bool(sketch) for sketch in sketches])
+    clips = (decode_sketch(sketches[place]) for place in places)
+    details = _describe(_standardise(np.stack([clip[len(clip) // 2] for clip in clips])))
+    common: dict[int, float] = {}
+    for block in _list_blocks(details):
+        alike = (details[block] @ details[block].T >= _LEAST_LIKENESS).sum(1)
+        is_common = alike >= _FEWEST_IN_A_SCENE
+        for place, count in zip(places[block[is_common]].tolist(), alike[is_common].tolist(), strict=True):
+            common[place] = max(count / len(block), common.get(place, 0))
+    return common
+
+
+def choose_probes(frames: int) -> list[int]:
     """Return the frames at the quarters of a video, since its ends may be black or show a title."""
     return sorted({frames // 4, frames // 2, 3 * frames // 4})
 
@@ -105,7 +123,7 @@ def _choose_probes(frames: int) -> list[int]:
 def _draw(case: Case, is_small: bool) -> str:
     source = case.streams["video"]
     is_short = is_small and case.frames > 1 and case.frames * math.prod(image_size(source)) <= _MOST_PIXELS
-    images = read_images(source, range(case.frames) if is_short else _choose_probes(case.frames))
+    images = read_images(source, range(case.frames) if is_short else choose_probes(case.frames))
     return base64.b64encode(b"".join(map(_shrink, images))).decode()
 
 
@@ -115,7 +133,8 @@ def _shrink(image: Array) -> bytes:
     return grey.resize((4 * _SIDE, 4 * _SIDE), Image.Resampling.BILINEAR).reduce(4).tobytes()
 
 
-def _decode(sketch: str) -> Array:
+def decode_sketch(sketch: str) -> Array:
+    """Return the thumbnails of a sketch, uint8 [T,16,16]."""
     return np.frombuffer(base64.b64decode(sketch), np.uint8).reshape(-1, _SIDE, _SIDE)
 
 
@@ -205,7 +224,7 @@ def _crop(thumbnails: Array, margin: float) -> Array:
 
 def _holds_probes(clip: Array, other: Array) -> bool:
     """Whether a clip holds the probes of another, and shares more with them than the background of a fixed camera."""
-    probes = _standardise(other[_choose_probes(len(other))])
+    probes = _standardise(other[choose_probes(len(other))])
     frames = _standardise(clip)
     nearest = frames[[np.square(frames - probe).sum((1, 2)).argmin() for probe in probes]]
     is_alike = (_describe(probes) * _describe(nearest)).sum(1) >= _LEAST_LIKENESS

@@ -11,9 +11,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from medvid.cohort.copies import find_copies, sketch_cases
+from medvid.cohort.copies import sketch_cases
+from medvid.cohort.header_aliases import TRAIT, list_ids, pair_across_issuers
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recordings import is_blank, video_fingerprint
+from medvid.cohort.subjects import find_copied_cases
 from medvid.runs.flaws import Flaw
 from medvid_core.data.cases import Case, Index, replace_fields
 from medvid_core.data.readers.info import CineInfo
@@ -88,7 +90,8 @@ def identify(index: Index) -> Index:
     index = _join(index, exact_copies, "are the same recording")
     index = _join(index, _pair_up(index.cases, lambda case: [case.study_uid]), "are of the same study")
     listed = index.cases
-    index = _join(index, _pair_up(listed, lambda case: case.aliases), "have the same patient identifier")
+    index = _join(index, _pair_up(listed, list_ids), "have the same patient identifier")
+    index = _join(index, pair_across_issuers(index.cases), "have the same PatientID, with and without an issuer")
     index = _join_near_copies(index)
     if index.cases is listed:
         return index
@@ -172,7 +175,10 @@ def _add_aliases(index: Index) -> Index:
                 groups.setdefault(alias, set()).add(case.group_id)
     patients = len({case.group_id for case in index.cases})
     most = max(1, min(patients - 1, max(MOST_SPELLINGS, patients // 2)))
-    false = {alias for alias, own in groups.items() if len(own) > most}
+    most_with_trait = min(most, MOST_SPELLINGS)
+    false = {
+        alias for alias, own in groups.items() if len(own) > (most_with_trait if alias.startswith(TRAIT) else most)
+    }
     cases = tuple(
         replace_fields(case, aliases=tuple(sorted(own - false))) if own else case
         for case, own in zip(index.cases, aliases, strict=True)
@@ -180,7 +186,8 @@ def _add_aliases(index: Index) -> Index:
     note = Remark(
         "note", "most patients have the same identifier in a header or column, which is not taken for one patient"
     )
-    return dataclasses.replace(index, cases=cases, notes=(*index.notes, note) if false else index.notes)
+    has_false_ids = not all(alias.startswith(TRAIT) for alias in false)
+    return dataclasses.replace(index, cases=cases, notes=(*index.notes, note) if has_false_ids else index.notes)
 
 
 def _list_aliases(case: Case, columns: Sequence[str], is_named: bool) -> set[str]:
@@ -204,7 +211,12 @@ def _join_near_copies(index: Index) -> Index:
         return index
     sketches = sketch_cases(index.cases)
     cases = tuple(replace_fields(case, sketch=sketch) for case, sketch in zip(index.cases, sketches, strict=True))
-    pairs = ((cases[one], cases[other]) for one, other in find_copies(sketches))
+    copies = find_copied_cases(cases, list(map(names_its_patient, cases)))
+    if copies.misleading:  # another data set could not tell its own subjects from these
+        cases = tuple(
+            replace_fields(case, sketch="") if place in copies.misleading else case for place, case in enumerate(cases)
+        )
+    pairs = ((cases[one], cases[other]) for one, other in copies.pairs)
     joined = _join(dataclasses.replace(index, cases=cases), pairs, "are near copies")
     before, after = (len({case.group_id for case in each.cases}) for each in (index, joined))
     if after < min(_FEWEST_PATIENTS, before) and 2 * after < before:  # as in data made up for trials

@@ -40,7 +40,7 @@ class Inheritance:
     def __init__(self, info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> None:
         stored = read_config_file(config_file) if config_file else {}
         self._info, self._words, self._given = info, settings, parse_overrides(settings)
-        self._exceptions = [as_word(key, True) for key in EXCEPTIONS if stored.get(key)]
+        self._exceptions = [as_word(key, stored[key]) for key in EXCEPTIONS if stored.get(key) is not None]
         self.layout = str(stored.get("dataset.name", ""))
         defaults = default_settings({"dataset.name": self.layout})
         self._of_run = {

@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from medvid.cohort.memory import Memory
+from medvid.cohort.recognition import Recognition, recognise_patients
 from medvid.runs.flaws import Flaw
 from medvid.runs.records import read_identities, read_unlabelled
 from medvid.settings.parsing import read_config_file
 from medvid.settings.resolved import ResolvedConfig
+from medvid.settings.run import RunConfig
 from medvid_core.data.cases import Case
 from medvid_core.errors import DataError
 from medvid_core.io import checkpoint
@@ -133,29 +135,30 @@ class Lineage:
         with atomic_write(run / run.INHERITED, private=True) as temporary:
             temporary.write_text(json.dumps({**memories, "is_complete": self.is_complete}), "utf-8")
 
-    def find_recordings(self, cases: Sequence[Case]) -> set[str]:
-        """Return the ids of the cases whose very recordings were learnt from."""
-        found: set[str] = set()
-        for memory, _ in self.ancestors:
-            known = {name for each in memory.cases.values() for name in (each.recording, each.public_name) if name}
-            pairs = zip(cases, memory.hash_texts(case.recording for case in cases), strict=True)
-            found.update(case.case_id for case, recording in pairs if recording in known or case.public_name in known)
-        return found
-
-    def find_patients(self, cases: Sequence[Case], root: str | None) -> set[str]:
-        """Return the ids of all cases of the patients who were learnt from, in the data set at ``root``."""
-        found = self.find_recordings(cases)
+    def recognise(self, cases: Sequence[Case], config: RunConfig) -> Recognition:
+        """Return who was learnt from, among all cases of the data set that the settings name."""
+        recognitions = []
         for memory, place in self.ancestors:
-            found |= memory.same_patients(cases, memory.cases, named=bool(place) and place == _hash_place(memory, root))
-        if not found:
-            return found
-        patients = {case.group_id for case in cases if case.case_id in found}
-        return {case.case_id for case in cases if case.group_id in patients}
+            is_same_place = bool(place) and place == _hash_place(memory, config.data_root)
+            recognitions.append(recognise_patients(memory, cases, memory.cases, is_same_place, config.split.same_ids))
+        return Recognition.join(recognitions)
 
-    def find_untestable(self, cases: Sequence[Case], root: str | None, least: int = 1) -> set[str]:
+    def find_patients(self, cases: Sequence[Case], config: RunConfig) -> set[str]:
+        """Return the ids of all cases of the patients who were learnt from, or may have been."""
+        return self.recognise(cases, config).suspected
+
+    def refuse_namesakes(self, cases: Sequence[Case], tested: Sequence[Case], config: RunConfig) -> None:
+        """Raise a `NamesakesError` if ids alone would keep some of the cases from being ``tested``."""
+        if tested and config.split.same_ids is None and not config.split.allows_shared:
+            has_model_labels = bool(Lineage.of_masks(config.data_root).ancestors)
+            learner = "--weights or the model that made the masks" if has_model_labels else "--weights"
+            recognition = Lineage((*self.ancestors, *self.unlabelled)).recognise(cases, config)
+            recognition.refuse_namesakes(tested, f"{learner} has learnt from")
+
+    def find_untestable(self, cases: Sequence[Case], config: RunConfig, least: int = 1) -> set[str]:
         """Return the cases to keep out of a test: also those seen without labels, if ``least`` patients remain."""
-        labelled = self.find_patients(cases, root)
-        if not (unlabelled := self.without_labels.find_patients(cases, root)):
+        labelled = self.find_patients(cases, config)
+        if not (unlabelled := self.without_labels.find_patients(cases, config)):
             return labelled
         seen = labelled | unlabelled
         scorable = [case for case in cases if not case.only_model_labelled] or cases

@@ -9,13 +9,12 @@ from dataclasses import dataclass
 from json.encoder import encode_basestring_ascii as quote
 from typing import Any
 
-from medvid.cohort.copies import find_copies, keep_probes
-from medvid.cohort.identity import names_its_patient
-from medvid.cohort.pseudonyms import KEY_FILE, is_pseudonym, key_fingerprint, pseudonyms
+from medvid.cohort.copies import keep_probes
+from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint, pseudonyms
 from medvid.cohort.recordings import is_blank, some_frames
-from medvid_core.data.cases import Case
+from medvid_core.data.cases import Case, replace_fields
 from medvid_core.errors import DataError
-from medvid_core.io.json import restored
+from medvid_core.io.json import parse_json, restored
 from medvid_core.runs.stored import StoredRun
 
 SYNTHETIC = "synthetic"
@@ -69,6 +68,11 @@ class Memory:
     key: str | None = None
 
     @classmethod
+    def of(cls, cases: Sequence[Case]) -> Memory:
+        """Return a memory that is only compared with other cases, and never stored."""
+        return cls.from_dict(parse_json("".join(cls.json_of(cases, {}))))
+
+    @classmethod
     def json_of(
         cls,
         cases: Sequence[Case],
@@ -85,8 +89,8 @@ class Memory:
         numbers: dict[str, int] = {}  # without a key, only which cases share a patient is kept
         yield f'{{"salt": "{memory.salt}", "cases": {{'
         for some in itertools.batched(cases, _AT_ONCE, strict=False):
-            patients = memory._hidden("patient", [case.group_id for case in some])
-            studies = memory._hidden("study", [case.study_uid for case in some])
+            patients = memory.hash_ids("patient", [case.group_id for case in some])
+            studies = memory.hash_ids("study", [case.study_uid for case in some])
             hidden_aliases = memory._hide_aliases(some)
             for (case, recording), hidden, study in zip(memory._with_recordings(some), patients, studies, strict=True):
                 patient = hidden or f"#{numbers.setdefault(case.group_id, len(numbers))}"
@@ -105,7 +109,7 @@ class Memory:
     def _hide_aliases(self, cases: Sequence[Case]) -> dict[str, str]:
         """Map each alias of some cases to how it is remembered."""
         aliases = [alias for case in cases for alias in case.aliases]
-        return dict(zip(aliases, self._hidden("patient", aliases), strict=True))
+        return dict(zip(aliases, self.hash_ids("patient", aliases), strict=True))
 
     def hash_texts(self, texts: Iterable[str]) -> list[str]:
         """Return the salted hash of each text, as this run remembers recordings; empty for an empty text."""
@@ -117,7 +121,7 @@ class Memory:
             found.append(digest.hexdigest() if text else "")
         return found
 
-    def _hidden(self, domain: str, names: Sequence[str]) -> list[str]:
+    def hash_ids(self, domain: str, names: Sequence[str]) -> list[str]:
         """Return ids as they are remembered."""
         if self.key == "":
             return [""] * len(names)
@@ -131,12 +135,13 @@ class Memory:
         return zip(cases, self.hash_texts([case.recording for case in cases]), strict=True)
 
     @property
-    def _locked(self) -> bool:
+    def is_locked(self) -> bool:
+        """Whether ids cannot be compared, since the run had another key, or none."""
         return self.key == "" or (self.key not in (None, SYNTHETIC) and self.key != key_fingerprint())
 
     def key_notes(self, cases: Sequence[Case]) -> list[str]:
         """Return a note if the run's patients cannot be recognised among these cases."""
-        if not self._locked and not (self.key is None and any(case.study_uid for case in cases)):
+        if not self.is_locked and not (self.key is None and any(case.study_uid for case in cases)):
             return []
         what = "only recordings are compared, so other recordings of its patients may go unnoticed"
         if not self.key:
@@ -207,53 +212,17 @@ class Memory:
             if case.case_id not in self.cases and (names := missing.get(recording))
         }
 
-    def same_patients(self, cases: Sequence[Case], learnt: Iterable[str], named: bool) -> set[str]:
-        """Return the ids of the cases whose patients the run has learnt from; with another key, only near copies.
-
-        Args:
-            cases: any.
-            learnt: ids of the run's own cases that it has learnt from.
-            named: whether a case's name identifies its patient, as in the run's own data. In other data, ``patient01``
-                is somebody else: there, only the ids of patients and studies count.
-        """
-        known = [self.cases[name] for name in learnt if name in self.cases]
-        copies = _find_near_copies(cases, known)
-        if self._locked:
-            return copies
-        aliases = {alias for each in known for alias in each.aliases.split()}
-        their_aliases = self._hide_aliases(cases)
-        patients, studies = {each.patient for each in known}, {each.study for each in known if each.study}
-        names = {case.case_id for case in cases}
-        concealed = [case.group_id for case in cases if is_pseudonym(case.group_id)]
-        hashes = zip(concealed, self.hash_texts(concealed), strict=True)
-        known_by_given_id = {group for group, hashed in hashes if hashed in patients}  # see `conceal_id`
-        their_studies = self._hidden("study", [case.study_uid for case in cases])
-        their_patients = self._hidden("patient", [case.group_id for case in cases])
-        return copies | {
-            case.case_id
-            for case, study, patient in zip(cases, their_studies, their_patients, strict=True)
-            if study in studies
-            or (case.group_id in known_by_given_id and names_its_patient(case))
-            or any(their_aliases[alias] in aliases for alias in case.aliases)
-            or (
-                (named or case.streams["video"].paths or case.streams["video"].url)  # drawn patients do not exist
-                and (named or (case.group_id not in names and names_its_patient(case)))
-                and patient in patients
-            )
-        }
-
-
-def _find_near_copies(cases: Sequence[Case], known: Sequence[Remembered]) -> set[str]:
-    """Return the ids of the cases that are near copies of remembered ones, or of other such cases."""
-    theirs = [each.sketch for each in known if each.sketch]
-    ours = [case for case in cases if case.sketch]
-    if not (theirs and ours):
-        return set()
-    found = set(range(len(theirs)))
-    for one, other in find_copies([*theirs, *(case.sketch for case in ours)]):
-        if one in found:
-            found.add(other)
-    return {case.case_id for place, case in enumerate(ours, len(theirs)) if place in found}
+    def restore_groups(self, cases: Sequence[Case]) -> tuple[Case, ...]:
+        """Return the run's own cases joined into patients as they were when it began, and under the same names."""
+        listed = [case.listed_group or case.group_id for case in cases]
+        patients = [self.cases[case.case_id].patient if case.case_id in self.cases else None for case in cases]
+        names = dict(zip(reversed(patients), reversed(listed), strict=True))
+        names |= {hashed: group for hashed, group in zip(self.hash_ids("patient", listed), listed, strict=True)}
+        groups = [group if patient is None else names[patient] for patient, group in zip(patients, listed, strict=True)]
+        return tuple(
+            replace_fields(case, group_id=group, listed_group="" if group == original else original)
+            for case, group, original in zip(cases, groups, listed, strict=True)
+        )
 
 
 def _remembered(data: Any) -> Remembered:

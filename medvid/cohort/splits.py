@@ -127,8 +127,10 @@ def split_usable_cases(
     if recorded:  # a resumed run keeps its parts
         left = cases if prepared is None else [prepared[c.case_id] for c in cases if c.case_id in prepared]
         return restore_splits(left, recorded), ()
-    root = composed.config.data_root
-    learnt = Lineage.of_start(composed.weights_file, root).find_untestable(cases, root)
+    lineage = Lineage.of_start(composed.weights_file, composed.config.data_root)
+    if config.test and not config.file and not fixes_parts(cases):  # anybody may be drawn for the test
+        lineage.refuse_namesakes(cases, cases, composed.config)
+    learnt = lineage.find_untestable(cases, composed.config)
     tested = find_earlier_test(composed, cases)
     if prepared is None and not config.file and not (index.skipped and any(c.case_id in index.skipped for c in cases)):
         return split_cases(cases, config, True, index.outputs, contents, by_model, learnt, tested), ()
@@ -224,17 +226,18 @@ def drop_learnt_tests(splits: Splits, composed: ResolvedConfig, cases: Sequence[
     """Return the parts without the test patients whom the initial weights, or the model behind the masks, have learnt.
 
     Raises:
-        DataError: no test case is left.
+        DataError: no test case is left, or only the ids of some say that they were learnt.
     """
-    root = composed.config.data_root
     if not splits["test"] or composed.config.split.allows_shared:
         return splits
-    learnt = Lineage.of_start(composed.weights_file, root).find_patients(cases, root)
+    lineage = Lineage.of_start(composed.weights_file, composed.config.data_root)
+    Lineage(lineage.ancestors).refuse_namesakes(cases, splits["test"], composed.config)
+    learnt = lineage.find_patients(cases, composed.config)
     if tested := [case for case in splits["test"] if case.case_id not in learnt]:
         return {**splits, "test": tested}
     raise DataError(
         f"Nobody can be tested: --weights, or the model that made the masks, has learnt from the patients of all "
-        f"{len(splits['test'])} test case(s), or from others with their ids. Add new patients, hold none out "
+        f"{len(splits['test'])} test case(s). Add new patients, hold none out "
         "(split.test=0), or test on these anyway (split.keep_shared=true), which makes the result optimistic."
     )
 

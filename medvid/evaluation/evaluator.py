@@ -404,6 +404,7 @@ def _record(plan: EvaluationPlan, loaded: Loaded, scorer: Scorer) -> dict[str, A
             "cases": len(plan.studies(plan.cases)),
             "of_the_run": plan.own,
             "learnt_by_the_run": plan.learnt,
+            "left_out_as_learnt": len(plan.left_out),
         },
         "evaluate": dataclasses.asdict(config.evaluate),
         "studies": count_studies(plan.cases, plan.info.pooling),

@@ -10,7 +10,7 @@ from medvid.cohort.inheritance import Inheritance
 from medvid.cohort.partial import mark_unknown_classes, warn_of_scribbles
 from medvid.evaluation.mapping.match import Matched, match
 from medvid.evaluation.metric_choice import choose_first_metric, metric_names
-from medvid.evaluation.selection import Selection, select_cases
+from medvid.evaluation.selection import Selection, refuse_future_namesakes, select_cases
 from medvid.evaluation.subgroups import values_by
 from medvid.faults import describe_failures
 from medvid.formatting import counted
@@ -56,6 +56,7 @@ class EvaluationPlan:
         parts: by case id, the part of the run that a recording is in.
         own: whether the data are the run's.
         learnt: ids of the cases that the model has learnt from.
+        left_out: ids of the cases that are not scored for that reason.
         notes: what a reader of the result should know.
         stated: if measurements are compared with stated values, the measured column for each of these.
     """
@@ -72,6 +73,7 @@ class EvaluationPlan:
     parts: Mapping[str, str]
     own: bool
     learnt: Sequence[str]
+    left_out: Sequence[str]
     notes: Sequence[Note]
     stated: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
@@ -88,12 +90,19 @@ def check_settings(settings: Sequence[str]) -> None:
             raise ConfigError(f"{key} was fixed when the model was trained. evaluate takes {kinds}, not {key}.")
 
 
-def check_other_data(info: ModelInfo, data: str, settings: Sequence[str]) -> Index:
-    """Return the cases of other data, or refuse them as an evaluation would. The model need not be trained yet."""
+def check_other_data(
+    info: ModelInfo, data: str, settings: Sequence[str], training: ResolvedConfig | None = None
+) -> Index:
+    """Return the cases of other data, or refuse them as an evaluation would. The model need not be trained yet.
+
+    With the settings of its ``training``, the ids of the patients whom it may learn from are compared too.
+    """
     check_settings(settings)
     compose = functools.partial(compose_for, info, data, config_file=None)
     composed, index = Inheritance(info, data, settings, None).read(compose, index_data, info.outputs)
     _match(info.outputs, index, composed, own=False)
+    if training is not None:
+        refuse_future_namesakes(training, composed, index)
     return index
 
 
@@ -150,6 +159,7 @@ def plan_evaluation(
         parts=chosen.parts,
         own=chosen.own,
         learnt=list(chosen.learnt),
+        left_out=list(chosen.left_out),
         notes=[
             *([SYNTHETIC] if info.synthetic and not index.synthetic else []),
             *warn_if_unfinished(loaded.home),

@@ -6,9 +6,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
-from medvid.cohort.index import scan_contents
+from medvid.cohort.fingerprints import fingerprint
+from medvid.cohort.index import index_data, scan_contents
 from medvid.cohort.lineage import Lineage
 from medvid.cohort.memory import Memory
+from medvid.cohort.recognition import SAME_IDS, NamesakesError, Recognition, recognise_patients
 from medvid.cohort.splits import PARTS, fixes_parts, split_cases
 from medvid.prediction.loading import Loaded, parts_of
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw
@@ -53,24 +55,18 @@ class _Known:
     Attributes:
         recorded: part → ids of the run's own cases.
         names: case id → the run's own case that holds the same recording.
-        memories: of the runs; empty for a model file without a run.
         own: whether these are the data the model was trained with, wherever they lie.
-        at_home: whether they are still in the same place, so that a case's name identifies its patient.
         notes: why this is uncertain.
-        lineage: whom the initial weights of the runs had learnt from.
-        root: where the data lie.
-        unlabelled: whom the runs or their initial weights have seen without labels.
+        patients: whom the runs or their initial weights have learnt from.
+        unlabelled: whom they have seen without labels.
     """
 
     recorded: Mapping[str, Sequence[str]]
     names: Mapping[str, str]
-    memories: Sequence[Memory]
     own: bool
-    at_home: bool
     notes: Sequence[Note]
-    lineage: Lineage = field(default_factory=Lineage)
-    root: str | None = None
-    unlabelled: Lineage = field(default_factory=Lineage)
+    patients: Recognition
+    unlabelled: Recognition
 
     @property
     def parts(self) -> dict[str, str]:
@@ -78,23 +74,10 @@ class _Known:
         part_of = {name: part for part, names in self.recorded.items() for name in names}
         return {case_id: part_of[name] for case_id, name in self.names.items() if name in part_of}
 
-    @property
-    def trained(self) -> list[str]:
-        """Return the ids of the run's own cases that it trained or validated on."""
-        return [name for part in ("train", "val") for name in self.recorded.get(part, ())]
-
-    def republished(self, cases: Sequence[Case]) -> list[str]:
-        """Return the cases that the model has learnt from in the files of another data set."""
-        learnt = {each.cases[name].public_name for each in self.memories for name in self.trained if name in each.cases}
-        return [c.case_id for c in cases if c.public_name and c.public_name in learnt and c.case_id not in self.names]
-
     def find_learnt(self, cases: Sequence[Case]) -> set[str]:
-        """Return the ids of all cases, of a whole data set, whose patients the model has learnt from."""
-        found = {name for name, part in self.parts.items() if part != "test"}
-        found.update(self.republished(cases), self.lineage.find_patients(cases, self.root))
-        for memory in self.memories:
-            found |= memory.same_patients(cases, self.trained, self.at_home)
-        patients = {case.group_id for case in cases if case.case_id in found}
+        """Return the ids of all cases, of a whole data set, whose patients the model has learnt from, or may have."""
+        learnt = self.patients.suspected.union(name for name, part in self.parts.items() if part != "test")
+        patients = {case.group_id for case in cases if case.case_id in learnt}
         return {case.case_id for case in cases if case.group_id in patients}
 
 
@@ -115,15 +98,16 @@ def select_cases(
 
     Raises:
         ConfigError: a setting for a division that is not made here. DataError: no such case, or a damaged record.
+        NamesakesError: only their ids say that the model has learnt from some of the cases.
     """
     cases = index.cases
-    known = _recognise_cases(composed, loaded, cases)
+    known = _recognise_cases(composed, loaded, cases, settings)
     notes = list(known.notes)
     if loaded.runs:
         notes.insert(0, f"the mean of {len(loaded.runs)} models: {', '.join(map(str, loaded.runs))}")
     keeps_learnt = composed.config.split.keep_shared
     if known.own:
-        if any(key.startswith("split.") and key != "split.keep_shared" for key in parse_overrides(settings)):
+        if any(key.startswith("split.") for key in parse_overrides(settings).keys() - {"split.keep_shared", SAME_IDS}):
             raise ConfigError("split.* cannot be set here: the cases are divided as when the model was trained.")
         part = split or "test"
         parts = known.parts
@@ -139,14 +123,18 @@ def select_cases(
         found = list(cases) if part == "all" else _divide_other_data(composed, index, settings)[part]
     of_learnt_patients = known.find_learnt(cases)
     learnt = [case.case_id for case in found if case.case_id in of_learnt_patients]
+    if learnt and known.own and part == "test" and _has_unchanged_data(loaded, index):
+        keeps_learnt = True  # the run keeps its test, even if its release did not notice that a patient is shared
+    if not keeps_learnt:
+        known.patients.refuse_namesakes(found, f"{loaded.home} has learnt from")
     left_out = [] if keeps_learnt else learnt
     if left_out:
         if len(left_out) == len(found):
             raise _explain_nothing_left(loaded, known.own)
         found = [case for case in found if case.case_id not in of_learnt_patients]
         notes.append(
-            f"{len(left_out)} case(s) are left out, as the model has learnt from them, from copies of them, or from "
-            f"patients with their ids: {few(left_out)}. To score them too, set split.keep_shared=true"
+            f"{len(left_out)} case(s) are left out, as the model has learnt from them or from their patients: "
+            f"{few(left_out)}. To score them too, set split.keep_shared=true"
         )
     if not found:
         raise DataError("\n".join([f"The data set has no {part} cases. Choose another --split.", *map(str, notes)]))
@@ -158,24 +146,43 @@ def select_cases(
             f"with their ids: {few(learnt)}. The result is too optimistic"
         )
         notes.append(Flaw.LEARNT_BEFORE.mark(note))
-    glimpsed = known.unlabelled.find_patients(cases, known.root) - of_learnt_patients
+    glimpsed = known.unlabelled.suspected - of_learnt_patients
     if unlabelled := [case.case_id for case in found if case.case_id in glimpsed]:
         note = (
             f"the model has seen the patients of {len(unlabelled)} case(s) in training, but without labels: "
             f"{few(unlabelled)}. The result holds for these videos, and may be too optimistic for new patients"
         )
+        if not known.unlabelled.namesakes.isdisjoint(unlabelled):
+            note += f". If other people merely have the same ids, set {SAME_IDS}=false"
         notes.append(Flaw.SEEN_UNLABELLED.mark(note))
     return Selection(part, found, known.parts, learnt, notes, known.own, left_out)
 
 
+def refuse_future_namesakes(training: ResolvedConfig, composed: ResolvedConfig, index: Index) -> None:
+    """Raise now the `NamesakesError` that `select_cases` may raise for these data after a training."""
+    config = composed.config
+    if config.split.same_ids is not None or config.split.keep_shared:
+        return
+    memory = Memory.of(index_data(training).cases)
+    own = recognise_patients(memory, index.cases, memory.cases, is_same_place=False, same_ids=None)
+    inherited = Lineage.of_start(training.weights_file, training.config.data_root).recognise(index.cases, config)
+    tested = [case for case in index.cases if case.split == "test"] or index.cases
+    Recognition.join([own, inherited]).refuse_namesakes(tested, "the models learn from")
+
+
 def _explain_nothing_left(loaded: Loaded, is_own: bool) -> DataError:
     elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
-    namesakes = "" if is_own else " If other people merely have the same ids, rename them in the manifest."
     return DataError(
-        f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on patients "
-        f"with their ids: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
-        f"({'--split all' if is_own else 'split.keep_shared=true'}).{namesakes}"
+        f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on their "
+        f"patients: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
+        f"({'--split all' if is_own else 'split.keep_shared=true'})."
     )
+
+
+def _has_unchanged_data(loaded: Loaded, index: Index) -> bool:
+    """Whether the cases, their given patients and their labels are those with which a single run was trained."""
+    dataset = {} if loaded.runs else StoredRun.of_model(loaded.file).training_record.get("dataset", {})
+    return bool(dataset.get("fingerprint") == fingerprint(index))
 
 
 def _keep_scored_masks(cases: list[Case], drawn_only: bool, notes: list[Note]) -> list[Case]:
@@ -193,7 +200,9 @@ def _keep_scored_masks(cases: list[Case], drawn_only: bool, notes: list[Note]) -
     return [case.drop_model_labels() for case in cases if not case.only_model_labelled]
 
 
-def _recognise_cases(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case]) -> _Known:
+def _recognise_cases(
+    composed: ResolvedConfig, loaded: Loaded, cases: Sequence[Case], settings: Sequence[str]
+) -> _Known:
     """Ask the runs of a model what they know of some cases."""
     run = StoredRun.of_model(loaded.file)
     runs = [StoredRun(each) for each in loaded.runs] or [run]
@@ -210,7 +219,15 @@ def _recognise_cases(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[C
     for name in run.training_record.get("dataset", {}).get("shared", ()):  # may be exact copies of test cases
         if names.get(name) != name and names.get(name) in names:
             del names[name]
-    at_home = _is_same_place(composed, runs[0])
+    config, at_home = composed.config, _is_same_place(composed, runs[0])
+    # The answer that a run has stored is about its initial weights and its unlabelled videos, not about itself.
+    same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
+    trained = [name for part in ("train", "val") for name in recorded.get(part, ())]
+    patients = Recognition.join([recognise_patients(memory, cases, trained, at_home, same_ids) for memory in memories])
+    if patients.is_replaced and not same_ids:
+        if same_ids is None and not config.split.keep_shared and any(case.case_id in in_parts for case in cases):
+            raise _explain_replaced_data(loaded)
+        at_home = same_ids is None
     if at_home:
         names = {case.case_id: case.case_id for case in cases if case.case_id in in_parts} | names
     maybe_foreign = unlabelled - in_parts  # unlabelled videos may be of another data set
@@ -221,13 +238,18 @@ def _recognise_cases(composed: ResolvedConfig, loaded: Loaded, cases: Sequence[C
     return _Known(
         recorded=recorded,
         names=names,
-        memories=memories,
         own=bool(names) if at_home else recognised > len(cases) / 2,
-        at_home=at_home,
         notes=[*_list_doubts(memories, cases, at_home), *lineage.describe_gaps(cases)],
-        lineage=lineage,
-        root=composed.config.data_root,
-        unlabelled=with_unlabelled.without_labels,
+        patients=Recognition.join([patients, lineage.recognise(cases, config)]),
+        unlabelled=with_unlabelled.without_labels.recognise(cases, config),
+    )
+
+
+def _explain_replaced_data(loaded: Loaded) -> NamesakesError:
+    return NamesakesError(
+        f"These cases have the same ids and the same folder as those of {loaded.home}, but none shows one of its "
+        f"recordings. If they are of other patients, set {SAME_IDS}=false to score them all. If you have edited the "
+        f"videos, set {SAME_IDS}=true to score the run's test cases."
     )
 
 

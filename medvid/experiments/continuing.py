@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from medvid.cohort.recognition import SAME_IDS
 from medvid.evaluation.analysis.finished import read_settings
 from medvid.evaluation.staleness import CurrentData, Inputs, check_result
 from medvid.settings.composition import compose
@@ -88,7 +89,9 @@ def _compose_stored(directory: Path, overrides: Mapping[str, Any]) -> ResolvedCo
 
 def _list_ignored_keys(directory: Path, composed: ResolvedConfig) -> set[str]:
     """Return the settings in which the command may differ from a stored run."""
-    return {*_MACHINE_KEYS, "train.trackers", *_list_float32_overrides(directory, composed)}
+    # Runs of earlier releases were never asked this. If the answer changes their split, they are refused for that.
+    unanswered = [SAME_IDS] if read_settings(directory).get(SAME_IDS) is None else []
+    return {*_MACHINE_KEYS, "train.trackers", *unanswered, *_list_float32_overrides(directory, composed)}
 
 
 def _list_float32_overrides(directory: Path, composed: ResolvedConfig) -> list[str]:

@@ -25,6 +25,7 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import ModelSpec, OutputSpec
 
 Say = Callable[[str], None]
+CheckModel = Callable[[ModelInfo, ResolvedConfig], object]
 
 
 @dataclass(frozen=True)
@@ -83,7 +84,7 @@ def train_rows(
     seeds: int,
     out: Path,
     say: Say,
-    check_model: Callable[[ModelInfo], object] = lambda info: None,
+    check_model: CheckModel = lambda info, composed: None,
 ) -> dict[str, list[Path]]:
     """Train every row with every seed on one split, into ``out/<row>/seed<k>``; return the runs by the row's name.
 
@@ -95,7 +96,7 @@ def train_rows(
         seeds: number of runs of each row, with seeds starting at ``seed`` (0).
         out: folder of the runs.
         say: shows a line of progress.
-        check_model: may refuse the model of a row.
+        check_model: may refuse the model of a row, which it gets with the settings of its first run.
 
     Raises:
         ConfigError: a setting cannot be used, rows predict different things, or an existing run has other settings.
@@ -132,13 +133,14 @@ def list_seeds(rows: Sequence[Contender], count: int) -> range:
 def check_rows(
     rows: Sequence[Contender],
     configs: Sequence[Mapping[Path, ResolvedConfig]],
-    check_model: Callable[[ModelInfo], object],
+    check_model: CheckModel,
 ) -> None:
     """Refuse rows that cannot be trained or compared. ``configs`` has the runs of each row, by folder."""
     outputs = {}
     for row, of_row in zip(rows, configs, strict=True):
-        info = check_data(next(iter(of_row.values())))
-        check_model(info)
+        composed = next(iter(of_row.values()))
+        info = check_data(composed)
+        check_model(info, replace(composed, weights_file=row.settled.weights))
         outputs[row.name] = info.outputs
     _check_same_outputs(outputs)
 

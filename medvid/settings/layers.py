@@ -16,8 +16,8 @@ from medvid_core.config.settings import check_setting
 from medvid_core.errors import ConfigError
 from medvid_core.specs import Settings
 
-EXCEPTIONS = ("split.keep_shared", "split.keep_ids", "split.keep_folders", "dataset.accept_guesses")
-"""A run makes these exceptions from safe defaults for its own data only. Runs of releases up to 0.8.0 have all."""
+EXCEPTIONS = ("split.keep_shared", "split.keep_ids", "split.keep_folders", "split.same_ids", "dataset.accept_guesses")
+"""A run makes these exceptions from safe defaults for its own data only. Runs up to 0.8.0 have all that are flags."""
 
 
 class Layers:

@@ -27,6 +27,8 @@ class SplitConfig:
             recordings or a list gives fewer frames. Runs of releases up to 0.9.0 have this.
         keep_shared: whether patients stay on both sides of a given split, and are scored although the model has
             learnt from them. This repeats a published split, and marks the score as too optimistic.
+        same_ids: whether an id means the same patient here as in another data set: in the data that the model or
+            ``--weights`` has learnt from, or in ``train.unlabelled_data``. null: refuse if the files do not show it.
     """
 
     val: float = 0.15
@@ -40,6 +42,7 @@ class SplitConfig:
     keep_ids: bool = False
     keep_shared: bool = False
     keep_folders: bool = False
+    same_ids: bool | None = None
 
     @property
     def allows_shared(self) -> bool:

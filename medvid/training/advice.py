@@ -88,10 +88,10 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[Note]:
         return []
     cases, tested, split = session.data.index.cases, session.data.splits["test"], session.config.split
     root = session.config.data_root
-    learnt, notes = lineage.find_patients(cases, root), lineage.describe_gaps(cases)
+    learnt, notes = lineage.find_patients(cases, session.config), lineage.describe_gaps(cases)
     is_random = not split.file and not fixes_parts(cases)
     who = "--weights or the model that made the masks" if Lineage.of_masks(root).ancestors else "--weights"
-    unlabelled = lineage.without_labels.find_patients(cases, root) - learnt
+    unlabelled = lineage.without_labels.find_patients(cases, session.config) - learnt
     if seen := [case.case_id for case in tested if case.case_id in unlabelled]:
         note = f"{who} has seen {len(seen)} test case(s) without labels, which may flatter them: {few(seen)}"
         notes.append(Flaw.SEEN_UNLABELLED.mark(note))
@@ -107,8 +107,8 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[Note]:
         session.progress.say(f"split    {len(learnt)} case(s) stay out of the test: {who} knows their patients")
         if held < round(split.test * patients) and len(tested) + len(learnt) == len(cases):
             notes.append(
-                f"only {held} of {patients} patients are tested, as {who} has learnt from the others or from "
-                "patients with their ids. Add patients, or hold out more in the run that makes the weights (split.test)"
+                f"only {held} of {patients} patients are tested, as {who} has learnt from the others. Add "
+                "patients, or hold out more in the run that makes the weights (split.test)"
             )
     return notes
 
@@ -168,7 +168,7 @@ def _suggest_cross_validation(session: Session) -> list[str]:
     if not session.composed.plan or index.synthetic or split.file or fixes_parts(index.cases):
         return []
     root = session.config.data_root
-    if Lineage.of_start(session.composed.weights_file, root).find_patients(index.cases, root):
+    if Lineage.of_start(session.composed.weights_file, root).find_patients(index.cases, session.config):
         return []  # these patients cannot be tested any more
     cases = [case.drop_model_labels() for case in index.cases] if session.data.drawn_only else index.cases
     labelled = itertools.compress(cases, have_targets(cases, session.info.outputs))

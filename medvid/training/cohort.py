@@ -10,7 +10,7 @@ from medvid.cohort.omitted import choose_omitted
 from medvid.cohort.partial import mark_unknown_classes
 from medvid.cohort.parts import Data
 from medvid.cohort.preparation import Preparation, prepare_index
-from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
+from medvid.cohort.unlabelled import add_unlabelled, refuse_unlabelled_namesakes, uses_unlabelled
 from medvid.prediction.adapting.reading import survey_files
 from medvid.training.inputs import plan_model, plan_reading
 from medvid.training.start import Start
@@ -49,6 +49,8 @@ def load_cohort(start: Start) -> Cohort:
     data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
     if start.past is not None:
         start.past.check_unchanged(composed, data.index)
+    elif uses_unlabelled(composed):
+        refuse_unlabelled_namesakes(composed, data)
     info = _describe_model(start, data)
     omitted = start.past.omitted if start.past and parts else choose_omitted(data.splits, composed.config, info.outputs)
     omitted -= {case.case_id for case in data.splits["test"]}  # a run of 0.8.0 may have omitted some

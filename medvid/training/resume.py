@@ -120,10 +120,14 @@ class ResumeState:
         return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
 
     def _restore_groups(self, index: Index) -> Index:
-        """Undo joins of patients that the run began without, as the order of its clips may depend on them."""
+        """Join the patients as the run did when it began, as the order of its clips may depend on that."""
         known = self.memory.cases if self.memory else {}
         pairs = {(case.group_id, known[case.case_id].patient) for case in index.cases if case.case_id in known}
-        if known and len(dict(pairs)) == len(pairs):
+        has_new_joins = len(dict(pairs)) < len(pairs)
+        has_lost_joins = len({patient for _, patient in pairs}) < len(pairs)
+        if self.memory and (has_new_joins or has_lost_joins) and fingerprint(index) == self.fingerprint:
+            return dataclasses.replace(index, cases=self.memory.restore_groups(index.cases))
+        if known and not has_new_joins:
             return index
         return dataclasses.replace(index, cases=restore_listed_groups(index.cases))
 

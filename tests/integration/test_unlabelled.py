@@ -146,7 +146,7 @@ def test_loose_dicom_files_of_a_held_out_patient_are_recognised_by_their_headers
         write_cine(tmp_path / "more" / f"{name}.dcm", name, 100 + seed)
         lines.append(f"{name}.dcm,masks/{name},{name},{name[:-1]}")
     (root / "manifest.csv").write_text("\n".join(lines))
-    words = (f"train.unlabelled_data={tmp_path / 'more'}", "train.max_steps=1", "split.test=0.4")
+    words = (f"train.unlabelled_data={tmp_path / 'more'}", "train.max_steps=1", "split.test=0.4", "split.same_ids=true")
     medvid(*QUICK, "--data", root, *words, "--out", tmp_path / "run")
     run = StoredRun(tmp_path / "run")
     assert len(read_unlabelled(run)) == len(run.splits["train"]) == 3
@@ -425,11 +425,9 @@ def test_folds_test_patients_seen_without_labels_rather_than_labelled_ones(taugh
     trained, weights = taught.run.splits["train"], taught.run.model_file
     cases = open_dataset(str(write_videos(tmp_path, [*trained, *OTHERS[:3], "n0a"]))).cases
     lineage = Lineage.of_start(weights, str(tmp_path))
-    assert lineage.find_untestable(cases, str(tmp_path), least=1) == {
-        *trained,
-        *OTHERS[:3],
-    }
-    assert lineage.find_untestable(cases, str(tmp_path), least=3) == set(trained)
+    config = SimpleNamespace(data_root=str(tmp_path), split=SimpleNamespace(same_ids=None))
+    assert lineage.find_untestable(cases, config, least=1) == {*trained, *OTHERS[:3]}
+    assert lineage.find_untestable(cases, config, least=3) == set(trained)
 
 
 def test_the_report_names_videos_to_outline_and_the_command(taught, data):

@@ -227,6 +227,8 @@ def _list_training_cases(run: FinishedRun) -> frozenset[str]:
 def _list_notes(runs: Sequence[FinishedRun], metrics: Metrics) -> Iterator[str]:
     if left_out := sorted({name for run in runs for name in run.metrics} - {metric.name for metric in metrics}):
         yield f"Left out, because not every run was scored with it: {', '.join(left_out)}."
+    if learnt := max(run.record.get("dataset", {}).get("left_out_as_learnt", 0) for run in runs):
+        yield f"{learnt} case(s) are not scored, as the models have learnt from them or from their patients."
     if studies := sum((each.record.get("studies") or {}).get("studies", 0) for each in runs[0].trainings):
         yield f"A case is a study: {len(runs[0].rows)} of {studies} were answered and scored."
     if len({tuple(map(_list_training_cases, run.trainings)) for run in runs}) > 1:

@@ -1,6 +1,6 @@
 """Cross-validate the rows of a comparison: every row and seed is an ordinary cross-validation on the same folds."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,11 +11,18 @@ from medvid.experiments.cv.cv import check_split, train_and_pool
 from medvid.experiments.cv.folds import agree_on_folds, find_fold_runs
 from medvid.experiments.cv.grid import Point
 from medvid.experiments.cv.options import CvOptions, Search
-from medvid.experiments.train_many import Contender, check_rows, compose_first, compose_row, list_seeds, runs_of
+from medvid.experiments.train_many import (
+    CheckModel,
+    Contender,
+    check_rows,
+    compose_first,
+    compose_row,
+    list_seeds,
+    runs_of,
+)
 from medvid.settings.parsing import as_word
 from medvid.system.progress import Progress
 from medvid_core.errors import ConfigError
-from medvid_core.models.info import ModelInfo
 from medvid_core.runs.stored import StoredRun
 
 
@@ -34,7 +41,7 @@ def cross_validate_rows(
     options: CvOptions,
     out: Path,
     progress: Progress,
-    check_model: Callable[[ModelInfo], object],
+    check_model: CheckModel,
 ) -> dict[str, list[Path]]:
     """Do what `train_rows` does, with a cross-validation on ``out/folds.json`` in place of each run."""
     numbers = list_seeds(rows, seeds)

@@ -1,10 +1,12 @@
 """Score the runs of a comparison on other data, such as those of another hospital."""
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from medvid.cohort.recognition import SAME_IDS, NamesakesError
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
 from medvid.evaluation.metric_choice import find_directions, metric_names
@@ -15,6 +17,7 @@ from medvid.formatting import counted
 from medvid.measuring.ventricle import left_ventricle
 from medvid.reports.show import show_scored
 from medvid.settings.parsing import as_word, parse_overrides
+from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import from_main
 from medvid.system.hashes import hash_of
@@ -37,6 +40,11 @@ class OtherData:
     def check(self, info: ModelInfo) -> Index:
         """Return the cases, or refuse data on which this model cannot be scored."""
         return check_other_data(info, self.place, self.settings)
+
+    def check_before_training(self, info: ModelInfo, training: ResolvedConfig) -> None:
+        """Refuse data on which this model could not be scored once it has been trained with these settings."""
+        with _advising_test_settings():
+            check_other_data(info, self.place, self.settings, training)
 
     def score_all(self, runs: Sequence[FinishedRun], out: Path, say: Callable[[str], None]) -> dict[Path, Path]:
         """Return the folder of each run's evaluation. One with the same model files, data and settings is kept.
@@ -62,8 +70,18 @@ class OtherData:
         inputs = Inputs(data=data, metrics=metrics, outputs=run.info.outputs)
         folder, is_kept = from_main(create_accelerator(), lambda: _choose_folder(out / FOLDER / name, inputs))
         if not is_kept:
-            score_model(directory, self.place, None, folder, settings, show_scored)
+            with _advising_test_settings():
+                score_model(directory, self.place, None, folder, settings, show_scored)
         return folder, is_kept
+
+
+@contextmanager
+def _advising_test_settings() -> Iterator[None]:
+    """Spell the answers to a `NamesakesError` as ``compare`` takes them."""
+    try:
+        yield
+    except NamesakesError as error:
+        raise NamesakesError(str(error).replace(SAME_IDS, f"--test-setting {SAME_IDS}")) from error
 
 
 def _outlines_ventricle(info: ModelInfo) -> bool:

@@ -81,7 +81,7 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
             check_same_design(folder, options.folds)
             rows = plan_contenders(table, models, request, folder, options.folds or 0)
             trackers = compose_first(rows, request.data).config.train.trackers
-            check_model = other.check if other else lambda info: None
+            check_model = other.check_before_training if other else lambda info, composed: None
             if options.folds:
                 of_cv = CvOptions(folds=options.folds, resamples=options.resamples)
                 runs = cross_validate_rows(rows, request.data, options.seeds, of_cv, folder, progress, check_model)

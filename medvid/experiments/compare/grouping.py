@@ -34,6 +34,7 @@ NOT_OF_THE_RECIPE = (
     "train.workers",
     "split.keep_ids",
     "split.keep_folders",
+    "split.same_ids",
     "train.trackers",
 )
 """Runs that differ only in these settings are repetitions of each other."""

@@ -123,7 +123,8 @@ def _make(
     held_out, folded = _set_test_apart(usable)
     has_drawn_masks = any(case.drop_model_labels().mask_count for case in usable)
     lineage = Lineage.of_start(composed.weights_file, config.data_root)
-    learnt = lineage.find_untestable(index.cases, config.data_root, count)
+    lineage.refuse_namesakes(index.cases, usable, config)
+    learnt = lineage.find_untestable(index.cases, config, count)
     scores_model_labels = config.evaluate.model_labelled or not has_drawn_masks
     held = [contents[case.case_id] for case in folded]
     folds = make_folds(folded, composed.outputs(index.outputs), held, count, config.split, scores_model_labels, learnt)

@@ -24,6 +24,7 @@ class CineInfo:
         study: pseudonym of the study it is from, in the same way.
         notes: what the file leaves unknown or contradicts, see `Case.notes`.
         pixel_aspect: width over height of a pixel of the upright frame, 1 unless the file says otherwise.
+        aliases: what else the file says about the patient, see `medvid.cohort.header_aliases`.
         regions: as in `Case`, like the attributes that follow it.
     """
 
@@ -40,6 +41,7 @@ class CineInfo:
     study: str = ""
     notes: tuple[Note, ...] = field(default=(), kw_only=True)
     pixel_aspect: float = field(default=1.0, kw_only=True)
+    aliases: tuple[str, ...] = field(default=(), kw_only=True)
     regions: tuple[Region, ...] = field(default=(), kw_only=True)
     has_changing_scale: bool = field(default=False, kw_only=True)
     has_playback_rate: bool = field(default=False, kw_only=True)
@@ -54,6 +56,7 @@ class CineInfo:
             fields: the other fields of the case. Those that are None or empty leave the file's value; others replace
                 it, and a given ``fps`` replaces the frame times too. ``notes`` are added to the file's.
         """
+        is_identified = self.patient and not has_code(self.notes, self.PLACEHOLDER)
         declared: dict[str, Any] = {
             "frames": self.frames,
             "group_id": self.patient or fields.get("case_id"),
@@ -68,7 +71,7 @@ class CineInfo:
             "modality": self.modality,
             "shows": self.shows,
             "study_uid": self.study,
-            "aliases": (self.patient,) if self.patient and not has_code(self.notes, self.PLACEHOLDER) else (),
+            "aliases": (self.patient, *self.aliases) if is_identified else (),
         }
         settled = {name: fields.get(name) or value for name, value in declared.items()}
         is_overruled = {self.UNSCALED: fields.get("spacing"), self.PLACEHOLDER: settled["group_id"] != self.patient}

@@ -194,7 +194,7 @@ def test_copies():
 
 
 def test_patients_are_joined_through_unused_files_and_recordings():
-    write("a", 1)
+    write("a", 1, IssuerOfPatientID="HERE")
     write("b", 2, noise(0))
     write("c", 3)
     write("d", 4, PatientID="SECRET1", IssuerOfPatientID="ELSEWHERE")
@@ -211,6 +211,13 @@ def test_a_patient_stays_one_if_only_some_studies_name_the_issuer():
         write(f"{study}", study, PatientID="SECRET", IssuerOfPatientID=issuer, PatientBirthDate=born)
     a, b, c = column(collect()[0], "group_id")
     assert a == b != c
+
+
+def test_a_missing_issuer_divides_no_patient_without_a_birth_date():
+    for study, issuer in enumerate(["", "PACS"], 1):
+        write(f"{study}", study, PatientID="SECRET", IssuerOfPatientID=issuer)
+    first, second = column(collect()[0], "group_id")
+    assert first == second
 
 
 def test_an_anonymisers_placeholders_join_nobody(capsys):

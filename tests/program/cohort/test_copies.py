@@ -13,6 +13,7 @@ from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.identity import identify
 from medvid.cohort.memory import Memory
+from medvid.cohort.recognition import recognise_patients
 from medvid.cohort.splits import find_shared, split_cases
 from medvid.runs.flaws import collect_flaws
 from medvid.settings.split import SplitConfig
@@ -142,6 +143,48 @@ def test_a_common_sector_or_background_joins_nobody(tmp_path):
     assert (len({case.group_id for case in index.cases}), index.notes) == (12, ())
 
 
+def film_animal(seed, frames=6, walks=True, radius=2.5):
+    """Return frames in which a dark animal, too small to show much in a thumbnail, is on the same floor as all."""
+    rng, (rows, columns) = np.random.default_rng(seed), np.indices((128, 128))
+    start, end = rng.uniform(10, 118, (2, 2))
+    way = np.linspace(start, end if walks else start, frames)
+    floor = 60 + draw_tissue(9, 128) * 0.8
+    scenes = [np.where(np.hypot(rows - y, columns - x) < radius, 40, floor) for y, x in way]
+    return [np.uint8(scene + rng.integers(0, 4, scene.shape)) for scene in scenes]
+
+
+def save_animal(path, frames, is_named=True, **options):
+    if len(frames) == 1:
+        case = save_still(path.with_suffix(".jpg"), frames[0], quality=90)
+    else:
+        case = save_video(path.with_suffix(".mkv"), frames, **{"size": 128, **options})
+    return replace(case, group_id=f"mouse {path.name}") if is_named else case
+
+
+@pytest.mark.parametrize(("count", "is_named"), [(2, True), (8, True), (8, False)])
+@pytest.mark.parametrize("filming", [{}, {"walks": False}, {"frames": 1}])
+def test_subjects_before_one_camera_stay_apart_and_their_copies_do_not(tmp_path, others, count, is_named, filming):
+    films = [film_animal(seed, **filming) for seed in range(count)]
+    cases = [save_animal(tmp_path / f"a{seed}", film, is_named) for seed, film in enumerate(films)]
+    darker = [np.uint8(0.8 * frame) for frame in films[0][1:] or films[0]]
+    cases.append(save_animal(tmp_path / "copy", darker, is_named, size=96))
+    assert list_joined([*cases, *others]) == ["a0 copy"]
+
+
+def test_calipers_on_a_copy_overrule_its_patient(tmp_path, others):
+    measured = draw_tissue(0, 256)
+    measured[100, 80:89] = measured[96:105, 84] = 255
+    cases = [save_animal(tmp_path / "a", [draw_tissue(0, 256)]), save_animal(tmp_path / "measured", [measured])]
+    assert list_joined([*cases, *others]) == ["a measured"]
+
+
+@pytest.mark.parametrize("radius", [1.5, 3])
+def test_a_run_takes_no_new_subject_before_its_camera_for_a_copy(tmp_path, radius):
+    cases = [save_animal(tmp_path / f"a{seed}", film_animal(seed, radius=radius)) for seed in range(16)]
+    memory = Memory.of(join(cases[:8]).cases)
+    assert not recognise_patients(memory, join(cases[8:]).cases, memory.cases, False, None).suspected
+
+
 def test_copies_are_found_across_blocks(tmp_path, monkeypatch):
     monkeypatch.setattr(copies, "_BLOCK", 8)
     cases = [save_still(tmp_path / f"{n}.jpg", draw_tissue(n % 30, 48 + n // 30 * 20)) for n in range(60)]
@@ -195,7 +238,8 @@ def test_a_run_recognises_copies_and_columns_in_other_data(tmp_path, others):
         save_still(tmp_path / "tested.jpg", draw_tissue(103, 64)),
     ]
     memory = Memory.from_dict(json.loads(stored))
-    assert memory.same_patients(join(new).cases, ["other0", "other1", "other2"], named=False) == {"copy", "again"}
+    recognition = recognise_patients(memory, join(new).cases, ["other0", "other1", "other2"], False, None)
+    assert (recognition.known, recognition.namesakes) == ({"copy"}, {"again"})
     assert not any(each["sketch"] for each in memory.to_dict(with_sketches=False)["cases"].values())
 
 

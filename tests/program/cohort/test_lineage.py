@@ -70,7 +70,7 @@ def test_a_third_generation_knows_everyone_after_the_folders_are_gone(family, tm
     assert len(list_numbers(third.splits["test"]) - learnt) == len(third.splits["test"]) == 4
 
     later = write_hospital(tmp_path / "later", [0, 1, 2, 103, 104, 105, 150], lambda number: number % 100)
-    scored = medvid.evaluate(third, later, ["evaluate.overlays=0"])
+    scored = medvid.evaluate(third, later, ["evaluate.overlays=0", "split.same_ids=true"])
     assert {number % 100 for number in list_numbers(row["case_id"] for row in scored.table())} == {
         *range(6),
         50,

@@ -12,6 +12,7 @@ import pytest
 from medvid.cohort import pseudonyms
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import key_file, key_fingerprint, pseudonym
+from medvid.cohort.recognition import recognise_patients
 from medvid_core.data.cases import Case, Source
 from medvid_core.errors import ConfigError
 
@@ -90,6 +91,10 @@ def cases(*patients):
     return [Case(case_id=f"c{k}", group_id=name, frames=1, streams=streams) for k, name in enumerate(patients)]
 
 
+def find_namesakes(memory, others):
+    return recognise_patients(memory, others, ["c0"], False, None).suspected
+
+
 def test_a_home_that_cannot_be_written(home, monkeypatch):
     home.touch()  # permissions do not stop root
     memory = remember(cases("ann", "bob", "ann"), {})
@@ -103,16 +108,16 @@ def test_a_home_that_cannot_be_written(home, monkeypatch):
 
 def test_a_run_alone_does_not_confirm_a_guessed_id(change_key):
     memory, guess = remember(cases("ann"), {}).to_dict(), cases("bob", "ann")
-    assert Memory.from_dict(memory).same_patients(guess, ["c0"], False) == {"c1"}
+    assert find_namesakes(Memory.from_dict(memory), guess) == {"c1"}
     change_key()
     for claimed in (memory["key"], key_fingerprint(), None):
-        assert not Memory.from_dict(memory | {"key": claimed}).same_patients(guess, ["c0"], False)
+        assert not find_namesakes(Memory.from_dict(memory | {"key": claimed}), guess)
 
 
 def test_a_run_from_before_keys_still_knows_its_patients():
     ann = hashlib.blake2b(b"ann", key=b"\1", digest_size=16).hexdigest()
     memory = Memory.from_dict({"salt": "01", "cases": {"c0": {"recording": "", "patient": ann}}})
-    assert memory.same_patients(cases("bob", "ann"), ["c0"], False) == {"c1"}
+    assert find_namesakes(memory, cases("bob", "ann")) == {"c1"}
     assert memory.key_notes(cases("ann")) == []
 
 

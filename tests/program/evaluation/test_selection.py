@@ -83,7 +83,7 @@ def test_recordings_the_model_has_learnt_from_are_known_under_any_name(medvid, r
     write_table(other, {"z": "z"})
     assert refused("evaluate", trained / "run", "--data", other, "--out", tmp_path / "f") == (
         f"{trained / 'run'} was trained or validated on every one of these recordings, on copies of them, or on "
-        "patients with their ids: the result would be too optimistic. Score other data (--data), or these anyway "
+        "their patients: the result would be too optimistic. Score other data (--data), or these anyway "
         "(--split all)."
     )
     medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "f", "--split", "all")
@@ -94,9 +94,9 @@ def test_new_recordings_of_a_patient_the_model_has_learnt_from_are_left_out(medv
     splits = json.loads((trained / "run" / "splits.json").read_text("utf-8"))
     groups = {name: f"id{(int(name[-1]) - 1) // 2}" for name in splits["train"]}
     other = hospital(tmp_path / "other", "pqr", 1, group_id={"p": groups[splits["train"][0]], "q": "new", "r": "r"})
-    medvid("evaluate", trained / "run", "--data", other, "--out", tmp_path / "e")
+    medvid("evaluate", trained / "run", "--data", other, "split.same_ids=true", "--out", tmp_path / "e")
     assert ids(tmp_path / "e") == ["q", "r"]
-    assert "from patients with their ids: p. To score them too" in capsys.readouterr().err
+    assert "from their patients: p. To score them too" in capsys.readouterr().err
 
 
 @pytest.mark.slow
@@ -126,7 +126,7 @@ def test_fine_tuning_on_a_given_split_tests_only_new_patients(medvid, refused, t
     groups = {"a": "A", "b": "B", "c": "C", "again": "C", "old": f"id{(int(learnt[-1]) - 1) // 2}"}
     parts = {"a": "train", "b": "val", "c": "test", "again": "train", "old": "test"}
     data = hospital(tmp_path / "data", groups, 1, group_id=groups, split=parts)
-    words = (*QUICK, "--data", data, "--weights", trained / "run", "--out")
+    words = (*QUICK, "--data", data, "--weights", trained / "run", "split.same_ids=true", "--out")
     medvid(*words, tmp_path / "run")
     run = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
     assert (ids(tmp_path / "run"), run["dataset"]["shared"], run["flaws"]) == (["c"], ["again", "old"], {})

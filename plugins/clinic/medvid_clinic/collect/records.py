@@ -24,7 +24,7 @@ from medvid_standard.tables import id_key
 if TYPE_CHECKING:
     from pydicom.dataset import Dataset
 
-VERSION = 4
+VERSION = 5
 """Raise it when a file would get another record, so that caches are not used."""
 
 IDS = {"uid": "StudyInstanceUID", "accession": "AccessionNumber", "patient": "PatientID"}
@@ -50,6 +50,7 @@ class Record:
         kind: such as ``cine``, ``colour``, ``still`` or ``report``.
         against: the reasons to leave it out, each under the word of ``--include`` that overrules it, or under ``""``.
         patient: a pseudonym, like ``study``, ``instance`` and ``stage``.
+        unissued: the pseudonym that the patient has in files without IssuerOfPatientID.
         person: a pseudonym of PatientID and birth date, whoever issued the id.
         ids: keys of `IDS`, and ``date`` → `hidden` value.
         day: of the study, counted from a day that depends on the key.
@@ -67,6 +68,7 @@ class Record:
     kind: str
     against: dict[str, str]
     patient: str = ""
+    unissued: str = ""
     person: str = ""
     study: str = ""
     instance: str = ""
@@ -139,6 +141,7 @@ def _from_header(dataset: Dataset, path: Path) -> Record:
         kind,
         against,
         patient="" if header.is_placeholder(dataset) else header.patient(dataset),
+        unissued=header.unissued_patient(dataset),
         person=hidden(f"{ids['patient']} {born}") if ids["patient"] and born else "",
         study=header.study(dataset),
         instance=pseudonym("file", header.text(dataset, "SOPInstanceUID")),

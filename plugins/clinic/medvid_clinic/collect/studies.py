@@ -121,6 +121,13 @@ def _join_patients(files: Sequence[File]) -> None:
     for file in files:
         for shared in filter(None, (file.record.patient, file.record.person, file.record.pixels)):
             parents[root(file.study)] = root(shared)
+    # An id without issuer is that of any issuer, unless both birth dates are known: then `person` has decided.
+    has_birth_date = {file.record.patient for file in files if file.record.person}
+    patients = {file.record.patient for file in files if file.record.patient}
+    for record in (file.record for file in files):
+        pair = {record.patient, record.unissued}
+        if pair <= patients and not pair <= has_birth_date:
+            parents[root(record.unissued)] = root(record.patient)
     counts = Counter(file.record.patient for file in files if file.record.patient)
     names: dict[str, str] = {}
     for patient, _ in counts.most_common():  # the usual spelling names the group
@@ -142,7 +149,7 @@ def remarks(files: Sequence[File]) -> list[str]:
         (
             {file.group for file in files if file.record.patient not in ("", file.group)},
             "patient",
-            "with several ids or issuers: joined by study, recording, or id and birth date",
+            "with several ids or issuers: joined by study, recording, or id",
         ),
         (
             [file for file in used if file.study != file.record.study],

@@ -199,7 +199,8 @@ def _info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
     if header.is_placeholder(dataset):
         notes.append(_PLACEHOLDER)
     info = replace(timed, patient=header.patient(dataset), study=header.study(dataset), **declared)
-    return replace(info, notes=tuple(notes), pixel_aspect=header.pixel_aspect(dataset, info.spacing))
+    aspect = header.pixel_aspect(dataset, info.spacing)
+    return replace(info, notes=tuple(notes), pixel_aspect=aspect, aliases=header.list_aliases(dataset))
 
 
 def size(path: str) -> tuple[int, int]:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from medvid.cohort.header_aliases import TRAIT, UNISSUED
 from medvid.cohort.pseudonyms import pseudonym
 from medvid_core.data.readers.info import CineInfo
 
@@ -27,7 +28,7 @@ TAGS = (
     *("BitsStored", "HighBit", "PixelRepresentation", "RescaleSlope", "RescaleIntercept", "ModalityLUTSequence"),
     *("SeriesInstanceUID", "InstanceNumber", "TriggerTime", "ImagePositionPatient", "ImageType"),
     *("IssuerOfPatientID", "Modality", "SOPClassUID", "PaletteColorLookupTableUID", "ViewName", "ViewCodeSequence"),
-    "PixelAspectRatio",
+    *("PixelAspectRatio", "PatientName", "PatientBirthDate"),
     *_WINDOW,
     *(f"{colour}PaletteColorLookupTableDescriptor" for colour in _PALETTE),
     *(f"{colour}PaletteColorLookupTableData" for colour in _PALETTE),
@@ -90,6 +91,27 @@ def patient(dataset: Dataset) -> str:
     """Return the pseudonym of the patient: of `PatientID`, after `IssuerOfPatientID` if given; empty without an id."""
     issuer, name = text(dataset, "IssuerOfPatientID"), text(dataset, "PatientID")
     return pseudonym("patient", f"{issuer}\\{name}" if issuer and name else name)  # no value may hold a backslash
+
+
+def unissued_patient(dataset: Dataset) -> str:
+    """Return the pseudonym that the patient has in files without `IssuerOfPatientID`."""
+    return pseudonym("patient", text(dataset, "PatientID"))
+
+
+def list_aliases(dataset: Dataset) -> tuple[str, ...]:
+    """Return the pseudonyms by which the patient is told from namesakes: see `medvid.cohort.header_aliases`."""
+    patient_id = re.sub(r"[\W_]", "", text(dataset, "PatientID").casefold())
+    if not patient_id:
+        return ()
+    aliases = [UNISSUED + unissued_patient(dataset)] if text(dataset, "IssuerOfPatientID") else []
+    # Anonymisers make names from the id or from a counter, and round birth dates to the first of January.
+    name = re.sub(r"[\W_]", "", text(dataset, "PatientName").casefold())
+    if name.isalpha() and patient_id not in name:
+        aliases.append(TRAIT + pseudonym("name", name))
+    birth_date = text(dataset, "PatientBirthDate")
+    if birth_date.strip("0") and not birth_date.endswith("0101"):
+        aliases.append(TRAIT + pseudonym("birth date", birth_date))
+    return tuple(aliases)
 
 
 def is_placeholder(dataset: Dataset) -> bool:

@@ -51,7 +51,8 @@ def patient_id_notes(cases: Sequence[Case]) -> list[str]:
     groups: dict[str, dict[str, str]] = {}
     for case in filter(_is_dicom, cases):
         with suppress(DataError), dicom.elements(case.streams["video"].paths[0], ()) as dataset:
-            if case.group_id == header.patient(dataset) and not header.is_placeholder(dataset):
+            is_issued = header.text(dataset, "IssuerOfPatientID") and not header.is_placeholder(dataset)
+            if is_issued and case.group_id == header.patient(dataset):
                 groups.setdefault(str(dataset.PatientID).strip(), {}).setdefault(case.group_id, case.case_id)
     return [
         f"{few(list(each.values()))} have the same PatientID but differ in IssuerOfPatientID, and count as different "

@@ -401,7 +401,7 @@ def test_limits_are_checked_in_the_header(tmp_path, tags):
 
 
 def test_an_id_with_two_issuers(tmp_path):
-    write(tmp_path / "c.dcm", [1, 2])
+    write(tmp_path / "c.dcm", [1, 2], IssuerOfPatientID="South")
     write(tmp_path / "d.dcm", [1, 2], IssuerOfPatientID="North")
     cases = find_cases(tmp_path)[0]
     assert len({case.group_id for case in cases}) == 2

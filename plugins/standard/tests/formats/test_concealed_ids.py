@@ -19,6 +19,7 @@ from medvid.cohort.identity import identify
 from medvid.cohort.index import index_data, open_data
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import is_pseudonym
+from medvid.cohort.recognition import recognise_patients
 from medvid.cohort.unlabelled import add_unlabelled
 from medvid.prediction.videos import list_videos
 from medvid.settings.composition import compose
@@ -129,7 +130,7 @@ def test_a_run_that_kept_a_patients_number_knows_its_pseudonym(tmp_path):
     memory = Memory.from_dict(json.loads("".join(Memory.json_of([case_of(path, "first", group_id="884001")], {}))))
     later = conceal_ids(Index(cases=(case_of(path, "later", group_id="884001"),), outputs=())).cases
     assert is_pseudonym(later[0].group_id)
-    assert memory.same_patients(later, ["first"], named=False) == {"later"}
+    assert recognise_patients(memory, later, ["first"], False, True).known == {"later"}
 
 
 @pytest.mark.slow
