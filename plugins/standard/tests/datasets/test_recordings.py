@@ -150,6 +150,16 @@ def test_every_layout_divides_a_folder(tmp_path, layout, has_flow):
     assert len({case.group_id for case in cases}) == 4
 
 
+def test_the_ovarian_layout_divides_its_files_of_classes(tmp_path):
+    for video in range(4):
+        scene = np.random.default_rng(video).integers(0, 255, (32, 32))
+        for frame, name in enumerate(NAMES):
+            scene[0, 0] = frame
+            save(tmp_path / f"v{video}/{name.replace('_', '-')}_frame.png", scene)
+            save(tmp_path / f"v{video}/{name.replace('_', '-')}_solid.png", draw_mask(frame))
+    assert_divided(open_dataset(tmp_path, classes=["solid"]).cases)
+
+
 def test_folders_to_predict_on_are_divided(tmp_path):
     lay_out(tmp_path, "normal-videos", has_flow=True)
     assert_divided(find_loose_videos(tmp_path).cases)
@@ -202,4 +212,4 @@ def test_a_run_of_an_earlier_release_keeps_its_cases(medvid, tmp_path):
     (tested,) = json.loads((run / "splits.json").read_bytes())["test"]
     assert f"\n{tested}," in (tmp_path / "again/cases.csv").read_text("utf-8")
     medvid("predict", run, data, "--out", tmp_path / "predicted")
-    assert [case.frames for case in open_dataset(tmp_path / "predicted").cases] == [3] * 8
+    assert [case.frames for case in open_dataset(tmp_path / "predicted", videos=str(data)).cases] == [3] * 8
