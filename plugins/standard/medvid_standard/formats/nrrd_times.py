@@ -76,7 +76,7 @@ def _read_axis(header: Header, axis: int) -> Floats:
     with suppress(KeyError, ValueError):
         return np.array(header.fields[f"axis {axis} index values"].split(), float).reshape(count)
     with suppress(LookupError):
-        return np.arange(count) * float(header.fields["spacings"][axis])
+        return np.arange(count, dtype=np.float64) * float(header.fields["spacings"][axis])
     return np.full(count, math.nan)
 
 
