@@ -59,7 +59,7 @@ class Followed:
                     write_pass(path, follow(tracker.load(), image, frames, self.drawings[start]))
 
     def plan(self, count: int) -> Plan:
-        return Plan([Keyframe.of(at, self.drawings[at]) for at in self.clip.drawn(count)], len(self.clip.frames))
+        return Plan([Keyframe.of(at, self.drawings[at], [1]) for at in self.clip.drawn(count)], len(self.clip.frames))
 
     def found(self, start: int, direction: int, step: int) -> Found:
         with zipfile.ZipFile(self.folder / f"{start}{direction:+}.zip") as archive:
@@ -70,8 +70,9 @@ class Followed:
         plan = self.plan(count)
         fusion = Fusion(plan, self.clip.size, self.found)
         frames = range(len(self.clip.frames))
-        results = [fusion.mask(at, self.drawings[at] if at in plan.keyframes else None) for at in frames]
-        return [self.view(mask > 0) for mask, _, _ in results], [doubt for _, doubt, _ in results]
+        results = [fusion.predict(at, [1]) for at in frames]
+        masks = [self.drawings[at].mask if at in plan.keyframes else results[at][0].picture for at in frames]
+        return [self.view(mask > 0) for mask in masks], [doubt for _, doubt, _ in results]
 
 
 def measure_frames(plain: Followed, mirrored: Followed, count: int) -> Signals:

@@ -1,19 +1,23 @@
 """Add, rename and delete the classes of a project."""
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import numpy as np
 
+from medvid_annotate.layers import Layers
+from medvid_annotate.masks import FrameMask
 from medvid_annotate.plan import digest_of
+from medvid_annotate.store import Record
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError
-from medvid_standard.annotated import HEAD
+from medvid_standard.annotated import HEAD, AnnotatedFolder
 
 if TYPE_CHECKING:
     from medvid_annotate.project import Project
@@ -74,7 +78,14 @@ def rename_class(project: Project, label: int, name: str) -> None:
             return
         folder.classes[label - 1] = name
         folder.added = [name if each == old else each for each in folder.added]
+        _note_new_name(folder, old, name)
         folder.save()
+
+
+def _note_new_name(folder: AnnotatedFolder, old: str, new: str) -> None:
+    """Let all former names of a class lead to its new one, or nowhere if that is empty."""
+    renamed = {former: new if name == old else name for former, name in folder.renamed.items()} | {old: new}
+    folder.renamed = {former: name for former, name in renamed.items() if name not in ("", former)}
 
 
 def delete_class(project: Project, label: int, into: int = 0) -> Path:
@@ -105,6 +116,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         if (drawn := project.out / "drawn").exists():
             drawn.rename(backup / drawn.name)
         staged.rename(drawn)
+        _note_new_name(folder, name, folder.classes[into - 1] if into else "")
         folder.classes.remove(name)
         folder.added = [each for each in folder.added if each != name]
         folder.save()
@@ -112,13 +124,12 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
         staged.parent.rmdir()
         project.read_source()
         for video, record in records.items():
-            proposal = record.proposal if folder.classes else None
-            if proposal:
-                proposal["labels"] = table[proposal["labels"]].tolist()
-            _renumber_masks(
-                project, video, table, keep=bool(proposal) or (video not in marked and bool(folder.classes))
-            )
-            project.store(video).update_record(unfinished=record.unfinished, proposal=proposal)
+            store = project.store(video)
+            if record.proposal and any(labels := table[record.proposal["labels"]].tolist()):
+                store.update_record(proposal=record.proposal | {"labels": labels})
+            elif record.proposal:
+                store.forget_proposal()
+            _renumber_masks(project, video, table, record, had_input=video in marked or bool(record.proposal))
     return backup
 
 
@@ -167,29 +178,32 @@ def _stage_drawings(project: Project, place: Path, table: Array) -> Path:
     return staged
 
 
-def _renumber_masks(project: Project, video: str, table: Array, keep: bool) -> None:
-    """Give the masks of a video the new labels. Unless ``keep``, they go if nothing is drawn on it any more."""
-    store = project.store(video)
-    plan = project.plan(video)
-    record = store.record()
-    unknown = _renumber(record.unknown, table)
-    unknown_on = {frame: _renumber(labels, table) for frame, labels in record.unknown_on.items()}
-    drawn = []
-    checksums = {}
-    for frame in sorted({*store.masked(), *plan.keyframes}):
-        drawing = project.drawing(video, frame)
-        if drawing and (mask := project.drawn_mask(video, frame, unknown)) is not None:
-            checksums[frame] = store.write_mask(frame, mask)
-            unknown_on[frame] = drawing.find_unknown(unknown)
-            drawn.append(frame)
-        elif (keep or plan.tracks) and (found := store.read_mask(frame, len(project.classes) + 1)):
-            checksums[frame] = store.write_mask(frame, table[found[0]])
-        else:
-            project.folder.mask_file(video, frame).unlink(missing_ok=True)
-    by_model = sorted(set(store.masked()) - set(drawn))
-    store.update_record(
-        drawn=drawn, model_labelled=by_model, unknown=unknown, unknown_on=unknown_on, checksums=checksums
+def _renumber_masks(project: Project, video: str, table: Array, record: Record, had_input: bool) -> None:
+    """Derive the masks of a video again, with the new labels.
+
+    Args:
+        project: it has its new classes and drawings.
+        video: its name.
+        table: the new label of each old one.
+        record: that of the video before.
+        had_input: whether anything was drawn or proposed. The model's masks go with the last of that.
+    """
+    store, plan = project.store(video), project.plan(video)
+    keeps_predictions = bool(plan.tracks or plan.proposed) or not had_input
+    model_labelled = record.model_labelled if keeps_predictions else set()
+    renumbered = msgspec.structs.replace(
+        record, unknown=_renumber(record.unknown, table), model_labelled=model_labelled
     )
+    coverage = project.find_coverage(video, plan, renumbered)
+
+    def derive_masks() -> Iterator[tuple[int, FrameMask]]:
+        for frame in sorted({*store.masked(), *plan.keyframes}):
+            predicted = Layers.of_masks({}, store.size)
+            if keeps_predictions:
+                predicted = store.read_predicted(frame, record, classes=len(project.classes) + 1).renumber(table)
+            yield frame, project.derive_mask(video, frame, plan, coverage, predicted)
+
+    store.write_masks(derive_masks(), coverage.unknown, unfinished=record.unfinished)
 
 
 def _renumber(unknown: Sequence[int], table: Array) -> list[int]:

@@ -1,18 +1,17 @@
 """What a person drew on one frame. Coordinates are (x, y) in pixels, with 0 at the centre of the first pixel."""
 
 import math
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
 import numpy as np
 from scipy import ndimage
 
+from medvid_annotate.layers import Layers, Size, list_labels, pack_stack
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Point
 from medvid_core.errors import DataError
 
-Size = tuple[int, int]
-"""Height and width."""
 Track = tuple[int, int]
 """The ``label`` and ``object`` of a mark."""
 _NEAR = 2
@@ -91,8 +90,7 @@ class Drawing:
         mask: the class of every pixel of the frame, uint8 [H,W]; all zero for "nothing here". Unless there are boxes or
             clicks as well, the frame counts as drawn, and this is its mask.
         ignored: without a ``mask``, the pixels that are to stay unlabelled, bool [H,W].
-        covered: the classes that lie under those that show, as in `list_layers`. They come back when what covers them
-            is taken away, and count for nothing until then.
+        covered: the rest of the stack of its `Layers`, without the outlines that show. So each class is kept whole.
     """
 
     marks: tuple[Mark, ...] = ()
@@ -110,14 +108,35 @@ class Drawing:
         if self.mask is None:
             return self.marks
         outlined = {0, UNLABELLED, *(mark.label for mark in self.marks if mark.mask is not None)}
-        labels = [label for label in np.unique(self.mask).tolist() if label not in outlined]
+        labels = [label for label in list_labels(self.mask) if label not in outlined]
         return (*(Mark(label, mask=self.mask == label) for label in labels), *self.marks)
+
+    def list_whole_marks(self) -> list[Mark]:
+        """Return `all_marks`, with the pixels of each outline that another class covers."""
+        marks = list(self.all_marks())
+        if not self.covered:
+            return marks
+        layers = Layers.of((), self.covered)
+        covered_labels = {label for layer in self.covered for label in list_labels(layer)}
+        for label in sorted(covered_labels & self.find_outlined(UNLABELLED - 1)):
+            masks = [mark.mask for mark in marks if mark.label == label and mark.mask is not None]
+            covered = layers.find_whole(label) & ~np.any(masks, axis=0)
+            if not covered.any():
+                continue
+            index = next((index for index, mark in enumerate(marks) if mark.track == (label, 0)), None)
+            if index is None:
+                marks.append(Mark(label, mask=covered))
+            else:
+                visible = marks[index].mask
+                marks[index] = Mark(label, mask=covered if visible is None else visible | covered)
+        return marks
 
     def limit_to(self, labels: Iterable[int]) -> Drawing:
         """Return what a drawing with a ``mask`` says about some classes, leaving any other class unknown."""
         if self.mask is None:
             return self
-        marks = self.all_marks()
+        has_class = _find_class_pixels(self.mask)  # a file may have drawn the background over an outline
+        marks = [mark if mark.mask is None else replace(mark, mask=mark.mask & has_class) for mark in self.all_marks()]
         stated = {mark.label for mark in marks if mark.is_hint or not mark.object}
         absent = (Mark(label) for label in labels if label not in stated)  # beside numbered objects: there is no other
         return Drawing((*marks, *absent), ignored=self.find_ignored(), covered=self.covered)
@@ -131,25 +150,46 @@ class Drawing:
         """Return it as a drawn frame if it settles all classes, and otherwise as it is."""
         if self.mask is not None or self.find_unknown(range(1, classes + 1)) or any(m.is_hint for m in self.marks):
             return self
-        top, *covered = self.list_layers(size)
-        return Drawing(tuple(mark for mark in self.marks if mark.object), top, covered=tuple(covered))
+        top, *covered = self.list_stack(size)
+        return Drawing(self.list_objects(), top, covered=tuple(covered))
 
-    def list_layers(self, size: Size) -> list[Array]:
+    def list_objects(self) -> tuple[Mark, ...]:
+        """Return the marks that a ``mask`` cannot stand for: those of the classes with numbered objects."""
+        numbered = {mark.label for mark in self.marks if mark.object}
+        return tuple(mark for mark in self.marks if mark.label in numbered and (mark.object or mark.is_present))
+
+    def list_stack(self, size: Size) -> list[Array]:
         """Return masks of classes [H,W]: first what shows in each pixel, then what lies under that, and so on."""
-        if self.mask is not None:
-            return [self.mask, *self.covered]
         outlines = [mark.mask * np.uint8(mark.label) for mark in reversed(self.marks) if mark.mask is not None]
-        ignored = np.zeros(size, np.uint8) if self.ignored is None else self.ignored * np.uint8(UNLABELLED)
-        return pack_layers([*outlines, *self.covered, ignored])
-
-    def with_layers(self, layers: Sequence[Array], labels: Collection[int]) -> Drawing:
-        """Return it with the outlines that some layers have of these classes, in the place of their marks."""
-        top, *covered = pack_layers(layers)
-        marks = [mark for mark in self.marks if mark.label not in labels]
         if self.mask is not None:
-            return Drawing(tuple(marks), top, covered=tuple(covered))
-        marks += [Mark(label, mask=top == label if label in top else None) for label in sorted(labels)]
-        return Drawing(tuple(marks), ignored=top == UNLABELLED if UNLABELLED in top else None, covered=tuple(covered))
+            has_class = _find_class_pixels(self.mask)
+            return pack_stack([self.mask, *self.covered, *(outline * has_class for outline in outlines)])
+        top, *lower = pack_stack([np.zeros(size, np.uint8), *outlines])
+        ignored = [] if self.ignored is None else [self.ignored * np.uint8(UNLABELLED)]
+        return pack_stack([top, *self.covered, *lower, *ignored])
+
+    def to_layers(self, size: Size, settled: Collection[int]) -> Layers:
+        """Return its outlines. They speak of the ``settled`` classes, and of those that have an outline."""
+        with_outline = {mark.label for mark in self.all_marks() if mark.mask is not None}
+        return Layers(frozenset(with_outline.union(settled)), tuple(self.list_stack(size)))
+
+    def with_layers(self, layers: Layers, labels: Collection[int]) -> Drawing:
+        """Return its other marks, and the outlines that some layers have of these classes. Nothing else is settled."""
+        others = [mark for mark in self.marks if mark.label not in labels]
+        top, *lower = layers.select_in_order(labels).stack
+        outlines = [Mark(label, mask=top == label if label in top else None) for label in sorted(labels)]
+        covered: list[Array] = []
+        if lower:
+            covers_outline = ~np.isin(top, list(labels)) & (lower[0] > 0)
+            covered = pack_stack([top * covers_outline, *lower])
+        ignored = top == UNLABELLED if UNLABELLED in top else None
+        return Drawing((*others, *outlines), ignored=ignored, covered=tuple(covered))
+
+    def without(self, label: int) -> Drawing | None:
+        """Return a drawing that has no ``mask`` without a class, which is then unknown; None if nothing is left."""
+        table = np.arange(256, dtype=np.uint8)
+        table[label] = 0
+        return self.renumber(table)
 
     def find_outlined(self, classes: int) -> set[int]:
         """Return the classes of which it leaves nothing to the model."""
@@ -169,8 +209,10 @@ class Drawing:
         drawing = Drawing(marks, None if self.mask is None else table[self.mask], self.ignored)
         if not self.covered:
             return drawing
-        layers = [table[layer] for layer in self.list_layers(self.covered[0].shape)]
-        return drawing.with_layers(layers, drawing.find_outlined(UNLABELLED - 1))
+        layers = Layers.of((), self.list_stack(self.covered[0].shape)).renumber(table)
+        if self.mask is None:
+            return drawing.with_layers(layers, drawing.find_outlined(UNLABELLED - 1))
+        return replace(drawing, mask=layers.picture, covered=layers.stack[1:])
 
     def over(self, other: Drawing) -> Drawing:
         """Return this drawing with the marks of another for the objects that it says nothing about.
@@ -183,8 +225,10 @@ class Drawing:
         outlines = [old for old in theirs if old.mask is not None and not _speaks_of(settled, old)]
         if not (own := [mark for mark in self.marks if not mark.repeats(outlines)]):
             return other
-        kept = (old for old in theirs if old in outlines or not _speaks_of(own, old))
-        return replace(self, marks=(*kept, *own), ignored=other.ignored if self.ignored is None else self.ignored)
+        kept = [old for old in theirs if old in outlines or not _speaks_of(own, old)]
+        ignored = other.ignored if self.ignored is None else self.ignored
+        covered = [_fit_placeholders(layer, own, kept) for layer in self.covered]
+        return Drawing((*kept, *own), ignored=ignored, covered=tuple(covered))
 
     def with_outlines(self, other: Drawing) -> Drawing:
         """Return this drawing with the outlines of another for the classes that it leaves to the model."""
@@ -210,7 +254,7 @@ class Drawing:
             if mask is not None and mask.shape != size:
                 shape = " x ".join(map(str, mask.shape[::-1]))
                 raise DataError(f"{where}: the mask has {shape} pixels, the frame {width} x {height}.")
-        values = set() if self.mask is None else set(np.unique(self.mask).tolist()) - {0, UNLABELLED}
+        values = set() if self.mask is None else set(np.unique(self.mask[self.mask != 0]).tolist()) - {0, UNLABELLED}
         if strange := sorted({*values, *(mark.label for mark in self.marks)} - set(range(1, classes + 1))):
             raise DataError(f"{where}: there is no class {strange[0]}, as there are {classes}. Add it first.")
         for mark in self.marks:
@@ -225,17 +269,18 @@ class Drawing:
                     raise DataError(f"{where}: ({x:g}, {y:g}) lies outside the frame of {width} x {height} pixels.")
 
 
-def pack_layers(layers: Sequence[Array]) -> list[Array]:
-    """Return layers in which the classes of each pixel have moved up into its gaps, and each of them occurs once."""
-    packed: list[Array] = []
-    for layer in layers:
-        rest = layer.copy()
-        for upper in packed:
-            np.copyto(upper, rest, where=upper == 0)
-            rest[rest == upper] = 0
-        if rest.any() or not packed:
-            packed.append(rest)
-    return packed
+def _find_class_pixels(mask: Array) -> Array:
+    has_class: Array = (mask > 0) & (mask != UNLABELLED)
+    return has_class
+
+
+def _fit_placeholders(layer: Array, own: Iterable[Mark], others: Collection[Mark]) -> Array:
+    """Return a layer that holds the classes of other marks only where these outline them."""
+    layer = layer.copy()
+    for label in {mark.label for mark in others if not mark.is_hint} - {mark.label for mark in own}:
+        masks = [mark.mask for mark in others if mark.label == label and mark.mask is not None]
+        layer[(layer == label) & ~np.any(masks, axis=0)] = 0
+    return layer
 
 
 def _window(pixels: Array, left: float, top: float, right: float, bottom: float) -> Array:

@@ -1,16 +1,15 @@
-"""Make the mask of a frame from what was followed to it, and judge how doubtful it is."""
+"""Make the model's masks of a frame from what was followed to it, and judge how doubtful they are."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 import numpy as np
 
-from medvid_annotate.drawings import Drawing, Size
+from medvid_annotate.layers import Layers, Size
 from medvid_annotate.plan import Origin, Plan
 from medvid_annotate.review import REASONS, combined
 from medvid_annotate.tracking import Found
 from medvid_core.arrays import Array
-from medvid_core.data.cases import UNLABELLED
 
 
 @dataclass(frozen=True)
@@ -35,22 +34,37 @@ class Fusion:
     def __init__(self, plan: Plan, size: Size, found: Callable[[int, int, int], Found]) -> None:
         self.plan, self.size, self.found = plan, size, found
 
-    def mask(
-        self, frame: int, drawing: Drawing | None, proposed: tuple[Array, float] | None = None
-    ) -> tuple[Array, float, str]:
-        """Return the classes [H,W] of a frame, their doubt from 0 to 1, and its main reason.
+    def predict(
+        self, frame: int, known: Collection[int], proposed: tuple[Array, float] | None = None
+    ) -> tuple[Layers, float, str]:
+        """Return the model's whole mask of each class on a frame, their doubt from 0 to 1, and its main reason.
 
-        Probabilities are averaged, with more weight on the nearer keyframe. What a person outlined lies on top.
-        ``proposed`` are a trained model's classes and their doubt; they count for the classes that nobody has drawn.
+        Probabilities are averaged, with more weight on the nearer keyframe. Nothing is followed onto a frame that
+        settles its class.
+
+        Args:
+            frame: its number.
+            known: the classes that somebody has looked for in the video.
+            proposed: a trained model's classes [H,W] and their doubt. Boxes, clicks and outlines go before them.
         """
-        if drawing is not None and drawing.is_complete and drawing.mask is not None:
-            return drawing.mask, 0.0, ""
-        marks = drawing.all_marks() if drawing else ()
-        mask, best = np.zeros(self.size, np.uint8), np.full(self.size, 0.5, np.float32)
+        keyframe = self.plan.keyframes.get(frame)
+        settled = keyframe.settled if keyframe else frozenset()
+        marked = keyframe.stated if keyframe else set()
+        followed = (set(known) - self.plan.proposed | marked) - settled
+        probabilities, judged = self._join_directions(frame, followed)
+        layers = Layers.of(followed, self._stack(probabilities))
+        doubts = [(combined(reasons), REASONS[max(reasons, key=reasons.__getitem__)]) for reasons in judged]
         if proposed is not None:
-            mask = np.where(np.isin(proposed[0], [mark.label for mark in marks]), mask, proposed[0])
-        judged: list[dict[str, float]] = []
-        for track in self.plan.tracks:
+            layers = Layers.of(self.plan.proposed, [proposed[0]]).replace_classes(layers)
+            doubts.insert(0, (proposed[1], REASONS["proposed"]))
+        doubt, reason = max(doubts, key=lambda pair: pair[0], default=(0.0, ""))
+        return layers, doubt, reason
+
+    def _join_directions(self, frame: int, labels: Collection[int]) -> tuple[dict[int, Array], list[dict[str, float]]]:
+        """Return the probability [H,W] of each of some classes that reaches a frame, and the doubts of each track."""
+        probabilities: dict[int, Array] = {}
+        judged = []
+        for track in (track for track in self.plan.tracks if track[0] in labels):
             origins = self.plan.origins(track, frame)
             sides = [side for origin in origins if (side := self._side(origin, frame)) is not None]
             if not sides:
@@ -58,18 +72,21 @@ class Fusion:
             weights = np.array([1 / max(side.distance, 1) for side in sides], np.float32)
             weights /= weights.sum()
             probability = np.tensordot(weights, [side.probability for side in sides], 1)
-            mask[probability > best] = track[0]
-            best = np.maximum(best, probability)
+            probabilities[track[0]] = np.maximum(probability, probabilities.get(track[0], 0))
             judged.append(_list_doubts(sides, weights))
-        if drawing is not None and drawing.ignored is not None:
-            mask[drawing.ignored] = UNLABELLED
-        for mark in marks:
-            if mark.mask is not None:
-                mask[mark.mask] = mark.label
-        if proposed is not None:
-            return mask, proposed[1], REASONS["proposed"]
-        worst = max(judged, key=combined, default=None)
-        return (mask, combined(worst), REASONS[max(worst, key=worst.__getitem__)]) if worst else (mask, 0.0, "")
+        return probabilities, judged
+
+    def _stack(self, probabilities: dict[int, Array]) -> list[Array]:
+        """Return a stack of classes, in the order in which they were drawn over each other, or else by probability."""
+        masks = [(probability > 0.5) * np.uint8(label) for label, probability in probabilities.items()]
+        if len(masks) < 2:
+            return masks or [np.zeros(self.size, np.uint8)]
+        stack = np.stack(masks)
+        overlaps = np.count_nonzero(stack, axis=0) > 1
+        scores = [probability[overlaps] + self.plan.ranks.get(label, 0) for label, probability in probabilities.items()]
+        order = np.argsort(-np.stack(scores), axis=0, kind="stable")
+        stack[:, overlaps] = np.take_along_axis(stack[:, overlaps], order, axis=0)
+        return list(stack)
 
     def _side(self, origin: Origin, frame: int) -> _Side | None:
         keyframe, distance = origin.keyframe, abs(frame - origin.keyframe.frame)

@@ -2,12 +2,13 @@
 
 import threading
 import zipfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import repeat
 from pathlib import Path
-from typing import Literal
+
+import numpy as np
 
 from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.pseudonyms import pseudonym, write_paths
@@ -15,26 +16,31 @@ from medvid.cohort.recordings import CaseFiles
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.hashes import hash_of
 from medvid_annotate.classes import limit_drawings
-from medvid_annotate.drawings import Drawing, Size
+from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.fusion import Fusion
+from medvid_annotate.layers import Layers, Size
+from medvid_annotate.masks import Coverage, FrameMask, Origin
 from medvid_annotate.model import Tracker
 from medvid_annotate.opening import open_folder
 from medvid_annotate.plan import Keyframe, Plan, digest_of
 from medvid_annotate.proposals import Proposal, Proposer
 from medvid_annotate.review import VIDEOS_TABLE, Doubt, RankedVideo, Review, write_table
 from medvid_annotate.sources import Keyframes, read_sources
-from medvid_annotate.store import Store, checksum
+from medvid_annotate.store import Record, Store
 from medvid_annotate.tracking import Found, Frames, follow, pass_length, read_step, write_pass
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Case, drop_masks
+from medvid_core.data.cases import UNLABELLED, Case, drop_masks
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, StoppedError, did_you_mean
 from medvid_core.io.files import NoLocksError, locked
 from medvid_core.io.json import read_json
 
-Origin = Literal["drawn", "model-labelled", "unlabelled"]
 Watcher = Callable[[int, int, dict[int, Array]], object]
 """It is given a frame, its distance from the keyframe, and the mask of each class that is followed, by label."""
+
+
+class _EditedError(Exception):
+    """Someone has edited a mask while the masks of its video were being replaced."""
 
 
 @dataclass(frozen=True)
@@ -154,20 +160,24 @@ class Project:
 
     def mask(self, video: str, frame: int) -> tuple[Array | None, Origin]:
         """Return the class of each pixel, uint8 [H,W], and who made it; None if the frame has no mask."""
-        store, drawing = self.store(video, frame), self.drawing(video, frame)
-        found = store.read_mask(frame)
-        if found and checksum(found[0]) != found[1] and store.edited(frame, store.record().checksums) is not None:
-            return found[0], "drawn"
-        if drawing is not None and drawing.is_complete:
-            return drawing.mask, "drawn"
-        return (found[0], "model-labelled") if found else (None, "unlabelled")
+        store = self.store(video, frame)
+        if (edit := store.edited(frame, store.record().checksums)) is not None:
+            return edit, "drawn"
+        plan = self.plan(video)
+        mask = self.derive_mask(video, frame, plan, self.find_coverage(video, plan))
+        return None if mask.origin == "unlabelled" else mask.picture, mask.origin
 
-    def origins(self, video: str) -> list[Origin]:
+    def origins(self, video: str, plan: Plan | None = None) -> list[Origin]:
         """Return who made the mask of each frame."""
-        masked = set(self.store(video).masked())
-        drawn = {frame for frame, keyframe in self.plan(video).keyframes.items() if keyframe.is_complete}
-        frames = range(self.videos[video].frames)
-        return ["drawn" if each in drawn else "model-labelled" if each in masked else "unlabelled" for each in frames]
+        plan, store = plan or self.plan(video), self.store(video)
+        record, coverage = store.record(), self.find_coverage(video, plan)
+        origins: list[Origin] = ["unlabelled"] * self.videos[video].frames
+        for frame in (record.drawn | record.model_labelled).intersection(store.masked(), range(len(origins))):
+            origins[frame] = "model-labelled"
+        for frame, keyframe in plan.keyframes.items():
+            if coverage.is_drawn(keyframe):
+                origins[frame] = "drawn"
+        return origins
 
     def keyframes(self, video: str) -> list[int]:
         """Return the frames on which a person drew anything."""
@@ -191,86 +201,143 @@ class Project:
             return limited if unknown else source
         return both.complete(len(self.classes), self.videos[video].size) if source.is_complete else both
 
+    def _summarise(self, video: str, frame: int) -> Keyframe | None:
+        """Return the summary of what is drawn on a frame, if anything."""
+        if (drawing := self.drawing(video, frame)) is None:
+            return None
+        settled = drawing.find_outlined(len(self.classes))
+        source = None if drawing.is_complete else self.source_drawing(video, frame)
+        if source and not source.is_complete:  # its outlines may lack an object
+            own = self.store(video).read_drawing(frame)
+            settled &= own[0].find_outlined(len(self.classes)) if own else set()
+        return Keyframe.of(frame, drawing, settled)
+
     def find_unknown(self, video: str, plan: Plan) -> list[int]:
         """Return the classes that nobody has looked for in a video: no drawing, file or proposal speaks of them."""
-        labels = range(1, len(self.classes) + 1)
-        if proposal := self.proposal(video):  # a drawing then counts for its own frame alone
-            return [label for label in labels if label not in proposal.labels]
-        if any(keyframe.is_complete for keyframe in plan.keyframes.values()):
-            return []
-        stated = {label for keyframe in plan.keyframes.values() for label, _ in (*keyframe.present, *keyframe.absent)}
         named = self.folder.named if self._sources[video] else ()
-        return [label for label in labels if label not in stated and self.classes[label - 1] not in named]
+        stated = plan.stated
+        return [label for label, name in enumerate(self.classes, 1) if label not in stated and name not in named]
 
-    def drawn_mask(self, video: str, frame: int, unknown: Sequence[int]) -> Array | None:
-        """Return the mask of a frame if a person has settled every class on it, apart from some ``unknown`` ones."""
-        drawing = self.drawing(video, frame)
-        if drawing is None or drawing.is_complete:
-            return drawing.mask if drawing else None
-        outlined = drawing.find_outlined(len(self.classes))
-        if (source := self.source_drawing(video, frame)) and not source.is_complete:  # its outlines may lack an object
-            own = self.store(video).read_drawing(frame)
-            outlined &= own[0].find_outlined(len(self.classes)) if own else set()
-        is_settled = len(outlined.union(unknown)) == len(self.classes) and not any(m.is_hint for m in drawing.marks)
-        return drawing.list_layers(self.videos[video].size)[0] if is_settled else None
+    def find_coverage(self, video: str, plan: Plan, record: Record | None = None) -> Coverage:
+        """Return which classes the masks of a video hold. One that the model's masks lack joins them in `spread`."""
+        record = record or self.store(video).record()
+        has_model_labels = bool(record.model_labelled.difference(plan.keyframes))
+        return self._cover(plan, record.unknown if has_model_labels else self.find_unknown(video, plan))
 
-    def draw(self, video: str, frame: int, drawing: Drawing | None, model_mask: Array | None = None) -> None:
-        """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there.
+    def _cover(self, plan: Plan, unknown: Iterable[int]) -> Coverage:
+        absent = plan.stated - plan.proposed - {label for label, _ in plan.tracks}
+        return Coverage(frozenset(range(1, len(self.classes) + 1)), frozenset(unknown), frozenset(absent))
 
-        A frame that is no longer completely drawn gets ``model_mask`` back, unless the model's masks were discarded.
-        """
+    def read_predicted(self, video: str, frame: int, plan: Plan, record: Record | None = None) -> Layers:
+        """Return the model's masks of a frame as they were last spread, each whole."""
+        store = self.store(video, frame)
+        settled = plan.keyframes[frame].settled if frame in plan.keyframes else ()
+        return store.read_predicted(frame, record or store.record(), settled)
+
+    def derive_mask(
+        self, video: str, frame: int, plan: Plan, coverage: Coverage, predicted: Layers | None = None
+    ) -> FrameMask:
+        """Return the classes of a frame: what is drawn, and the model's masks, which are the stored ones by default."""
+        keyframe = plan.keyframes.get(frame)
+        drawing = self.drawing(video, frame) if keyframe else None
+        return coverage.derive_mask(keyframe, drawing, predicted or self.read_predicted(video, frame, plan))
+
+    def draw(self, video: str, frame: int, drawing: Drawing | None) -> None:
+        """Set what a person drew on a frame. None removes it, which leaves what the user's own files have there."""
         store = self.store(video, frame)
         if drawing is not None:
             drawing.check(store.size, len(self.classes), f"{video}, frame {frame}")
         with self.lock:
-            record = store.record()
-            if drawing and drawing.mask is None and (edit := store.edited(frame, record.checksums)) is not None:
-                drawing = drawing.over(Drawing(mask=edit))
-            store.write_drawing(frame, drawing, digest_of(self.source_drawing(video, frame)))
-            drawing = self.drawing(video, frame)
-            checksums = {other: value for other, value in record.checksums.items() if other != frame}
-            drawn = record.drawn - {frame}
-            by_model = record.model_labelled - {frame}
-            if drawing is not None and (mask := self.drawn_mask(video, frame, record.unknown)) is not None:
-                checksums[frame] = store.write_mask(frame, mask)
-                record.unknown_on[frame] = drawing.find_unknown(record.unknown)
-                drawn.add(frame)
-            elif model_mask is not None and record.doubts:
-                checksums[frame] = store.write_mask(frame, model_mask)
-                record.unknown_on[frame] = record.unknown
-                by_model.add(frame)
-            elif frame in record.model_labelled and store.edited(frame, record.checksums) is None:
-                by_model.add(frame)
-            else:
-                self.folder.mask_file(video, frame).unlink(missing_ok=True)
-            store.update_record(
-                key="",
-                recording=record.recording or self.videos[video].case.recording,
-                drawn=sorted(drawn),
-                model_labelled=sorted(by_model),
-                unknown_on=record.unknown_on,
-                checksums=checksums,
-            )
+            plan = self.plan(video)
+            if drawing and drawing.mask is None and (edit := store.edited(frame, store.record().checksums)) is not None:
+                drawing = drawing.over(self._read_edit(video, frame, plan, edit))
+            self._draw(video, frame, drawing, plan)
 
-    def preview(self, video: str, frame: int, drawing: Drawing) -> Array:
-        """Return the class of each pixel [H,W] by this drawing alone; nothing is saved."""
+    def _draw(self, video: str, frame: int, drawing: Drawing | None, old_plan: Plan) -> Plan:
+        """Store a drawing, derive the masks that it changes at once, and return the new plan."""
+        store = self.store(video)
+        record = store.record()
+        predicted = self.read_predicted(video, frame, old_plan, record)
+        store.write_drawing(frame, drawing, digest_of(self.source_drawing(video, frame)))
+        keyframes = old_plan.keyframes | {frame: self._summarise(video, frame)}
+        plan = Plan(list(filter(None, keyframes.values())), self.videos[video].frames, old_plan.proposed)
+        coverage = self.find_coverage(video, plan, record)
+        mask = self.derive_mask(video, frame, plan, coverage, predicted)
+        masks = [(frame, mask)]
+        if coverage != self.find_coverage(video, old_plan, record) or coverage.unknown != set(record.unknown):
+            masks += self._derive_keyframes(video, plan, coverage, plan.keyframes.keys() - {frame})
+        key, last_key = self.plan_key(video, plan), record.key or record.key_before_edits
+        is_local = old_plan.is_local(frame) and plan.is_local(frame) and record.key == self.plan_key(video, old_plan)
+        is_current = mask.origin != "unlabelled" and (is_local or key == last_key)
+        keys = {"key": key} if is_current else {"key": "", "key_before_edits": last_key}
+        store.write_masks(masks, coverage.unknown, recording=self._recording(video, record), **keys)
+        return plan
+
+    def _recording(self, video: str, record: Record) -> str:
+        return record.recording or self.videos[video].case.recording
+
+    def _derive_keyframes(
+        self, video: str, plan: Plan, coverage: Coverage, frames: Iterable[int]
+    ) -> Iterator[tuple[int, FrameMask]]:
+        """Yield the masks of some keyframes, but not of one whose file someone has edited."""
+        store = self.store(video)
+        record = store.record()
+        for frame in sorted(frames):
+            if store.edited(frame, record.checksums) is None:
+                predicted = self.read_predicted(video, frame, plan, record)
+                yield frame, self.derive_mask(video, frame, plan, coverage, predicted)
+
+    def update_masks(self, video: str) -> None:
+        """Bring the masks of a video up to date if that needs no SAM 2, and otherwise those of its keyframes."""
+        with self.lock:
+            self.adopt_edits(video)
+            plan = self.plan(video)
+            if plan.is_empty or self.is_current(video, plan):
+                return
+            if not self.pending(video, plan) and not self._has_other_frames(video):
+                self.spread(video)
+                return
+            store, coverage = self.store(video), self.find_coverage(video, plan)
+            masks = self._derive_keyframes(video, plan, coverage, plan.keyframes)
+            store.write_masks(masks, coverage.unknown, key="", recording=self._recording(video, store.record()))
+
+    def preview(self, video: str, frame: int, mark: Mark) -> Array:
+        """Return the mask, bool [H,W], that SAM 2 makes of a box or clicks; nothing is saved.
+
+        Raises:
+            VagueClickError: the clicks select most of the picture.
+        """
         size = self.store(video, frame).size
+        drawing, frames = Drawing((mark,)), range(frame, frame + 1)
         drawing.check(size, len(self.classes), f"{video}, frame {frame}")
-        keyframe, frames = Keyframe.of(0, drawing), range(frame, frame + 1)
-        images = Frames(self.videos[video].case, size, frames)
-        found = list(follow(self.tracker.load(), images, frames, drawing)) if keyframe.hinted else []
-        return Fusion(Plan([keyframe], 1), size, lambda *_: found[0]).mask(0, drawing)[0]
+        (found,) = follow(self.tracker.load(), Frames(self.videos[video].case, size, frames), frames, drawing)
+        return found.masks([mark.track], size)[mark.label]
 
     def adopt_edits(self, video: str) -> list[int]:
         """Take the masks that someone has edited in the output folder for drawings, and return their frames."""
         store, adopted = self.store(video), []
         with self.lock:
-            checksums = store.record().checksums
+            checksums, plan = store.record().checksums, None
             for frame in store.masked():
-                if frame < self.videos[video].frames and (mask := store.edited(frame, checksums)) is not None:
-                    self.draw(video, frame, Drawing(mask=mask))
+                if frame < self.videos[video].frames and (edit := store.edited(frame, checksums)) is not None:
+                    plan = plan or self.plan(video)
+                    plan = self._draw(video, frame, self._read_edit(video, frame, plan, edit), plan)
                     adopted.append(frame)
         return adopted
+
+    def _read_edit(self, video: str, frame: int, plan: Plan, edit: Array) -> Drawing:
+        """Return an edited picture as a drawing. What the picture did not show, covered or unknown, stays as it was."""
+        coverage = self.find_coverage(video, plan)
+        before = self.derive_mask(video, frame, plan, coverage).layers
+        shown = (coverage.known or coverage.labels).union(np.unique(edit).tolist()) - {0, UNLABELLED}
+        picture, *covered = before.select(shown).stack
+        layers = Layers.of(shown, [edit, *(np.where(edit == picture, layer, 0) for layer in covered)])
+        if shown == coverage.labels:
+            return Drawing(mask=edit, covered=layers.stack[1:])
+        own, _ = self.store(video).read_drawing(frame) or (Drawing(), "")
+        own = own.limit_to(coverage.labels)
+        unshown = own.find_outlined(len(self.classes)) - shown
+        return own.with_layers(before.select(unshown).over(layers), shown | unshown)
 
     def conflicts(self, video: str) -> list[int]:
         """Return the frames that were drawn here, and have changed in the user's own files since."""
@@ -285,15 +352,23 @@ class Project:
 
     def plan(self, video: str) -> Plan:
         """Return what is to be followed in a video."""
-        drawings = ((frame, self.drawing(video, frame)) for frame in self.keyframes(video))
-        keyframes = [Keyframe.of(frame, each) for frame, each in drawings if each]
-        return Plan(keyframes, self.videos[video].frames, follows=self.proposal(video) is None)
+        keyframes = filter(None, (self._summarise(video, frame) for frame in self.keyframes(video)))
+        proposal = self.proposal(video)
+        return Plan(list(keyframes), self.videos[video].frames, filter(None, proposal.labels) if proposal else ())
 
     def proposal(self, video: str) -> Proposal | None:
         """Return what a trained model has proposed for a video, if anything."""
         store = self.store(video)
         about = store.record().proposal
         return Proposal(store.proposal_file, about["model"], about["labels"]) if about else None
+
+    def list_proposals(self) -> list[Proposal]:
+        """Return what trained models have proposed for the videos whose records can be read."""
+        proposals = []
+        for video in self.videos:
+            with suppress(DataError):  # it is named when its turn comes
+                proposals.append(self.proposal(video))
+        return list(filter(None, proposals))
 
     def wants_proposal(self, video: str, proposer: Proposer) -> bool:
         """Whether nobody has drawn on a video, or its masks are another model's proposal."""
@@ -320,7 +395,15 @@ class Project:
             if self.proposal(video):
                 self.adopt_edits(video)
                 store.forget_proposal()
-                store.remove_model_labels()
+                self._remove_model_labels(video)
+
+    def _remove_model_labels(self, video: str) -> None:
+        store, plan = self.store(video), self.plan(video)
+        coverage = self._cover(plan, self.find_unknown(video, plan))
+        nothing = Layers.of_masks({}, store.size)
+        masks = ((frame, self.derive_mask(video, frame, plan, coverage, nothing)) for frame in store.masked())
+        store.update_record(unfinished=True)
+        store.write_masks(masks, coverage.unknown, key="", unfinished=False, doubts={})
 
     def _key(self, video: str, *parts: object) -> str:
         """Return a hash of what a result depends on."""
@@ -329,10 +412,14 @@ class Project:
     def plan_key(self, video: str, plan: Plan) -> str:
         """Return a hash of what the masks of a video depend on."""
         digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
-        return self._key(video, digests, *([] if plan.follows else [self.store(video).record().proposal]))
+        return self._key(video, digests, *([self.store(video).record().proposal] if plan.proposed else []))
 
     def _pass_file(self, video: str, plan: Plan, frame: int, direction: int) -> Path:
-        return self.store(video).work / f"{self._key(video, frame, direction, plan.keyframes[frame].digest)}.zip"
+        keyframe, work = plan.keyframes[frame], self.store(video).work
+        by_drawing = work / f"{self._key(video, frame, direction, keyframe.digest)}.zip"  # as up to release 0.9.0
+        if not keyframe.covers and by_drawing.exists():
+            return by_drawing
+        return work / f"{self._key(video, frame, direction, keyframe.prompt_digest)}.zip"
 
     def is_current(self, video: str, plan: Plan | None = None) -> bool:
         """Whether the masks of a video are those of its present drawings."""
@@ -340,7 +427,7 @@ class Project:
         store = self.store(video)
         record = store.record()
         masked = set(store.masked())
-        if plan.follows and not plan.keyframes:
+        if plan.is_empty:
             return not masked
         if self._has_other_frames(video) or record.unknown != self.find_unknown(video, plan):
             return False
@@ -454,50 +541,53 @@ class Project:
                 archives[frame, direction] = zipfile.ZipFile(files[frame, direction])
             return read_step(archives[frame, direction], step)
 
-        unknown = self.find_unknown(video, plan)
-        unknown_on = {}
-        drawn = [frame for frame in plan.keyframes if self.drawn_mask(video, frame, unknown) is not None]
-        proposal = self.proposal(video)
-        frames = range(case.frames) if plan.tracks or proposal else drawn  # else nothing is known of the others
+        before, proposal = store.record(), self.proposal(video)
+        coverage = self._cover(plan, self.find_unknown(video, plan))
         proposed = proposal.read() if proposal else repeat(None)
         fusion = Fusion(plan, store.size, found)
-        before = store.record().checksums
-        checksums = {}
+        nothing = Layers.of_masks({}, store.size)
         doubts = {}
+
+        def predict(frame: int) -> Layers:
+            predicted, doubt, reason = fusion.predict(frame, coverage.known, next(proposed))
+            doubts[frame] = f"{round(doubt, 4)} {reason}"
+            for start in [start for start in archives if frame + 1 not in plan.passes[start]]:
+                archives.pop(start).close()
+            if frame not in plan.keyframes:
+                return predicted
+            # The model's earlier masks of a drawn class come back if that drawing is undone or removed.
+            earlier = self.read_predicted(video, frame, plan, before).select(plan.keyframes[frame].settled)
+            return earlier.replace_classes(predicted)
+
+        def derive_masks() -> Iterator[tuple[int, FrameMask]]:
+            has_predictions = bool(plan.tracks or proposal)  # else nothing is known of frames without a drawing
+            for frame in range(case.frames) if has_predictions else plan.keyframes:
+                mask = self.derive_mask(video, frame, plan, coverage, predict(frame) if has_predictions else nothing)
+                if store.edited(frame, before.checksums) is not None:
+                    raise _EditedError
+                yield frame, mask
+            for frame in {*store.masked(), *before.drawn, *before.model_labelled}.difference(doubts, plan.keyframes):
+                yield frame, coverage.derive_mask(None, None, nothing)
+
         store.update_record(unfinished=True)
         try:
-            for frame in frames:
-                drawing = self.drawing(video, frame) if frame in plan.keyframes else None
-                mask, doubt, reason = fusion.mask(frame, drawing, next(proposed))
-                if store.edited(frame, before) is not None:
-                    return
-                checksums[frame] = store.write_mask(frame, mask)
-                if drawing is not None:
-                    unknown_on[frame] = drawing.find_unknown(unknown)
-                if frame not in drawn:
-                    doubts[frame] = f"{round(doubt, 4)} {reason}"
-                for start in [start for start in archives if frame + 1 not in plan.passes[start]]:
-                    archives.pop(start).close()
+            store.write_masks(
+                derive_masks(),
+                coverage.unknown,
+                unfinished=False,
+                key=self.plan_key(video, plan),
+                recording=case.recording,
+                **self._find_files(video).describe(),
+                model=self.tracker.identity,
+                doubts=doubts,
+            )
+        except _EditedError:
+            return
         finally:
             for archive in archives.values():
                 archive.close()
-        for frame in set(store.masked()).difference(frames):
-            self.folder.mask_file(video, frame).unlink()
         for path in set(store.work.glob("*.zip")).difference(files.values()):
             path.unlink()
-        store.update_record(
-            unfinished=False,
-            key=self.plan_key(video, plan),
-            recording=case.recording,
-            **self._find_files(video).describe(),
-            model=self.tracker.identity,
-            drawn=drawn,
-            model_labelled=list(doubts),
-            unknown=unknown,
-            unknown_on=unknown_on,
-            checksums=checksums,
-            doubts=doubts,
-        )
         self.write_review()
 
     def doubts(self, video: str) -> dict[int, tuple[float, str]]:

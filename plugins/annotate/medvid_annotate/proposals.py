@@ -1,13 +1,14 @@
 """The masks that a trained model proposes for videos that nobody has drawn on."""
 
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 import numpy as np
 
 from medvid.measuring.mask_quality import Quality
+from medvid.measuring.names import match_names
 from medvid.prediction.colours import foreground
 from medvid.prediction.predictor import Predictor
 from medvid.prediction.windows import Windows
@@ -60,6 +61,7 @@ class Proposer:
     Args:
         run: the model's run, file or cross-validation.
         folder: the output folder.
+        earlier: the proposals that it holds.
 
     Attributes:
         identity: a hash of the model.
@@ -72,7 +74,7 @@ class Proposer:
         ConfigError: the model predicts no masks, or none of the folder's classes. CheckpointError: it cannot be loaded.
     """
 
-    def __init__(self, run: Path | str, folder: AnnotatedFolder) -> None:
+    def __init__(self, run: Path | str, folder: AnnotatedFolder, earlier: Sequence[Proposal] = ()) -> None:
         self._predictor = Predictor.load(run)
         if (output := masks_of(self._predictor.info.outputs)) is None:
             raise ConfigError(f"{run} predicts no masks. Give --model the run of a segmentation model.")
@@ -83,7 +85,7 @@ class Proposer:
         if not folder.classes:
             folder.classes, folder.added = list(names), list(names)
             folder.save()
-        self.labels = [0, *folder.match_labels(names).values()]
+        self.labels = _match_classes(names, folder, [old.labels for old in earlier if old.model == self.identity])
         self.notes = list(self._predictor.cautions(decides=False))
         if len(names) == len(folder.classes) == 1 and not self.labels[1]:
             self.labels[1] = 1
@@ -122,3 +124,19 @@ class Proposer:
             for (_, mask), maps in zip(block.masks(), block.probabilities.cpu().numpy(), strict=True):
                 losses = [estimate_loss(each) for each in (maps[wanted] if len(maps) > 1 else maps)]
                 yield mask, np.array(np.mean(losses))
+
+
+def _match_classes(names: Sequence[str], folder: AnnotatedFolder, earlier: Sequence[Sequence[int]]) -> list[int]:
+    """Return the label in a folder of the background and of each class of a model; 0 for a class that it lacks.
+
+    A class keeps the label that ``earlier`` proposals of this model gave it, whatever it is called now. The others are
+    found by their name, or else by a name that they had before.
+    """
+    former = match_names(names, folder.renamed)
+    by_former_name = [folder.find_label(folder.renamed[former[name]]) if name in former else 0 for name in names]
+    by_name = list(folder.match_labels(names).values())
+    labels = [0] * len(names)
+    for candidates in (*(old[1:] for old in earlier), by_name, by_former_name):
+        taken = set(labels)
+        labels = [label or (0 if new in taken else new) for label, new in zip(labels, candidates, strict=True)]
+    return [0, *labels]

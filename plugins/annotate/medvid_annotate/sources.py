@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from medvid.prediction.colours import foreground
-from medvid_annotate.drawings import Drawing, Mark, Size
+from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.layers import Size
 from medvid_core.data.cases import UNLABELLED, Case, Index, Point
 from medvid_core.data.readers import image_size, read_masks
 from medvid_core.errors import DataError

@@ -33,7 +33,7 @@ def propose_all(project: Project, run: Path) -> None:
         MedvidError: the model cannot be used. DataError: some videos failed; the others are finished first.
         StoppedError: after Ctrl-C.
     """
-    proposer, progress, failed = Proposer(run, project.folder), Progress(), dict[str, str]()
+    proposer, progress, failed = Proposer(run, project.folder, project.list_proposals()), Progress(), dict[str, str]()
     for note in proposer.notes:
         progress.note(str(note))
     proposed, remarks = 0, dict[str, list[str]]()
@@ -118,7 +118,7 @@ def _survey(project: Project, progress: Progress, failed: dict[str, str]) -> dic
                     f"drawn here counts, until you delete its file in {project.out / 'drawn' / name}"
                 )
             plan = project.plan(name)
-            if plan.follows and not plan.keyframes:  # earlier masks stay: their annotation file may only be missing
+            if plan.is_empty:  # earlier masks stay: their annotation file may only be missing
                 bare.append(name)
             elif not project.is_current(name, plan):
                 work[name] = sum(map(len, project.pending(name, plan)))

@@ -2,8 +2,9 @@
 
 import base64
 import io
+import json
 import zlib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,9 @@ import numpy as np
 from PIL import Image, PngImagePlugin
 
 from medvid.prediction.colours import palette
-from medvid_annotate.drawings import Drawing, Mark, Size
+from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.layers import Layers, Size
+from medvid_annotate.masks import FrameMask
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.errors import DataError, raise_if_unavailable
@@ -25,6 +28,8 @@ _STAMP = "medvid-annotate"
 """Under this key, a PNG file holds the checksum of the mask that we wrote: if its pixels differ, someone edited it."""
 _PLACE = "medvid-frame"
 """Under this one, it holds its frame: a file that someone copied from another frame is a correction too."""
+_PREDICTED = "medvid-predicted"
+"""Under this one, it holds the model's whole mask of each class, unless its pixels show just those."""
 _COLOURS = np.concatenate([palette(UNLABELLED), np.array([[128, 128, 128]], np.uint8)])
 _WHITE = 0xFFFFFF
 
@@ -33,8 +38,9 @@ class Record(msgspec.Struct):
     """What is known about the masks of a video. `AnnotatedFolder.record_file` explains the first six fields.
 
     Attributes:
+        key_before_edits: the ``key`` from before edits emptied it. It holds again if they are all taken back.
         checksums: by frame, those of the masks as they were written here.
-        doubts: by model-labelled frame, its doubt from 0 to 1, a space, and the main reason.
+        doubts: by frame, the doubt about the model's masks from 0 to 1, a space, and the main reason.
         proposal: the ``model`` and the ``labels`` of a `Proposal`; None if no trained model has proposed masks.
     """
 
@@ -45,6 +51,7 @@ class Record(msgspec.Struct):
     unknown: list[int] = []
     unknown_on: dict[int, list[int]] = {}
     recording: str | None = None
+    key_before_edits: str = ""
     checksums: dict[int, str] = {}
     doubts: dict[int, str] = {}
     proposal: dict[str, Any] | None = None
@@ -87,7 +94,9 @@ class Store:
             raise DataError(f"{self.record_file} is damaged: {error}. Remove it to go on without it.") from error
 
     def update_record(self, **entries: Any) -> None:
-        """Replace some entries of the record."""
+        """Replace some entries of the record. A new ``key`` ends the ``key_before_edits``, unless that is given too."""
+        if "key" in entries:
+            entries.setdefault("key_before_edits", "")
         self.record_file.parent.mkdir(parents=True, exist_ok=True)
         write_json(self.record_file, read_json(self.record_file) | entries)
 
@@ -96,13 +105,6 @@ class Store:
         if self.record().proposal:
             self.update_record(key="", proposal=None)
         self.proposal_file.unlink(missing_ok=True)
-
-    def remove_model_labels(self) -> None:
-        """Remove the masks of all frames but the drawn ones."""
-        frames = self.record().model_labelled
-        self.update_record(key="", model_labelled=[], doubts={})
-        for frame in frames:
-            self.folder.mask_file(self.name, frame).unlink(missing_ok=True)
 
     def masked(self) -> list[int]:
         """Return the frames that have a file with a mask."""
@@ -144,16 +146,78 @@ class Store:
             )
         return np.array([known[colour] for colour in colours.tolist()], np.uint8)[places].reshape(self.size), stamp
 
-    def write_mask(self, frame: int, mask: Array) -> str:
-        """Write the classes [H,W] of a frame, and return their checksum."""
-        path, info, image = self.folder.mask_file(self.name, frame), PngImagePlugin.PngInfo(), Image.fromarray(mask)
-        info.add_text(_STAMP, checksum(mask))
+    def read_predicted(self, frame: int, record: Record, outlined: Collection[int] = (), classes: int = 0) -> Layers:
+        """Return the model's masks of a frame, each whole. They speak of no class if there are none.
+
+        Args:
+            frame: its number.
+            record: that of the video.
+            outlined: the classes that are drawn on the frame.
+            classes: as in `read_mask`, whose errors it raises.
+        """
+        nothing = Layers.of_masks({}, self.size)
+        found = None if record.unfinished else self.read_mask(frame, classes)
+        if found is None:
+            return nothing
+        path = self.folder.mask_file(self.name, frame)
+        labels = set(range(1, (classes or len(self.folder.classes)) + 1))
+        try:
+            with Image.open(path) as image:
+                text = image.info.get(_PREDICTED) if image.info.get(_PLACE) == str(frame) else None
+            if text is not None:
+                content = parse_json(text.encode())
+                stack = [np.asarray(_decoded(layer), np.uint8).reshape(self.size) for layer in content["stack"]]
+                return Layers(frozenset(content["labels"]), (stack[0], *stack[1:])).select(labels)
+        except FileNotFoundError:
+            return nothing
+        except (OSError, ValueError, KeyError, TypeError, IndexError, Image.DecompressionBombError) as error:
+            raise_if_unavailable(error, str(path))
+            raise DataError(f"{path}, the mask of frame {frame}, is damaged. Delete it.") from error
+        if frame not in record.model_labelled or checksum(found[0]) not in (found[1], record.checksums.get(frame)):
+            return nothing
+        return Layers.of(labels, [found[0]]).select(labels.difference(record.unknown, outlined))
+
+    def write_mask(self, frame: int, mask: FrameMask) -> str:
+        """Write the picture of a frame together with the model's masks, and return the checksum of the picture."""
+        path, info = self.folder.mask_file(self.name, frame), PngImagePlugin.PngInfo()
+        info.add_text(_STAMP, checksum(mask.picture))
         info.add_text(_PLACE, str(frame))
+        if not mask.is_plain:
+            predicted = {"labels": sorted(mask.predicted.labels), "stack": list(map(_encoded, mask.predicted.stack))}
+            info.add_text(_PREDICTED, json.dumps(predicted))
+        image = Image.fromarray(mask.picture)
         image.putpalette(_COLOURS.tobytes())
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_write(path) as temporary:
             image.save(temporary, "PNG", pnginfo=info)
-        return checksum(mask)
+        return checksum(mask.picture)
+
+    def write_masks(self, masks: Iterable[tuple[int, FrameMask]], unknown: Collection[int], **entries: Any) -> None:
+        """Replace the masks of some frames, and then record them, the video's ``unknown`` classes and other entries.
+
+        The data set does not use an unlabelled frame, whose file stays only to keep the model's masks.
+        """
+        record = self.record()
+        for frame, mask in masks:
+            record.drawn.discard(frame)
+            record.model_labelled.discard(frame)
+            record.checksums.pop(frame, None)
+            if mask.origin == "unlabelled" and not mask.predicted.labels:
+                self.folder.mask_file(self.name, frame).unlink(missing_ok=True)
+                continue
+            record.checksums[frame] = self.write_mask(frame, mask)
+            if mask.origin == "drawn":
+                record.drawn.add(frame)
+            elif mask.origin == "model-labelled":
+                record.model_labelled.add(frame)
+        self.update_record(
+            drawn=sorted(record.drawn),
+            model_labelled=sorted(record.model_labelled),
+            unknown=sorted(unknown),
+            unknown_on=dict.fromkeys(sorted(record.drawn), sorted(unknown)),
+            checksums=dict(sorted(record.checksums.items())),
+            **entries,
+        )
 
     def edited(self, frame: int, checksums: dict[int, str]) -> Array | None:
         """Return the mask of a frame if someone else has changed or added its file. Errors: as in `read_mask`."""

@@ -16,7 +16,8 @@ from scipy import ndimage
 
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.cards import use_card
-from medvid_annotate.drawings import Drawing, Mark, Size, Track
+from medvid_annotate.drawings import Drawing, Mark, Track
+from medvid_annotate.layers import Size
 from medvid_annotate.refining import refine
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
@@ -37,6 +38,16 @@ _LEAST_CONTRAST = 16
 """A pixel belongs to the picture, and not to its margin, if it differs by more from the commonest brightness."""
 _NETWORK = threading.Lock()
 """It is held while SAM 2 computes a frame: PyTorch ends the process if two threads use Apple's GPU at once."""
+
+
+class VagueClickError(DataError):
+    """SAM 2 takes clicks for most of the picture, as it takes a click into a heart for the whole sector."""
+
+    def __init__(self, frame: int) -> None:
+        super().__init__(
+            f"The click on frame {frame} selects most of the picture, not one object. Drag a box around the object."
+        )
+        self.frame = frame
 
 
 @dataclass(frozen=True)
@@ -85,7 +96,7 @@ def follow(model: Any, image: Callable[[int], torch.Tensor], frames: range, draw
     prompts: list[dict[str, Any]] = []
     members: dict[Track, list[int]] = {}
     refined: dict[Track, Array] = {}
-    for mark in (mark for mark in drawing.all_marks() if mark.is_present):
+    for mark in (mark for mark in drawing.list_whole_marks() if mark.is_present):
         if mark.corrects is not None:
             refined[mark.track] = refine(mark, partial(_segment, model, image, frames[0], mark.corrects.shape))
         for prompt in _prompts(mark if mark.corrects is None else replace(mark, mask=refined[mark.track])):
@@ -120,7 +131,7 @@ def _run(
     """Yield for each frame the logits, presence and quality of each prompt's object, on the CPU.
 
     Raises:
-        DataError: SAM 2 takes clicks for most of the picture, as it takes a click into a heart for the whole sector.
+        VagueClickError: some clicks select most of the picture.
     """
     numbered = [{"class": number, "frame": frames[0], **prompt} for number, prompt in enumerate(prompts, 1)]
     with _take_turn(model):
@@ -131,9 +142,7 @@ def _run(
             seen = next(steps)
             found = [each.float().cpu() for each in (seen.logits, seen.present.sigmoid(), seen.quality)]
         if frame == frames[0] and any(_fills_picture(found[0][number], image(frame)) for number in clicked):
-            raise DataError(
-                f"The click on frame {frame} selects most of the picture, not one object. Drag a box around the object."
-            )
+            raise VagueClickError(frame)
         yield found
 
 

@@ -151,7 +151,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     project = Project(tmp_path / "videos")
     label = add_class(project, "cyst")
     clicks = Drawing((Mark(label, 1, points=((6, 4),), positive=(True,)), Mark(label, 2, box=(22, 12, 27, 17))))
-    assert np.array_equal(project.preview("a", 2, clicks), truth(2) == 1)
+    assert np.array_equal(sum(project.preview("a", 2, mark) for mark in clicks.marks), truth(2) == 1)
     project.draw("a", 2, clicks)
     project.draw("a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
     assert project.spread("a")

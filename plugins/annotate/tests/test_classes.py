@@ -15,6 +15,7 @@ from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs
 from medvid_annotate.project import Project
 from medvid_annotate.store import Store
+from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_core.io.tables import read_rows
 from medvid_standard.annotated import AnnotatedFolder
@@ -68,7 +69,8 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     assert project.is_current("a")
     project.draw("a", 4, Drawing(mask=paint(left=1, right=2)))
     (case,) = open_dataset(project.out).cases
-    assert (case.unknown_classes, case.labelled) == ((), (4,))  # the other masks have it as background
+    assert (case.unknown_classes, case.labelled) == ((2,), None)  # it joins the masks once it is followed
+    assert np.array_equal(read_masks(case.streams["mask"], [4])[0], paint(left=1))
     project.spread("a")
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((), (0, 1, 2, 3))
@@ -121,6 +123,93 @@ def test_an_outline_of_the_users_file_comes_back_from_under_another_class(videos
     for each in ("brush", tool):
         editor.edit(Edit(each, 2, [(0, 5), (12, 5)], revision=1), 0, 0)
     assert np.array_equal(from_runs(editor.frame(0, 0)["layers"][0]["runs"], SIZE), paint(left=1))
+
+
+def test_outlines_that_overlap_in_the_users_file_are_kept_whole(videos):
+    outline_in_a_file(videos)
+    file = videos / "annotations.xml"
+    across = '<polygon label="right" points="0,4;12,4;12,6;0,6" z_order="1"/></image>'
+    file.write_text(file.read_text("utf-8").replace("</image>", across))
+    editor = Editor(Project(videos))
+    assert from_runs(editor.frame(0, 0)["layers"][0]["runs"], SIZE).sum() == 24
+    editor.edit(Edit("nothing", 2), 0, 0)
+    assert np.array_equal(editor.project.mask("a", 0)[0], paint(left=1))
+
+
+def test_a_hole_in_an_outline_of_the_users_file_outlasts_a_new_class(videos):
+    outline_in_a_file(videos)
+    file = videos / "annotations.xml"
+    hole = '<polygon label="background" points="4,4;6,4;6,6;4,6" z_order="1"/></image>'
+    file.write_text(file.read_text("utf-8").replace("</image>", hole))
+    project = Project(videos)
+    before = project.mask("a", 0)[0]
+    add_class(project, "right")
+    assert before.sum() == 32
+    assert np.array_equal(project.mask("a", 0)[0], before)
+
+
+def test_the_order_of_two_outlines_is_followed_with_them(project):
+    """The stand-in finds the same square for both classes, and is equally sure of both."""
+    editor = Editor(project)
+    editor.add_class("inner")
+    editor.edit(Edit("brush", 1, [(5, 5)], radius=2, revision=1), 0, 0)
+    editor.edit(Edit("brush", 2, [(5, 5)], radius=1, revision=1), 0, 0)
+    project.spread("a")
+    assert np.array_equal(project.mask("a", 3)[0], paint(left=2))
+    delete_class(project, 2)
+    assert np.array_equal(project.mask("a", 3)[0], paint(left=1))
+
+
+def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
+    add_class(project, "inner")
+    project.draw("a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
+    project.spread("a")
+    editor = Editor(project)
+    seen = {label: layer["whole"] for label, layer in enumerate(editor.frame(0, 3)["layers"], 1)}
+    editor.edit(Edit("brush", 1, [(20.5, 1.5)], radius=0.5, seen=seen), 0, 3)
+    wanted = paint(left=2)
+    wanted[1, 20] = 1
+    for _ in range(2):
+        assert np.array_equal(project.mask("a", 3)[0], wanted)
+        project.spread("a")
+
+
+def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(project):
+    project.draw("a", 0, Drawing(mask=paint(left=1)))
+    project.spread("a")
+    add_class(project, "right")
+    Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
+    project.spread("a")
+    (case,) = open_dataset(project.out).cases
+    assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 4))
+
+
+def test_a_painted_file_keeps_what_its_picture_covers(project):
+    add_class(project, "inner")
+    project.draw("a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
+    Image.fromarray(paint(left=2, right=1)).save(project.folder.mask_file("a", 0))
+    delete_class(project, 2)
+    assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=1))
+
+
+def test_nothing_here_for_a_new_class_leaves_the_drawn_frames_drawn(project, stand_in):
+    for frame in (0, 3):
+        project.draw("a", frame, Drawing(mask=paint(left=1)))
+    project.spread("a")
+    stand_in.seen.clear()
+    editor = Editor(project)
+    editor.add_class("right")
+    editor.edit(Edit("nothing", 2, revision=1), 0, 0)
+    assert editor.save()["summary"] == "1 video: 2 drawn and 3 model-labelled frames."
+    assert (open_dataset(project.out).cases[0].unknown_classes, stand_in.seen) == ((), [])
+    assert [layer["origin"] for layer in editor.frame(0, 3)["layers"]] == ["drawn", "absent"]
+
+
+def test_save_counts_the_frames_that_the_users_file_has_drawn(videos):
+    outline_in_a_file(videos)
+    editor = Editor(Project(videos))
+    assert editor.frame(0, 0)["drawn"]
+    assert "1 drawn and 0 model-labelled frames" in editor.save()["summary"]
 
 
 def test_removing_a_correction_leaves_the_frame_as_the_users_file_has_drawn_it(videos):
@@ -243,7 +332,7 @@ def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
     Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
     add_class(project, "vessel")
     project.spread("a")
-    assert project.origins("a") == ["model-labelled"] * 5
+    assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [0, 3]
     assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=255))
     delete_class(project, 2)
     assert np.array_equal(project.drawing("a", 0).mask, paint(left=1, right=255))

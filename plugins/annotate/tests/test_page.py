@@ -1,5 +1,6 @@
 """The page without a browser: its tools, two tabs, and who is let in."""
 
+import json
 import re
 import sys
 import threading
@@ -14,8 +15,10 @@ import pytest
 import torch
 from PIL import Image
 
+import medvid
 from medvid import open_dataset
 from medvid.cli.main import main
+from medvid.prediction.blocks import FrameBlock
 from medvid_annotate import tracking
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
@@ -23,8 +26,9 @@ from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, stroke, to_runs
 from medvid_annotate.project import Project
-from medvid_core.data.readers import read_masks
+from medvid_core.data.readers import read_images, read_masks
 from medvid_core.errors import ConfigError, DataError
+from medvid_core.specs import OutputSpec
 
 SIZE = (48, 64)
 
@@ -70,6 +74,26 @@ def stand_in(monkeypatch, hold):
             yield SimpleNamespace(logits=signs[:, None, None] * logits, present=each * 9, quality=quality)
 
     monkeypatch.setattr(Tracker, "load", lambda self, *_: SimpleNamespace(follow=follow))
+
+
+def save_model(path):
+    output = OutputSpec(name="mask", task="segmentation", classes=("background", "square", "floor"))
+    medvid.save_model(medvid.create_model("unet", outputs=[output]), path)
+    return path
+
+
+def stand_in_for_training(monkeypatch):
+    """Let any model find the red square and the lowest rows. It is least sure of frame 4, and more so in clip1."""
+
+    def masks(self, case, windows):
+        maps = torch.zeros(case.frames, 3, *SIZE)
+        maps[:, 1] = torch.tensor(read_images(case.streams["video"], range(case.frames))[..., 0] > 200)
+        maps[:, 2, 40:] = 1
+        maps[4] *= 0.55 if case.case_id == "clip1" else 0.9
+        maps[:, 0] = 1 - maps.sum(1)
+        yield FrameBlock(list(range(case.frames)), maps, torch.eye(3), SIZE)
+
+    monkeypatch.setattr(medvid.Predictor, "masks", masks)
 
 
 def editor_of(folder):
@@ -218,15 +242,36 @@ def test_accepting_says_nothing_of_a_class_that_the_tab_has_not_seen(editor):
 
 def test_a_click_that_selects_most_of_the_picture_gives_no_mask(editor):
     use(editor, "inside", (40, 30))
-    for work in (lambda: editor.segment(0, 0), lambda: editor.project.spread("clip0")):
-        with pytest.raises(DataError, match="Drag a box"):
-            work()
-    assert editor.project.origins("clip0") == ["unlabelled"] * 8
-    use(editor, "clear")
+    with pytest.raises(DataError, match="Drag a box"):
+        editor.project.spread("clip0")
+    with pytest.raises(DataError, match=r"was not kept\. Drag a box"):
+        editor.segment(0, 0)
+    assert (editor.state("", 0)["origins"], editor.state("", 0)["undo"]) == ("u" * 8, False)
     followed(editor)
     use(editor, "inside", (60, 44), frame=3)  # far from the model's mask, it stands for another object
     with pytest.raises(DataError, match="Drag a box"):
         editor.segment(0, 3)
+    assert editor.frame(0, 3)["layers"][0]["origin"] == "model"
+
+
+def test_following_withdraws_a_vague_click_and_goes_on(editor):
+    use(editor, "box", (10, 8), (18, 16))
+    use(editor, "inside", (40, 30), frame=6)
+    editor.follow(0)
+    editor.following._thread.join()
+    assert "The click on frame 6 selects most of the picture, so it was not kept" in editor.following.state()["problem"]
+    assert editor.state("", 0)["origins"] == "pmmmm?mm"
+    assert editor.retrace("", back=True) == {"video": 0, "frame": 0}
+
+
+def test_a_vague_click_in_the_users_file_is_named_and_stays(editor, tmp_path):
+    prompt = {"case": "clip0", "frame": 2, "class": "nodule", "points": [[40, 30]]}
+    (tmp_path / "prompts.json").write_text(json.dumps({"prompts": [prompt]}))
+    editor = Editor(Project(tmp_path / "out", prompts=tmp_path / "prompts.json"))
+    editor.follow(0)
+    editor.following._thread.join()
+    assert "The click on frame 2 selects most of the picture, not one object" in editor.following.state()["problem"]
+    assert editor.project.keyframes("clip0") == [2]
 
 
 @pytest.mark.parametrize("margin", [0, 40])
@@ -271,6 +316,7 @@ def test_undo_brings_back_the_mask_of_the_model(editor, tool):
         editor.retrace("", back=back)
     assert editor.frame(0, 5) == before | {"revision": editor.state("", 0)["revision"]}
     assert editor.state("", 0)["origins"] == origins
+    assert editor.state("", 0)["advice"] == "The masks are up to date."
     assert "0 drawn and 8 model-labelled frames" in editor.save()["summary"]
 
 
@@ -288,7 +334,7 @@ def test_one_class_says_nothing_about_the_others(editor):
     editor.add_class("vessel")
     use(editor, "brush", (5.5, 5.5), radius=0.5)
     assert [layer["origin"] for layer in editor.frame(0, 0)["layers"]] == ["drawn", "none"]
-    assert editor.project.mask("clip0", 0)[1] == "unlabelled"
+    assert "Nobody has looked for vessel" in editor.save()["summary"]
     use(editor, "brush", (7.5, 5.5), radius=0.5, label=2)
     mask, origin = editor.project.mask("clip0", 0)
     assert (origin, mask[5, 5:8].tolist(), mask.sum()) == ("drawn", [1, 0, 2], 3)

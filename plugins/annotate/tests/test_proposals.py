@@ -13,7 +13,7 @@ from medvid.cli.main import main
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
-from medvid_annotate.classes import add_class, delete_class
+from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.project import Project
@@ -121,10 +121,35 @@ def test_a_class_that_the_model_does_not_know_is_no_background_in_its_masks(vide
     project = annotate(videos, "--model", save(tmp_path / "a.safetensors"))
     project.draw("clear", 0, Drawing(mask=square(0) * np.uint8(2)))
     project.draw("faint", 0, Drawing(mask=square(0) * np.uint8(1)))
+    project.draw("drawn", 0, Drawing((Mark(2, mask=square(0)),)))
     project = annotate(videos)
     cases = {case.case_id: (case.unknown_classes, case.labelled) for case in medvid.open_dataset(project.out).cases}
-    assert cases == {"clear": ((1,), None), "drawn": ((1,), None), "faint": ((), (0,))}
-    assert "In faint, the masks that were made without a class are left out" in Editor(project).save()["summary"]
+    assert cases == {"clear": ((), None), "drawn": ((1,), None), "faint": ((), None)}
+    assert np.array_equal(project.mask("clear", 2)[0], square(2) * 2)
+    assert np.array_equal(project.mask("faint", 2)[0], square(2) * 1)  # followed from its mark
+    delete_class(project, 1)
+    assert np.array_equal(project.mask("faint", 2)[0], square(2))  # the proposal lay under it
+
+
+def test_renamed_classes_keep_their_proposals(videos, tmp_path, capsys):
+    classes = ("background", "wall", "square")
+    project = annotate(videos, "--model", save(tmp_path / "a.safetensors", classes))
+    for label, name in ((2, "lesion"), (1, "square")):
+        rename_class(project, label, name)
+    capsys.readouterr()
+    project = annotate(videos, "--model", tmp_path / "a.safetensors")
+    assert "masks for 0 more videos" in "".join(capsys.readouterr())
+    assert project.classes == ("square", "lesion")
+    assert np.array_equal(project.mask("clear", 1)[0], square(1) * 2)
+
+
+@pytest.mark.parametrize("name", ["square", "patch", "lesion"])
+def test_another_model_finds_a_class_by_any_name_that_it_has_had(videos, tmp_path, name):
+    project = annotate(videos, "--model", save(tmp_path / "a.safetensors", ("background", "wall", "square")))
+    for new_name in ("patch", "lesion"):
+        rename_class(project, 2, new_name)
+    project = annotate(videos, "--model", save(tmp_path / "b.safetensors", ("background", "wall", name), seed=1))
+    assert np.array_equal(project.mask("clear", 1)[0], square(1) * 2)
 
 
 def test_a_replaced_frame_ends_the_proposal(videos, tmp_path):

@@ -44,7 +44,7 @@ class Sheet:
         return Sheet(self.settled - {name}, self.erase(name, np.ones(SIZE, bool)).piles)
 
     def pixels(self, name):
-        return np.array([self.piles[at][:1] == (name,) for at in PIXELS]).reshape(SIZE)
+        return np.array([name in self.piles[at] for at in PIXELS]).reshape(SIZE)
 
 
 class Session:
@@ -94,10 +94,10 @@ class Session:
         tool = self.random.choice(["brush"] * 5 + ["eraser"] * 2 + ["clear"] * 2 + ["nothing", "accept"])
         path = [(self.random.uniform(0, SIZE[1]), self.random.uniform(0, SIZE[0])) for _ in range(2)]
         shown = self.editor.frame(0, frame)
-        seen = {number: layer["runs"] or [] for number, layer in enumerate(shown["layers"], 1)}
+        seen = {number: layer["whole"] or [] for number, layer in enumerate(shown["layers"], 1)}
         before = sheet = self.sheets[frame]
         for number, name in enumerate(self.classes, 1):
-            if tool == "accept" or number == label:
+            if seen[number] if tool == "accept" else number == label:
                 sheet = sheet.adopt(name, from_runs(seen[number], SIZE))
         name = self.classes[label - 1]
         touched = np.ones(SIZE, bool) if tool == "nothing" else stroke(path, 1.5, SIZE, 1)
@@ -132,7 +132,7 @@ class Session:
             assert shown["complete"] == (sheet.settled == set(self.classes))
             for name, layer in zip(self.classes, shown["layers"], strict=True):
                 assert (layer["origin"] == "drawn") == (name in sheet.settled)
-                assert name not in sheet.settled or np.array_equal(from_runs(layer["runs"], SIZE), sheet.pixels(name))
+                assert name not in sheet.settled or np.array_equal(from_runs(layer["whole"], SIZE), sheet.pixels(name))
 
     def check_data_set(self):
         project = self.editor.project
@@ -149,8 +149,9 @@ class Session:
         for frame, mask in zip(labelled, read_masks(case.streams["mask"], labelled), strict=True):
             assert not np.isin(mask, case.unknown_classes).any()
             if frame not in case.model_labelled:
-                assert set(known.values()) <= self.sheets[frame].settled
-                assert all(np.array_equal(mask == at, self.sheets[frame].pixels(name)) for at, name in known.items())
+                sheet = self.sheets[frame]
+                assert np.array_equal(mask > 0, np.any([sheet.pixels(name) for name in known.values()], axis=0))
+                assert all(sheet.pixels(name)[mask == label].all() for label, name in known.items())
         if project.is_current("a"):
             assert set(known.values()) == set().union(*(sheet.settled for sheet in self.sheets))
 

@@ -89,6 +89,7 @@ class AnnotatedFolder:
         model: the ``weights`` and the ``image_size`` that were last chosen; a path is saved as a relative one.
         videos: each video, by the name of its folder of masks.
         added: the classes that were added here. They are unknown on the frames that are drawn in the source.
+        renamed: each name that a class had before → its name now. A model may still know it by that.
         named: the classes that the source or the prompts name, once these have been read; it is not saved.
         default_stills: the value of ``dataset.stills`` unless the settings give one. It keeps the videos of an older
             folder as they were: false up to release 0.6.0, and ``by-name`` in 0.7.0.
@@ -102,6 +103,7 @@ class AnnotatedFolder:
     model: dict[str, Any] = field(default_factory=dict)
     videos: dict[str, KnownVideo] = field(default_factory=dict)
     added: list[str] = field(default_factory=list)
+    renamed: dict[str, str] = field(default_factory=dict)
     named: set[str] = field(default_factory=set)
     default_stills: Literal[False, "by-name"] | None = None
 
@@ -131,6 +133,7 @@ class AnnotatedFolder:
             classes=list(map(str, head["classes"])),
             model=dict(head["model"]),
             added=list(map(str, head.get("added", ()))),
+            renamed={str(old): str(new) for old, new in head.get("renamed", {}).items()},
         )
         weights = str(folder.model.get("weights"))
         if weights.startswith(("./", "../")):
@@ -160,6 +163,7 @@ class AnnotatedFolder:
             "model": model,
             "videos": self.videos,
             "added": self.added,
+            "renamed": self.renamed,
             "knows_stills": self.default_stills is not False,
             "compares_pictures": self.default_stills is None,
         }

@@ -3,29 +3,28 @@
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from typing import Any
-
-import numpy as np
 
 from medvid.formatting import counted
 from medvid.media.text import hide_text
 from medvid.prediction.colours import palette, to_hex
 from medvid_annotate.classes import add_class, delete_class, list_new_labels, rename_class
-from medvid_annotate.drawings import Drawing, Size
-from medvid_annotate.page.edits import Canvas, Edit, outlines
+from medvid_annotate.drawings import Drawing, Mark
+from medvid_annotate.layers import Size
+from medvid_annotate.masks import Coverage
+from medvid_annotate.page.edits import Canvas, Edit, withdraw_click
 from medvid_annotate.page.following import Following, sentence
 from medvid_annotate.page.pictures import Pictures
-from medvid_annotate.page.pixels import to_runs
-from medvid_annotate.plan import digest_of
+from medvid_annotate.page.pixels import from_runs, to_runs
+from medvid_annotate.page.saving import save_data_set
+from medvid_annotate.plan import Plan, digest_of, hash_prompt
 from medvid_annotate.project import Project, Video
 from medvid_annotate.review import LEAST_DOUBT, Doubt
+from medvid_annotate.tracking import VagueClickError
 from medvid_core.arrays import Array
-from medvid_core.data.cases import Case
-from medvid_core.errors import DataError, few, quoted
-from medvid_core.remarks import has_code
-from medvid_standard.annotated import LEFT_OUT
+from medvid_core.errors import DataError
 
 MOST_STEPS = 50
 """Edits of one tab that can be undone."""
@@ -43,7 +42,6 @@ class _Step:
 
     place: Place
     drawing: Drawing | None
-    model_mask: Array | None
     expected: Drawing | None
 
 
@@ -54,7 +52,8 @@ class _Timeline:
     origins: str
     doubts: dict[int, tuple[float, str]]
     is_current: bool
-    is_proposed: bool
+    plan: Plan
+    coverage: Coverage
 
 
 class Editor:
@@ -67,7 +66,7 @@ class Editor:
         self._renumbered = 0  # the revision at which a class was last deleted
         self._authors: dict[Place, tuple[str, int]] = {}  # the tab that changed a frame last, and the revision then
         self._steps: dict[tuple[str, bool], deque[_Step]] = defaultdict(lambda: deque(maxlen=MOST_STEPS))
-        self._previews: dict[Place, tuple[str, dict[int, list[int]]]] = {}
+        self._previews: dict[Place, dict[str, list[int]]] = {}  # the runs of each box or click, by `hash_prompt`
         self._listed: dict[int, tuple[str, list[Doubt]]] = {}
         self._timelines: dict[int, _Timeline] = {}
 
@@ -102,12 +101,13 @@ class Editor:
         with self._lock:
             if video not in self._timelines:
                 project, name = self.project, self._video(video).name
-                letters, doubts = [origin[0] for origin in project.origins(name)], project.doubts(name)
+                plan = project.plan(name)
+                letters, doubts = [origin[0] for origin in project.origins(name, plan)], project.doubts(name)
                 marks = {frame: "?" for frame, (doubt, _) in doubts.items() if doubt >= LEAST_DOUBT}
                 marks |= dict.fromkeys(project.keyframes(name), "p")
                 origins = "".join(own if own == "d" else marks.get(at, own) for at, own in enumerate(letters))
                 self._timelines[video] = _Timeline(
-                    origins, doubts, project.is_current(name), bool(project.proposal(name))
+                    origins, doubts, project.is_current(name, plan), plan, project.find_coverage(name, plan)
                 )
             return self._timelines[video]
 
@@ -117,7 +117,7 @@ class Editor:
         with self._lock:
             try:
                 timeline = self._timeline(video)
-                origins, advice, is_proposed = timeline.origins, _advice(timeline), timeline.is_proposed
+                origins, advice, is_proposed = timeline.origins, _advice(timeline), bool(timeline.plan.proposed)
             except DataError as error:  # the other videos can still be worked on
                 origins, advice, is_proposed = "u" * frames, sentence(error), False
             reached = {frame for frame, _ in self.following.found(self._videos[video].name)}
@@ -160,79 +160,125 @@ class Editor:
 
     def frame(self, video: int, frame: int) -> Json:
         """Return the masks, clicks and boxes of a frame, by class. A ``pending`` mask waits for `segment`."""
-        name = self._video(video, frame).name
         with self._lock:
-            revision, canvas, timeline = self._revision, self._canvas(video, frame), self._timeline(video)
-        mask, origin = self.project.mask(name, frame)
-        drawing = Drawing(mask=mask) if origin == "drawn" else canvas.whole
-        drawn = outlines(drawing, canvas.size, canvas.classes)
-        digest, preview = self._previews.get((video, frame), ("", {}))
-        found = self.following.found(name)
-        unknown = self.project.store(name).record().unknown
-        is_ready, layers = timeline.is_current or digest == digest_of(drawing), []
-        for label in range(1, canvas.classes + 1):
-            hints = [mark for mark in (drawing.marks if drawing else ()) if mark.label == label and mark.is_hint]
-            is_unknown = mask is None or (label in unknown and label not in mask)
-            pixels = drawn.get(label, None if is_unknown else mask == label)
-            runs = None if pixels is None else to_runs(np.asarray(pixels))
-            if label not in drawn and not hints:
-                runs = found.get((frame, label), runs)
-            clicks = (each for mark in hints for each in zip(mark.points, mark.positive, strict=True))
-            layers.append(
-                {
-                    "origin": "drawn" if label in drawn else "prompted" if hints else "model" if runs else "none",
-                    "runs": preview.get(label, runs) if hints and not timeline.is_current else runs,
-                    "pending": bool(hints) and not is_ready,
-                    "points": [(x + 0.5, y + 0.5, inside) for (x, y), inside in clicks],
-                    "boxes": [[edge + 0.5 for edge in mark.box] for mark in hints if mark.box],
-                    "own": canvas.own is not None and (label in drawn or bool(hints)),
-                }
-            )
-        reason = timeline.doubts[frame][1] if timeline.origins[frame] == "?" else ""
-        return {"layers": layers, "complete": origin == "drawn", "doubt": reason, "revision": revision}
+            canvas = self._canvas(video, frame)
+            timeline, revision = self._timeline(video), self._revision
+        is_drawn = timeline.origins[frame] == "d"
+        absent = timeline.coverage.absent if is_drawn else frozenset()
+        unfinished = [] if timeline.is_current else self._list_unsegmented((video, frame), canvas.whole)
+        pending = {mark.label for mark in unfinished}
+        labels = range(1, canvas.classes + 1)
+        return {
+            "layers": [_describe_class(canvas, label, label in absent, label in pending) for label in labels],
+            "drawn": is_drawn,
+            "open": sorted(timeline.coverage.known - timeline.coverage.absent - canvas.settled),
+            "complete": len(canvas.settled) == canvas.classes,
+            "doubt": timeline.doubts[frame][1] if timeline.origins[frame] == "?" else "",
+            "revision": revision,
+        }
 
     def segment(self, video: int, frame: int) -> None:
-        """Make the masks of the clicks and boxes on a frame."""
-        name = self._video(video, frame).name
-        if drawing := self.project.drawing(name, frame):
-            mask, labels = self.project.preview(name, frame, drawing), {mark.label for mark in drawing.marks}
-            self._previews[video, frame] = digest_of(drawing), {label: to_runs(mask == label) for label in labels}
+        """Make the masks of the clicks and boxes on a frame. A click that is refused is not kept."""
+        if notice := self._segment((video, frame)):
+            raise DataError(notice)
+
+    def _list_unsegmented(self, place: Place, drawing: Drawing | None) -> list[Mark]:
+        previews = self._previews.get(place, {})
+        return [mark for mark in _list_hints(drawing) if hash_prompt(mark) not in previews]
+
+    def _segment(self, place: Place) -> str:
+        """Make the previews of a frame, withdraw its vague clicks, and return what to say of these."""
+        name, frame = self._video(*place).name, place[1]
+        notice = ""
+        while marks := self._list_unsegmented(place, self.project.drawing(name, frame)):
+            try:
+                runs = to_runs(self.project.preview(name, frame, marks[0]))
+                self._previews.setdefault(place, {})[hash_prompt(marks[0])] = runs
+            except VagueClickError:
+                notice = (
+                    f"The click on frame {frame} selects most of the picture, so it was not kept. "
+                    "Drag a box around the object."
+                )
+                if not self._withdraw_click(place, marks[0]):
+                    raise
+        return notice
+
+    def _withdraw_click(self, place: Place, refused: Mark) -> bool:
+        """Take back the last click of a mark as if it had not been made. Return False if the user's files hold it."""
+        with self._lock:
+            canvas, digest = self._canvas(*place), hash_prompt(refused)
+            mark = next((mark for mark in _list_hints(canvas.own) if hash_prompt(mark) == digest), None)
+            if canvas.own is None or mark is None:
+                return digest not in map(hash_prompt, _list_hints(canvas.whole))
+            drawing = withdraw_click(canvas.own, mark)
+            self._store(place, drawing)
+
+            def forget(step: _Step) -> _Step:
+                is_latest = step.place == place and digest_of(step.expected) == digest_of(canvas.own)
+                return replace(step, expected=drawing) if is_latest else step
+
+            self._change_steps(forget)
+            return True
 
     def _canvas(self, video: int, frame: int) -> Canvas:
-        project, each = self.project, self._video(video, frame)
-        own, whole = project.store(each.name).read_drawing(frame), project.drawing(each.name, frame)
-        return Canvas(own[0] if own else None, whole, each.size, each.case.shown_aspect, len(project.classes))
+        """Return a frame as the page shows it. If its mask file was edited elsewhere, that becomes its drawing."""
+        project, name = self.project, self._video(video, frame).name
+        store = project.store(name)
+        if store.edited(frame, store.record().checksums) is not None:
+            project.adopt_edits(name)
+            self._changed(video)
+        timeline, whole = self._timeline(video), project.drawing(name, frame)
+        keyframe = timeline.plan.keyframes.get(frame)
+        if digest_of(whole) != (keyframe.digest if keyframe else ""):  # another program has changed the drawing
+            self._changed(video)
+            timeline = self._timeline(video)
+            keyframe = timeline.plan.keyframes.get(frame)
+        predicted = project.read_predicted(name, frame, timeline.plan)
+        if not timeline.is_current:
+            for label, mask in sorted(self._find_unsaved((video, frame), whole).items()):
+                predicted = predicted.reshape_class(label, mask)
+        return Canvas(
+            own=self._read_own((video, frame)),
+            whole=whole,
+            settled=keyframe.settled if keyframe else frozenset(),
+            layers=timeline.coverage.derive_mask(keyframe, whole, predicted).layers,
+            aspect=self._videos[video].case.shown_aspect,
+            classes=len(project.classes),
+        )
 
-    def _adopted(self, video: int, frame: int) -> Canvas:
-        """Return a frame that is about to change; if its mask file was edited elsewhere, that is its drawing."""
-        name, canvas = self._video(video, frame).name, self._canvas(video, frame)
-        mask, origin = self.project.mask(name, frame)
-        drawn = canvas.whole.mask if canvas.whole else None
-        if origin == "drawn" and mask is not None and (drawn is None or not np.array_equal(mask, drawn)):
-            self.project.adopt_edits(name)
-            return self._canvas(video, frame)
-        return canvas
+    def _find_unsaved(self, place: Place, drawing: Drawing | None) -> dict[int, Array]:
+        """Return the model's masks of a frame that are newer than the stored ones: previews, and what is followed."""
+        video, previews = self._videos[place[0]], self._previews.get(place, {})
+        masks: dict[int, Array] = {}
+        for mark in _list_hints(drawing):
+            if runs := previews.get(hash_prompt(mark)):
+                masks[mark.label] = from_runs(runs, video.size) | masks.get(mark.label, False)
+        for (frame, label), runs in self.following.found(video.name).items():
+            if frame == place[1] and label not in masks:
+                masks[label] = from_runs(runs, video.size)
+        return masks
 
-    def _draw(
-        self, tab: str, place: Place, before: Drawing | None, drawing: Drawing | None, model_mask: Array | None = None
-    ) -> _Step:
-        """Store a drawing, and return the step that takes it back."""
-        name, frame = self._videos[place[0]].name, place[1]
-        mask, origin = self.project.mask(name, frame)
+    def _read_own(self, place: Place) -> Drawing | None:
+        stored = self.project.store(self._videos[place[0]].name).read_drawing(place[1])
+        return stored[0] if stored else None
+
+    def _store(self, place: Place, drawing: Drawing | None) -> None:
         try:
-            self.project.draw(name, frame, drawing, model_mask)
+            self.project.draw(self._videos[place[0]].name, place[1], drawing)
         finally:
             self._changed(place[0])
+
+    def _draw(self, tab: str, place: Place, before: Drawing | None, drawing: Drawing | None) -> _Step:
+        """Store a drawing, and return the step that takes it back."""
+        self._store(place, drawing)
         self._authors[place] = tab, self._revision
-        if drawing is None:
-            self._previews.pop(place, None)
-        return _Step(place, before, mask if origin == "model-labelled" else None, self._canvas(*place).own)
+        return _Step(place, before, self._read_own(place))
 
     def edit(self, edit: Edit, video: int, frame: int) -> None:
         """Apply a tool to a frame, and store the result."""
         with self._lock:
             self._check_labels(edit.revision)
-            canvas, (author, revision) = self._adopted(video, frame), self._authors.get((video, frame), (edit.tab, 0))
+            canvas, (author, revision) = self._canvas(video, frame), self._authors.get((video, frame), (edit.tab, 0))
             if author != edit.tab and revision > edit.revision and not canvas.adds_to(edit):
                 raise DataError("This frame has just been changed in another tab. Look at it, and try again.")
             self._steps[edit.tab, True].append(self._draw(edit.tab, (video, frame), canvas.own, canvas.after(edit)))
@@ -244,11 +290,11 @@ class Editor:
             if not (steps := self._steps[tab, back]):
                 raise DataError(f"There is nothing to {'undo' if back else 'redo'}.")
             step = steps.pop()
-            own, (video, frame) = self._adopted(*step.place).own, step.place
+            own, (video, frame) = self._canvas(*step.place).own, step.place
             if digest_of(own) != digest_of(step.expected):
                 where = f"Frame {frame} of {self._videos[video].name}"
                 raise DataError(f"{where} has since been changed in another tab or program, and stays as it is.")
-            self._steps[tab, not back].append(self._draw(tab, step.place, own, step.drawing, step.model_mask))
+            self._steps[tab, not back].append(self._draw(tab, step.place, own, step.drawing))
             return {"video": video, "frame": frame}
 
     def _check_labels(self, revision: int | None) -> None:
@@ -262,7 +308,7 @@ class Editor:
             earlier = range(1, len(self.project.classes) + 1)
             label = add_class(self.project, name)
             if label not in earlier:
-                self._convert_steps(lambda drawing, _: drawing.limit_to(earlier), lambda mask: mask)
+                self._convert_steps(lambda drawing, _: drawing.limit_to(earlier))
             return {"label": label}
 
     def rename_class(self, name: str, label: int, revision: int | None = None) -> None:
@@ -293,24 +339,28 @@ class Editor:
             renumbered = drawing.renumber(table) if self.project.classes else None
             return renumbered and renumbered.complete(len(self.project.classes), size)
 
-        self._convert_steps(renumber, lambda mask: table[mask])
+        self._convert_steps(renumber)
         self._renumbered = self._revision
 
-    def _convert_steps(
-        self, convert: Callable[[Drawing, Size], Drawing | None], convert_mask: Callable[[Array], Array]
-    ) -> None:
+    def _convert_steps(self, convert: Callable[[Drawing, Size], Drawing | None]) -> None:
         """After the classes have changed, do to the steps of Undo and Redo what was done to the stored drawings."""
         self._revision += 1
-        for kept in (self._previews, self._listed, self._timelines):
-            kept.clear()
+        self._listed.clear()
+        self._timelines.clear()
+
+        def convert_step(step: _Step) -> _Step:
+            size = self._videos[step.place[0]].size
+            drawing, expected = (old and convert(old, size) for old in (step.drawing, step.expected))
+            return _Step(step.place, drawing, expected)
+
+        self._change_steps(convert_step)
+
+    def _change_steps(self, change: Callable[[_Step], _Step]) -> None:
+        """Replace each step of Undo and Redo, and drop those that would then do nothing."""
         for steps in self._steps.values():
-            for _ in range(len(steps)):
-                step = steps.popleft()
-                size = self._videos[step.place[0]].size
-                drawing, expected = (each and convert(each, size) for each in (step.drawing, step.expected))
-                model_mask = None if step.model_mask is None else convert_mask(step.model_mask)
-                if digest_of(drawing) != digest_of(expected):
-                    steps.append(_Step(step.place, drawing, model_mask, expected))
+            changed = list(map(change, steps))
+            steps.clear()
+            steps.extend(step for step in changed if digest_of(step.drawing) != digest_of(step.expected))
 
     def discard_proposal(self, video: int) -> None:
         """Remove the masks that a trained model has proposed for a video."""
@@ -324,42 +374,57 @@ class Editor:
         name = self._video(video).name
         if not self.project.keyframes(name) and self._timeline(video).is_current:
             raise DataError("Nothing is drawn yet. Click or box the object on one frame of this video first.")
-        self.following.start(self.project, name, lambda: self._changed(video))
+        self.following.start(
+            self.project, name, lambda frame: self._segment((video, frame)), lambda: self._changed(video)
+        )
 
     def save(self) -> Json:
-        """Write the review list, and return what the data set holds and the command that trains on it."""
-        project = self.project
-        timelines = {each.name: self._timeline(number) for number, each in enumerate(self._videos)}
-        cases: dict[str, Case] = {}
-        for each in self._videos:
-            with suppress(DataError):  # the data set leaves this video out
-                cases[each.name] = project.folder.with_masks(each.name, each.case)
-        if not cases:
-            raise DataError("No frame has a mask to train on yet. Mark an object, and follow it through its video.")
-        project.write_review()
-        out = quoted(project.out)
-        spread = sum(len(case.model_labelled) for case in cases.values())
-        drawn = sum(case.mask_count for case in cases.values()) - spread
-        lines = [f"{counted(len(cases), 'video')}: {drawn} drawn and {counted(spread, 'model-labelled frame')}."]
-        if stale := [name for name, timeline in timelines.items() if not timeline.is_current]:
-            lines.append(f"Your latest marks have not been followed in {few(stale)}. Follow them before you train.")
-        for label, class_name in enumerate(project.classes, 1):
-            if lacking := [name for name, case in cases.items() if label in case.unknown_classes]:
-                lines.append(
-                    f"Nobody has looked for {class_name} in {few(lacking)}, so it is neither learnt nor scored there. "
-                    'Mark it, or choose "Nothing here".'
-                )
-        if fewer := [name for name, case in cases.items() if has_code(case.notes, LEFT_OUT.code)]:
-            lines.append(f"In {few(fewer)}, {LEFT_OUT}.")
-        if undrawn := [name for name, case in cases.items() if len(case.model_labelled) == case.mask_count]:
-            lines.append(f"Validation and test score drawn frames only: accept or correct some in {few(undrawn)}.")
-        return {"summary": "\n".join(lines), "command": f"medvid-run --model vivim --data {out}"}
+        """Bring the data set up to date as far as that needs no following, and say what it holds."""
+        with self._lock:
+            for number, video in enumerate(self._videos):
+                if not self._timeline(number).is_current and not self.following.is_following(video.name):
+                    self.project.update_masks(video.name)
+                    self._changed(number)
+            plans = {video.name: self._timeline(number).plan for number, video in enumerate(self._videos)}
+            stale = [video.name for number, video in enumerate(self._videos) if not self._timeline(number).is_current]
+        return save_data_set(self.project, plans, stale)
+
+
+def _list_hints(drawing: Drawing | None) -> list[Mark]:
+    return [mark for mark in drawing.marks if mark.is_hint] if drawing else []
+
+
+def _describe_class(canvas: Canvas, label: int, is_absent: bool, is_pending: bool) -> Json:
+    """Return one class of a frame: ``runs`` are its pixels that show, and ``whole`` has the covered ones too."""
+    hints = [mark for mark in _list_hints(canvas.whole) if mark.label == label]
+    is_shown = label in canvas.layers.labels
+    if label in canvas.outlined:
+        origin = "drawn"
+    elif hints:
+        origin = "prompted"
+    elif is_absent:
+        origin = "absent"
+    else:
+        origin = "model" if is_shown else "none"
+    clicks = (click for mark in hints for click in zip(mark.points, mark.positive, strict=True))
+    return {
+        "origin": origin,
+        "runs": to_runs(canvas.layers.picture == label) if is_shown else None,
+        "whole": to_runs(canvas.layers.find_whole(label)) if is_shown else None,
+        "settled": label in canvas.settled,
+        "pending": is_pending,
+        "points": [(x + 0.5, y + 0.5, inside) for (x, y), inside in clicks],
+        "boxes": [[edge + 0.5 for edge in mark.box] for mark in hints if mark.box],
+        "own": canvas.own is not None and not canvas.own.find_unknown([label]),
+    }
 
 
 def _advice(timeline: _Timeline) -> str:
-    if timeline.is_proposed:
-        state = "" if timeline.is_current else " Your latest marks have not been applied yet."
-        return f"A trained model proposed these masks. A correction changes only its own frame.{state}"
+    if timeline.plan.proposed:
+        advice = "A trained model proposed these masks. A correction changes only its own frame."
+        if timeline.plan.proposed != timeline.coverage.labels:
+            advice += " A class that the model lacks is followed from your marks."
+        return advice if timeline.is_current else f"{advice} Your latest marks have not been applied yet."
     if not timeline.is_current:
         return "Your latest marks have not been followed yet."
     return "The masks are up to date." if timeline.origins.strip("u") else "Mark the object on one frame first."

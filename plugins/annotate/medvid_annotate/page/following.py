@@ -11,6 +11,7 @@ from medvid.formatting import counted
 from medvid.system.gpu_errors import explain_gpu_error
 from medvid_annotate.page.pixels import Pixels, to_runs
 from medvid_annotate.project import Project
+from medvid_annotate.tracking import VagueClickError
 from medvid_core.errors import ConfigError, MedvidError, trouble
 
 _TIMED = 10
@@ -44,8 +45,14 @@ class Following:
         """Whether a video is being followed."""
         return self._thread is not None and self._thread.is_alive()
 
-    def start(self, project: Project, name: str, ended: Callable[[], None]) -> None:
+    def is_following(self, name: str) -> bool:
+        """Whether this video is being followed."""
+        return self.running and name == self._name
+
+    def start(self, project: Project, name: str, withdraw: Callable[[int], str], ended: Callable[[], None]) -> None:
         """Begin to spread a video. However that ends, the thread then calls ``ended``.
+
+        ``withdraw`` takes back the vague clicks of a frame, and returns what to say of them.
 
         Raises:
             ConfigError: another video is being followed.
@@ -56,16 +63,25 @@ class Following:
             self._name, self._problem, self._counts = name, "", (0, 0)
             self._turn += 1
             self._stop.clear()
-            self._thread = threading.Thread(target=self._run, args=(project, name, ended), name="following")
+            self._thread = threading.Thread(target=self._run, args=(project, name, withdraw, ended), name="following")
             self._thread.start()
 
-    def _run(self, project: Project, name: str, ended: Callable[[], None]) -> None:
+    def _run(self, project: Project, name: str, withdraw: Callable[[int], str], ended: Callable[[], None]) -> None:
         def report(done: int, total: int) -> None:
             self._counts = done, total
             self._times.append(time.monotonic())
 
+        refused_frames = set()
         try:
-            project.spread(name, report, self._stop.is_set, self._watch)
+            while True:
+                try:
+                    project.spread(name, report, self._stop.is_set, self._watch)
+                    break
+                except VagueClickError as error:
+                    if error.frame in refused_frames:
+                        raise
+                    refused_frames.add(error.frame)
+                    self._problem = withdraw(error.frame) or self._problem
         except Exception as error:
             self._problem = sentence(error)
         ended()

@@ -5,16 +5,17 @@ import { Timeline } from "./timeline.js";
 
 const $ = (id) => document.getElementById(id);
 const HINTS = {
-  inside: "Click inside the object, or on what its mask misses. A right click marks what does not belong to it. In ultrasound, begin with a box.",
+  inside: "In ultrasound, begin with a box. Otherwise click inside the object, or on what its mask misses. A right click marks what does not belong to it.",
   outside: "Click on what does not belong to the object.",
   box: "Drag a box around the object. A box elsewhere marks a second one.",
-  brush: "Paint to add to the mask. It then counts as drawn.",
-  eraser: "Paint to take away from the mask. It then counts as drawn.",
+  brush: "Paint to add to the mask. This class then counts as drawn on this frame.",
+  eraser: "Paint to take away from the mask. This class then counts as drawn on this frame.",
 };
 const ORIGINS = {
   drawn: ["Drawn", "Following never changes it."],
   prompted: ["Prompted", "The model made this mask from your clicks or box. Accept it to keep it as drawn."],
   model: ["Model-labelled", ""],
+  absent: ["Not in this video", "It was found absent, and is marked on no frame."],
   none: ["Unlabelled", ""],
 };
 // Undo takes back only what was done in this tab. A duplicated tab inherits the storage, and needs a name of its own.
@@ -24,8 +25,9 @@ const stage = new Stage($("stage"), mayEdit, edit);
 const timeline = new Timeline($("timeline"), (frame) => (pause(), go({ frame })));
 const chosen = { video: 0, frame: 0, label: 0 };
 let project = null; // the last answer of api/state
+let order = []; // the numbers of the videos as they are listed. It stays until a reload, so that none moves away
 let video = null; // size and timing of the video on the stage
-let shown = null; // the frame on the stage: {video, frame, image, layers, doubt}
+let shown = null; // the frame on the stage: {video, frame, image, layers, drawn, open, doubt}
 let edits = Promise.resolve(), unsent = 0, offline = false, segmenting = false, playing = null, reviewed = -1;
 
 async function request(path, body) {
@@ -72,9 +74,10 @@ const loadState = latest(async () => {
     showKept();
     throw problem;
   }
+  if (!before) order = [...new Set([...project.ranked.map(({ video }) => video), ...project.videos.keys()])];
   if (offline) complain(null);
   offline = false;
-  if (project.job.problem && before && (before.job.running || before.job.turn !== project.job.turn)) complain(project.job.problem);
+  if (project.job.problem && before && (before.job.problem !== project.job.problem || before.job.turn !== project.job.turn)) complain(project.job.problem);
   const moved = project.classes.findIndex(({ name }) => name === before?.classes[chosen.label]?.name);
   if (moved >= 0) chosen.label = moved; // another tab may have deleted a class above it
   chosen.label = Math.max(0, Math.min(chosen.label, project.classes.length - 1)); // another tab may have deleted it
@@ -111,6 +114,7 @@ const segment = latest(async () => {
     await ask(`${pathOf(shown)}/segment`, {});
     await loadFrame();
   } catch (problem) {
+    if (!problem.offline) await loadState(); // a refused click has been withdrawn
     if (turn === edits) throw problem; // otherwise it is about marks that have changed since
   } finally {
     segmenting = false;
@@ -131,6 +135,12 @@ function go(wanted) {
   showProject();
   showFrame();
   return loadFrame();
+}
+
+/** Show a video; a proposed one at its most doubtful frame. */
+function openVideo(video) {
+  const frame = project.ranked.find((ranked) => ranked.video === video)?.frame ?? 0;
+  if (video !== undefined && (video !== chosen.video || !shown)) go({ video, frame });
 }
 
 function mayEdit(tool) {
@@ -156,7 +166,7 @@ function change(work) {
 /** Store a gesture or the press of a button. Brush and accepting start from the mask that the person was looking at. */
 function edit(gesture) {
   const path = pathOf(shown), label = chosen.label + 1, { revision, layers } = shown;
-  const seen = Object.fromEntries(layers.map((layer, number) => [number + 1, layer.runs ?? []]));
+  const seen = Object.fromEntries(layers.map((layer, number) => [number + 1, layer.whole ?? []]));
   if (gesture.path) stage.waiting.push(gesture), stage.draw();
   const { tool, radius } = gesture;
   change(() => ask(path, { tab, label, tool, path: gesture.path, radius, seen, revision }).finally(() => (gesture.answered = true)));
@@ -194,10 +204,10 @@ function say(element, text) {
 function showProject() {
   const { videos, classes, review, job } = project, here = project.video === chosen.video, { frames } = videos[chosen.video];
   say($("folder"), project.folder);
-  const ranks = new Map(project.ranked.map(({ video, frame }, place) => [video, { frame, words: ` · priority ${place + 1}` }]));
-  fill($("videos"), videos.map(({ name, note }, video) => ({
-    title: name, note: note + (ranks.get(video)?.words ?? ""), current: video === chosen.video,
-    action: () => go({ video, frame: video === chosen.video ? chosen.frame : ranks.get(video)?.frame ?? 0 }),
+  const priorities = new Map(project.ranked.map(({ video }, index) => [video, ` · priority ${index + 1}`]));
+  fill($("videos"), order.map((video) => ({
+    title: videos[video].name, note: videos[video].note + (priorities.get(video) ?? ""), current: video === chosen.video,
+    action: () => openVideo(video),
   })));
   fill($("classes"), classes.map(({ name, colour }, label) => ({ title: name, colour, current: label === chosen.label, action: () => go({ label }) })));
   fill($("review"), review.map((item, number) => ({
@@ -224,6 +234,18 @@ function showProject() {
   showKept();
 }
 
+/** Return what the panel says of the chosen class. It says "Drawn" only if the data set counts the frame as drawn. */
+function describeOrigin(origin, layer, classes) {
+  if (origin === "drawn" && !shown.drawn) {
+    const open = shown.open.map((label) => classes[label - 1]?.name).join(", ");
+    const note = open ? `The frame counts as drawn once you also accept or draw: ${open}.` : "Follow your marks first.";
+    return { chip: "prompted", title: "Partly drawn", note };
+  }
+  const [title, note] = ORIGINS[origin];
+  if (origin === "model" && shown.doubt) return { chip: "doubtful", title, note: `Doubtful: ${shown.doubt}.` };
+  return { chip: origin, title, note: layer?.pending ? "" : note };
+}
+
 function showFrame() {
   const classes = project?.classes ?? [], label = classes[chosen.label];
   const layer = shown?.layers[chosen.label], origin = layer?.origin ?? "none";
@@ -231,11 +253,11 @@ function showFrame() {
     Object.assign(each, { chosen: each === layer, colour: classes[number]?.colour ?? "#fff" });
   }
   Object.assign(stage, { picture: shown, colour: label?.colour ?? "#fff" }).draw();
-  const [title, note] = ORIGINS[origin], [chip, words, more] = $("origin").children, doubt = origin === "model" && shown.doubt;
-  chip.className = doubt ? "doubtful" : origin;
-  say(words, layer?.runs?.length === 1 ? `${title}: nothing here` : title);
-  say(more, doubt ? `Doubtful: ${doubt}.` : origin === "drawn" && !shown.complete ? "Other classes are left to the model until you accept the frame." : layer?.pending ? "" : note);
-  $("accept").disabled = !shown?.layers.some((each) => each.runs) || shown.complete || shown.layers.some((each) => each.pending);
+  const { chip, title, note } = describeOrigin(origin, layer, classes), [icon, words, more] = $("origin").children;
+  icon.className = chip;
+  say(words, layer?.whole?.length === 1 && origin !== "absent" ? `${title}: nothing here` : title);
+  say(more, note);
+  $("accept").disabled = !shown?.layers.some((each) => each.runs && !each.settled) || shown.layers.some((each) => each.pending);
   $("nothing").disabled = !shown || !label;
   $("clear").disabled = !layer?.own;
   $("stage").classList.toggle("busy", segmenting);
@@ -311,6 +333,7 @@ function discardProposal(video) {
 }
 
 const step = (by) => (pause(), go({ frame: chosen.frame + by }));
+const stepVideo = (by) => openVideo(order[order.indexOf(chosen.video) + by]);
 const CLICKS = {
   "zoom-in": () => stage.zoom(1.5), "zoom-out": () => stage.zoom(1 / 1.5), fit: () => stage.zoom(0),
   undo: () => retrace("undo"), redo: () => retrace("redo"),
@@ -364,7 +387,7 @@ const KEYS = {
   a: press("accept"), n: press("nothing"), delete: press("clear"), backspace: press("clear"), f: press("follow"), h: press("overlay"),
   "+": press("zoom-in"), "=": press("zoom-in"), "-": press("zoom-out"), 0: press("fit"), "?": press("help"), " ": press("play"),
   arrowleft: () => step(-1), arrowright: () => step(1), home: () => step(-chosen.frame), end: () => step(Number.MAX_SAFE_INTEGER),
-  pageup: () => go({ video: chosen.video - 1 }), pagedown: () => go({ video: chosen.video + 1 }),
+  pageup: () => stepVideo(-1), pagedown: () => stepVideo(1),
   r: ({ shiftKey }) => stepReview(shiftKey ? -1 : 1),
   enter: () => stage.press(),
   escape: () => (stage.drawing ? stage.cancel() : $("problem").hidden ? press("stop")() : complain(null)),
@@ -388,11 +411,17 @@ addEventListener("keydown", (event) => {
   if (action) event.preventDefault(), action(event);
 });
 addEventListener("beforeunload", (event) => unsent && event.preventDefault());
-addEventListener("pagehide", () => (sessionStorage.chosen = JSON.stringify(chosen)));
+// A reload comes back to its frame. Each start of the command has another path, and begins with the first video.
+addEventListener("pagehide", () => (sessionStorage[location.pathname] = JSON.stringify(chosen)));
 
+for (const textContent of Object.values(HINTS)) $("hints").append(Object.assign(document.createElement("p"), { textContent, ariaHidden: "true" }));
 useTool("inside");
 for (let started = false; ; ) { // other tabs and the model change the project too
   if (!document.hidden || !started) await loadState();
-  if (project && !started) (started = true), go(JSON.parse(sessionStorage.chosen ?? "{}"));
+  if (project && !started) {
+    started = true;
+    if (location.pathname in sessionStorage) go(JSON.parse(sessionStorage[location.pathname]));
+    else openVideo(order[0]);
+  }
   await new Promise((done) => setTimeout(done, project?.job.running ? 400 : 1000));
 }

@@ -1,0 +1,81 @@
+"""Derive the mask of a frame from what a person drew and what a model predicted, and say who made it.
+
+The page, its timeline and the data set all take their answer from here.
+"""
+
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+
+from medvid_annotate.drawings import Drawing
+from medvid_annotate.layers import Layers
+from medvid_annotate.plan import Keyframe
+from medvid_core.arrays import Array
+
+Origin = Literal["drawn", "model-labelled", "unlabelled"]
+
+
+@dataclass(frozen=True, eq=False)
+class FrameMask:
+    """The classes of one frame.
+
+    Attributes:
+        layers: what a person drew, and the model's masks of the other classes.
+        picture: the mask for the data set, uint8 [H,W]. It leaves out the classes that are unknown in the video.
+        origin: who made the picture. It is unlabelled as long as a class is neither drawn nor predicted.
+        predicted: the model's masks, also of the classes that are drawn.
+        is_plain: whether the picture shows all that is predicted, and nothing else.
+    """
+
+    layers: Layers
+    picture: Array
+    origin: Origin
+    predicted: Layers
+    is_plain: bool
+
+
+@dataclass(frozen=True)
+class Coverage:
+    """Which classes the masks of a video hold.
+
+    Attributes:
+        labels: all classes of the project.
+        unknown: those that its masks leave out: nobody has looked for them, or they have yet to be followed.
+        absent: those that a person has found absent, and that no frame shows. No model has a part in their masks.
+    """
+
+    labels: frozenset[int]
+    unknown: frozenset[int]
+    absent: frozenset[int]
+
+    @property
+    def known(self) -> frozenset[int]:
+        """The classes that its masks hold."""
+        return self.labels - self.unknown
+
+    def is_drawn(self, keyframe: Keyframe | None) -> bool:
+        """Whether a person has settled all that the mask of a frame says."""
+        if keyframe is None or self.known.isdisjoint(keyframe.settled):
+            return False
+        return self.known <= keyframe.settled | self.absent
+
+    def derive_mask(self, keyframe: Keyframe | None, drawing: Drawing | None, predicted: Layers) -> FrameMask:
+        """Return the classes of a frame, given its drawing with the summary of that, and the model's masks."""
+        is_drawn = self.is_drawn(keyframe)
+        settled = keyframe.settled if keyframe else frozenset()
+        left_to_model = self.labels - settled - (self.absent if is_drawn else frozenset())
+        layers = predicted.select(left_to_model)
+        for label in layers.labels & self.absent:  # the marks that it was followed from are gone
+            layers = layers.erase(label)
+        if drawing is not None:
+            layers = drawing.to_layers(predicted.picture.shape, settled).over(layers)
+        origin: Origin = "unlabelled"
+        if is_drawn:
+            origin = "drawn"
+        elif self.known & predicted.labels and self.known <= settled | predicted.labels:
+            origin = "model-labelled"
+        picture = layers.select(self.known).picture
+        shows_all = len(predicted.stack) == 1 and np.array_equal(picture, predicted.picture)
+        is_plain = drawing is None and predicted.labels == self.known and shows_all
+        return FrameMask(layers, picture, origin, predicted, is_plain)
