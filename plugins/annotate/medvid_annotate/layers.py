@@ -46,7 +46,9 @@ class Layers:
         return whole
 
     def select(self, labels: Collection[int]) -> Layers:
-        """Return only these classes, and the pixels that are to stay unlabelled."""
+        """Return only these classes, and the pixels that are to stay unlabelled. There must be no placeholders."""
+        if self.labels.issubset(labels):
+            return self
         kept = self.labels.intersection(labels)
         table = _keep_labels([*kept, UNLABELLED])
         return Layers.of(kept, (table[layer] for layer in self.stack))

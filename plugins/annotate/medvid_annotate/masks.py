@@ -69,7 +69,8 @@ class Coverage:
         for label in layers.labels & self.absent:  # the marks that it was followed from are gone
             layers = layers.erase(label)
         if drawing is not None:
-            layers = drawing.to_layers(predicted.picture.shape, settled).over(layers)
+            drawn = drawing.to_layers(predicted.picture.shape, settled)
+            layers = drawn if drawing.is_complete else drawn.over(layers)
         origin: Origin = "unlabelled"
         if is_drawn:
             origin = "drawn"

@@ -527,7 +527,7 @@ def test_a_proposal_is_corrected_and_gains_a_class(browser, tmp_path, model):
         assert tab.save().startswith(content)  # no frame leaves the data set while it waits to be followed
         tab.follow()
         tab.keys("PageUp")
-        tab.shows(*LEAST_SURE)
+        tab.shows(1, 0)
         tab.go(1, 1)
         tab.page.click("#nothing")
         tab.accept()
