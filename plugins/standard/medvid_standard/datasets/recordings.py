@@ -7,6 +7,7 @@ A file's name consists of a frame number and the rest, which names its series: `
 | ``a9_1 a9_2 a10_1 a10_2``, ``left_1 left_2 right_1 right_2`` | recordings: each counts its own frames |
 | ``part1_1 part1_2 part2_3 part2_4`` | one recording: the count runs on |
 | ``00m59s 01m00s``, ``0_00 … 0_24 1_00`` | one recording: the names are a clock |
+| ``echo_0.96s echo_1.00s``, ``echo_101559_967 echo_101600_000`` | one recording: the names end in parts of a second |
 | ``img_1 img_2 flow_x_1 flow_y_1`` | one recording, with streams that were computed from it |
 | ``img_1 img_2 other_1 other_2`` | unclear. They stay together, and `order_notes` refuses them |
 """
@@ -29,6 +30,9 @@ _SEPARATORS = "-_. "
 _FRAME_WORD = re.compile(r"(frame|frm|f|image|img|im|picture|pic|rgb|colou?r)s?")
 _TIME_WORD = re.compile(r"t|time|h|m|min|s|sec|ms")
 _STREAM_WORD = re.compile(r"(optical)?flow[xyuv]?|optical|[xyuv]|depth|disp(arity)?|overlay|thumb(nail)?")
+_MINUTES_AND_SECONDS = re.compile(r"[0-9]m(in)?[-_ ]?[0-5]?[0-9]s(ec)?(?![a-z])", re.IGNORECASE)
+_FRACTION_WIDTHS = ({3}, {6}, {9})
+"""The digits of milliseconds, microseconds and nanoseconds, which need no decimal point before them."""
 _LEAST_BASE = 10
 """A place of a clock counts at least so many values before the next place rises."""
 
@@ -64,8 +68,8 @@ def find_recordings(paths: Sequence[Path], is_collection: bool = False) -> dict[
 
     Args:
         paths: the images of one folder, in their order.
-        is_collection: whether the folder need not stand for one video. Series with numbers in their names are then
-            recordings, unless these are times of day or have a unit of time.
+        is_collection: whether the folder need not stand for one video. Series with a number before that of the
+            frame are then recordings, unless it is a time of day or has a unit of time.
     """
     series = [] if are_folders_kept() else _list_series(paths)
     if 1 < len(series) <= len(paths) / 2 and _are_recordings(series, is_collection):
@@ -74,13 +78,13 @@ def find_recordings(paths: Sequence[Path], is_collection: bool = False) -> dict[
 
 
 def _list_series(paths: Sequence[Path]) -> list[_Series]:
-    """Group files by their names without the frame number. Nothing if one has no number, or all are plainly alike."""
+    """Group files by their names without the frame number. Nothing if one has no number, or all are one series."""
     stems = [path.stem for path in paths]
     if len({_LAST_DIGITS.sub("", stem) for stem in stems}) < 2 or len(set(map(os.path.dirname, paths))) > 1:
         return []
     rows = [_NUMBER.split(stem) for stem in stems]  # text, number, text, …
     place = _find_frame_number(rows)
-    if place is None:
+    if place is None or _are_parts_of_seconds(rows, place):
         return []
     number_of = {path: int(row[place]) for path, row in zip(paths, rows, strict=True)}
     groups: dict[str, list[Path]] = {}
@@ -106,6 +110,22 @@ def _find_frame_number(rows: Sequence[Sequence[str]]) -> int | None:
     return varying[0] if varying else None
 
 
+def _are_parts_of_seconds(rows: Sequence[Sequence[str]], place: int) -> bool:
+    """Whether the numbers at a place are fractions, which keep their pace when the number before them rises."""
+    if len({tuple(row[::2]) for row in rows}) > 1:
+        return False
+    if rows[0][place - 1] not in (".", ",") and {len(row[place]) for row in rows} not in _FRACTION_WIDTHS:
+        return False
+    steps, carries = list[float](), list[float]()
+    for earlier, later in itertools.pairwise(rows):
+        step = float(f"0.{later[place]}") - float(f"0.{earlier[place]}")
+        if earlier[:place] == later[:place]:
+            steps.append(step)
+        else:
+            carries.append(1 + step)
+    return bool(steps and carries) and min(steps) > 0 and statistics.median(carries) < 1.5 * statistics.median(steps)
+
+
 def _names_something(text: str) -> bool:
     """Whether the text before a number ends in a word such as ``cam`` or ``a``, which means neither frame nor time."""
     word = (split_words(text) or ("",))[-1]
@@ -116,7 +136,8 @@ def _are_recordings(series: Sequence[_Series], is_collection: bool) -> bool:
     are_numbered = all(_NUMBER.search(one.name) for one in series)
     if are_numbered and _is_clock(series, is_collection):
         return False
-    if are_numbered and is_collection:
+    is_frame_last = all(one.paths[0].stem.startswith(one.name) for one in series)  # else a tag of the frame may follow
+    if are_numbered and is_collection and is_frame_last:
         return True
     has_lone_file = min(len(one.paths) for one in series) == 1
     are_named_alike = are_numbered and len({_NUMBER.sub("#", one.name) for one in series}) == 1
@@ -153,7 +174,8 @@ def _is_clock(series: Sequence[_Series], is_collection: bool) -> bool:
         return False
     unit = (split_words(first[place + 1]) or ("",))[0]
     if _names_something(first[place - 1]):
-        return False
+        seconds = _MINUTES_AND_SECONDS.search(series[0].paths[0].stem)
+        return bool(seconds and seconds.start() < len("".join(first[: place + 1])))
     ends_in_clock = all((clock := CLOCK.search(one.paths[0].stem)) and clock.end() > len(one.name) for one in series)
     if ends_in_clock or (_TIME_WORD.fullmatch(unit) and first[place + 1][0].isalpha()):
         return True

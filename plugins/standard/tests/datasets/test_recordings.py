@@ -63,6 +63,41 @@ def test_a_clock_or_a_count_that_runs_on_is_one_recording(stems):
     assert list(find_recordings([Path(f"{stem}.png") for stem in stems])) == [""]
 
 
+@pytest.mark.parametrize(
+    "stems",
+    [
+        [f"echo_{second // 60:02}m{second % 60:02}s" for second in range(130)],
+        [f"echo_{frame / 25:.2f}s" for frame in range(80)],
+        [f"{frame / 25:.2f}s" for frame in range(80)],
+        [f"echo_{frame / 25:.2f}" for frame in range(80) if not 30 < frame < 35],
+        [f"echo_{frame / 10:.1f}" for frame in range(35)],
+        [f"echo_{101551 + ms // 1000}_{ms % 1000:03}" for ms in range(400, 4000, 40)],
+        [f"20240131T{101551 + ms // 1000}.{ms % 1000:03}Z" for ms in range(400, 4000, 40)],
+        [f"frame_{frame:03}_grade{frame % 3}" for frame in range(30)],
+        [f"frame_{frame:03}_beat{frame // 10}" for frame in range(30)],
+    ],
+    ids=lambda stems: stems[3],
+)
+def test_times_and_tags_of_frames_divide_no_folder(stems):
+    for is_collection in (False, True):
+        assert list(find_recordings([Path(f"{stem}.png") for stem in stems], is_collection)) == [""]
+
+
+@pytest.mark.parametrize(
+    ("patterns", "numbers"),
+    [
+        ("video1_{:03}|video2_{:03}", range(100)),
+        ("video1_{:02}|video2_{:02}", range(0, 100, 10)),
+        ("case1.{}|case2.{}", range(1, 10)),
+        ("case1.{}|case2.{}", range(30)),
+        ("post_5min_{:02}|post_10min_{:02}", range(60)),
+        ("video1_00m{:02}s|video2_00m{:02}s", range(60)),
+    ],
+)
+def test_counts_that_resemble_times_are_recordings(patterns, numbers):
+    assert len(find_recordings(name_files(patterns, numbers))) == 2
+
+
 def test_a_pause_between_numbered_series_divides_them():
     paths = [*name_files("scan7_{}"), *name_files("scan8_{}", range(100, 104))]
     assert list(find_recordings(paths)) == ["scan7", "scan8"]
