@@ -297,12 +297,13 @@ class _Concealer:
 
     def _conceal_phrase(self, phrase: str, is_quoted: bool) -> str | None:
         """Return the pseudonym of an id or a cell, unless it may as well be a count or a word of the message."""
-        if not is_quoted:
+        concealed = self.ids.get(phrase) or self.cells.get(phrase)
+        if concealed and not is_quoted:
             is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
             is_word = re.fullmatch("[A-Za-z]" if phrase in self.case_ids else "[A-Za-z]+", phrase)
             if is_count or is_word or not any(map(str.isalnum, phrase)):
                 return None
-        return self.ids.get(phrase) or self.cells.get(phrase)
+        return concealed
 
     def _conceal_file_name(self, match: re.Match[str]) -> str:
         name = self.search.shorten(match[0]) if os.path.isabs(match[0]) else match[0]
