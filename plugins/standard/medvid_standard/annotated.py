@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
@@ -20,6 +21,7 @@ import numpy as np
 
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import UnannotatedError, case_notes, refuse_guesses
+from medvid.cohort.pseudonyms import is_pseudonym, pseudonyms
 from medvid.media.whole_folders import keep_folders
 from medvid.settings.composition import compose_data
 from medvid.settings.datasets import datasets_for
@@ -205,15 +207,23 @@ class AnnotatedFolder:
             ConfigError: several data sets can read the source, or a setting does not fit.
         """
         spec, root, config = self._compose_source()
-        if spec.name != "annotations":  # its prompts count the frames of a whole folder
-            with keep_folders(False):
-                index = self._list_videos(spec, root, config)
-            listed = {case.case_id for case in index.cases}
-            divided = {name.rpartition("/")[0] for name in listed} - listed
-            if divided.isdisjoint(video["case_id"] for video in self.videos.values()):
-                return index
-        with keep_folders():  # masks that were drawn on a whole folder keep their frame numbers
-            return self._list_videos(spec, root, config)
+        with keep_folders(spec.name == "annotations"):  # its prompts count the frames of a whole folder
+            index = self._list_videos(spec, root, config)
+        if spec.name == "annotations" or not (missing_count := self._count_missing_videos(index)):
+            return index
+        with keep_folders(), suppress(DataError):  # masks that were drawn on a whole folder keep their frame numbers
+            of_whole_folders = self._list_videos(spec, root, config)
+            if self._count_missing_videos(of_whole_folders) < missing_count:
+                return of_whole_folders
+        return index
+
+    def _count_missing_videos(self, index: Index) -> int:
+        """Return how many of ``videos`` a listing lacks, under their given ids and under their pseudonyms."""
+        listed = {case.case_id for case in index.cases}
+        missing = {video["case_id"] for video in self.videos.values()} - listed
+        if any(map(is_pseudonym, missing)):
+            missing.difference_update(pseudonyms("patient", listed))
+        return len(missing)
 
     def _list_videos(self, spec: DatasetSpec, root: Path, config: Any) -> Index:
         all_videos: Index | None = resolve(spec.unlabelled)(root, config) if spec.unlabelled else None

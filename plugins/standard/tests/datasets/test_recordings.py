@@ -9,6 +9,7 @@ import yaml
 from PIL import Image
 
 from medvid import open_dataset, read_images
+from medvid.cohort.concealing import conceal_id
 from medvid.cohort.index import find_loose_videos
 from medvid.system.file_names import natural_key
 from medvid_core.data.readers import read_masks
@@ -226,10 +227,13 @@ def test_a_list_takes_as_many_frames_as_it_says(tmp_path):
         open_dataset(tmp_path / "train.txt")
 
 
-def test_a_folder_that_was_annotated_whole_stays_whole(tmp_path):
+@pytest.mark.parametrize("spell", [str, conceal_id])
+def test_a_folder_that_was_annotated_whole_stays_whole(tmp_path, spell):
     folder = AnnotatedFolder(tmp_path / "out", lay_out(tmp_path / "data", "polyps"))
     assert len(folder.list_source().cases) == 8
-    folder.videos["v0"] = KnownVideo(case_id="v0", recording="")
+    folder.videos["gone"] = KnownVideo(case_id=spell("gone"), recording="")
+    assert len(folder.list_source().cases) == 8
+    folder.videos["v0"] = KnownVideo(case_id=spell("v0"), recording="")
     assert [case.frames for case in folder.list_source().cases] == [6] * 4
 
 
