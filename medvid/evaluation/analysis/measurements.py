@@ -15,6 +15,7 @@ from medvid.formatting import as_float
 from medvid.measuring.reasons import BY_CAMUS
 from medvid.statistics.agreement import slope, varies
 from medvid.statistics.intervals import LEVEL, has_width
+from medvid.statistics.permutation import SIGNIFICANT
 from medvid_core.arrays import Floats, Integers
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
@@ -117,9 +118,9 @@ def measure(
     freedom = len(np.unique(patients)) - 1
     tail = (1 - LEVEL) / 2
     half = error * float(special.stdtrit(freedom, 1 - tail))
-    highest_slope = value + error * float(
-        special.stdtrit(min(freedom, _count_effective_patients(true, patients)), 1 - tail / tests)
-    )
+    level = min(tail, SIGNIFICANT / tests)  # never laxer than the interval that is shown
+    effective_freedom = min(freedom, _count_effective_patients(true, patients))
+    highest_slope = value + error * float(special.stdtrit(effective_freedom, 1 - level))
 
     overall = _range(true, predicted)
     ranges = _divide_into_ranges(true, predicted)

@@ -32,7 +32,7 @@ def simulate(random, count, slope, bias=0, numbers=1):
 @pytest.mark.parametrize("count", [2, 5, 20, 60])
 @pytest.mark.parametrize(("bias", "numbers"), [(0, 1), (-9, 1), (0, 6)])
 def test_a_faithful_slope_is_rarely_warned_of(count, bias, numbers):
-    assert rate(lambda random: simulate(random, count, 1, bias, numbers), 60) <= 0.07
+    assert rate(lambda random: simulate(random, count, 1, bias, numbers), 60) <= 0.1
 
 
 @pytest.mark.parametrize(

@@ -146,7 +146,7 @@ def test_check_report_and_cv_warn_and_name_no_site(medvid, tmp_path, capsys):
     printed = capsys.readouterr()
     pages = [(out / name).read_text("utf-8") for name in ("check/check.html", "cv/fold0/report.html", "cv/cv.html")]
     assert all("without looking at the video" in text for text in (printed.out, *pages))
-    assert all("pulled to the mean" in text for text in (printed.err, *pages[1:]))
+    assert all("True values around" in text for text in (printed.err, *pages[1:]))
     run, pooled = (json.loads((out / "cv" / name).read_text("utf-8")) for name in ("fold0/run.json", "cv.json"))
     assert run["baselines"]["site alone"]["mae"] < 8 < run["results"]["mae"]
     assert pooled["rivals"][0]["lead"]["low"] > 0
