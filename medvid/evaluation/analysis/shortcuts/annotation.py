@@ -4,6 +4,7 @@ A site that has supplied all the ill patients follows the label as closely as a 
 counts: the cells must spell the label, or the column's name must say that it holds one.
 """
 
+import math
 import re
 from collections import Counter
 from collections.abc import Hashable, Iterable, Mapping, Sequence
@@ -121,7 +122,14 @@ def _restates_classes(cells: Sequence[str], targets: Floats, output: OutputSpec,
     if not is_named_so:
         return False
     numbers = read_numbers(cells)
-    return _determines(cells, true) or _determines(true, cells) or (numbers is not None and _are_bands(true, numbers))
+    if numbers is not None and _are_bands(true, numbers):
+        return True
+    return _are_categories(cells, numbers) and (_determines(cells, true) or _determines(true, cells))
+
+
+def _are_categories(cells: Sequence[str], numbers: Floats | None) -> bool:
+    """Whether cells are texts, or numbers that recur. Numbers that differ in every case would determine anything."""
+    return numbers is None or len(set(cells)) <= math.sqrt(len(cells)) + 1
 
 
 def _read_classes(cell: str, keys: Sequence[str]) -> frozenset[str]:
@@ -138,7 +146,7 @@ def _restates_numbers(cells: Sequence[str], targets: Floats, output: OutputSpec,
         if len(known) < 2:
             continue
         true = column[known]
-        if is_named_so and _are_bands([cells[index] for index in known], true):
+        if is_named_so and _are_categories(cells, numbers) and _are_bands([cells[index] for index in known], true):
             return True
         if numbers is not None:
             error = min(np.quantile(np.abs(scale * numbers[known] - true), 1 - _SLIPS) for scale in _SCALES)

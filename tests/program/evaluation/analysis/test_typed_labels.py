@@ -91,6 +91,11 @@ def test_the_label_is_no_shortcut(folder, columns, settings):
         ({"label": ["no", "yes"], "smoker": disagree(["no", "yes"])}, {}),
         ({"label": ["covid", "healthy"], "ward": ["covid", "general"]}, {}),
         ({"label": WORDS, "reader": disagree(["Dr A", "Dr B"])}, {}),
+        ({"label": disagree(WORDS), "quality_score": [n / 100 + n % 2 for n in range(PATIENTS)]}, {}),
+        (
+            {"size": EFS, "risk_score": [round(1 / ef, 5) + n % 3 / 200 for n, ef in enumerate(EFS)]},
+            {"targets": ("size",)},
+        ),
         ({"size": EFS, "weight": [f"{30 + ef:.1f} kg".replace(".", ",") for ef in EFS]}, {"targets": ("size",)}),
     ],
 )
