@@ -101,6 +101,8 @@ def metric_name(name: str) -> str:
     metric, _, part = name.partition("/")
     if metric in _FROM_MASKS:
         return _from_masks(_FROM_MASKS[metric], part.split("/") if part else [])
+    if metric in _MEASURED and part:
+        return f"{_MEASURED[metric]}, {_AGREEMENT.get(part, part)}"
     if part in _PARTS.get(metric, {}):
         return _PARTS[metric][part]
     if metric == "auroc-below" and part.isdigit():

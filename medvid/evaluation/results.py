@@ -165,6 +165,19 @@ class Results[RowT_co: Row]:
         """Return class → name for the classes in which a value is also given: ``dice`` has ``lv`` → ``dice/lv``."""
         return {label: f"{name}/{label}" for label in self.classes if f"{name}/{label}" in self.names}
 
+    def find_unit(self, name: str) -> str:
+        """Return the unit of a distance, which a part with the same value states: ``hd95/mm``. Empty for others."""
+        values = self.rows[0]
+        units = (unit for unit in ("mm", "pixels") if values[f"{name}/{unit}"].is_defined)
+        return next((unit for unit in units if math.isclose(values[f"{name}/{unit}"].value, values[name].value)), "")
+
+    def is_redundant(self, name: str) -> bool:
+        """Whether a part tells a reader nothing: it repeats a value to state its unit, or counts no undefined case."""
+        whole, _, part = name.rpartition("/")
+        if not whole or part in self.classes:
+            return False
+        return part == self.find_unit(whole) or (part == "undefined" and not any(row[name].value for row in self.rows))
+
     def is_higher_better(self, name: str) -> bool:
         """Whether larger values of a metric, or of its part, are better."""
         return self.metrics.get(metric_of(name), True)

@@ -26,6 +26,9 @@ _UNEVEN = "One interval between beats is far longer than another: the rhythm is 
 _SLOW = "If the ECG shows twice this heart rate, every second beat is too weak to be seen, and is missing in the mean."
 _WEAK = "Some beats are far weaker than others. A wobbling outline can look the same: compare the rate with the ECG."
 
+SUMMARY = "Left ventricle: ejection fraction"
+"""How the finding begins that puts the values into a sentence."""
+
 BIPLANE_VIEWS = ("a2c", "a4c")
 
 _LONG_AXES = 0.1
@@ -112,7 +115,7 @@ def measure_ventricle(masks: PredictedMasks, map_frames: MapFrames = map) -> Mea
     values += [_measure_rate(beats, measured.beat), replace(_STRAIN, value=strain)]
     values += _measure_atrium(masks, measured)
     volumes = "" if edv.withheld else f", from {edv.describe()} at end diastole and {esv.describe()} at end systole"
-    return Measurements(values, beats, [f"Left ventricle: ejection fraction {ef.describe()}{volumes}.", *caveats])
+    return Measurements(values, beats, [f"{SUMMARY} {ef.describe()}{volumes}.", *caveats])
 
 
 def _list_function(function: gate.Function) -> list[Value]:

@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from medvid.formatting import counted, joined, metric_name, number, shortened
+from medvid.reports.names import name_structure
 from medvid.runs.training_summary import FEWEST_PATIENTS, TrainingSummary
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import masks_of
@@ -14,7 +15,8 @@ def describe_outputs(info: ModelInfo) -> str:
     phrases = []
     for output in info.outputs:
         if output is masks:
-            phrases.append(f"outlines {shortened(joined(output.mask_classes[1:]), 100)}")
+            structures = [name_structure(label) for label in output.mask_classes[1:]]
+            phrases.append(f"outlines {shortened(joined(structures), 200)}")
         else:
             classes = f" ({shortened(', '.join(output.classes), 100)})" if len(output.classes) > 1 else ""
             phrases.append(f"predicts {output.name.replace('_', ' ')}{classes}")

@@ -6,13 +6,14 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from medvid.formatting import UNDEFINED, counted
+from medvid.formatting import UNDEFINED, counted, number
 from medvid.measuring import gate
-from medvid.measuring.heart import Heartbeat
+from medvid.measuring.beat import named_frames
+from medvid.measuring.heart import SUMMARY, Heartbeat
 from medvid.prediction.outcome import Prediction
 from medvid.reports.names import list_colours
 from medvid_core import Value
-from medvid_core.data.cases import Assessment
+from medvid_core.data.cases import Assessment, Case
 from medvid_core.io.json import read_json, write_json
 from medvid_core.remarks import Remark, make_remarks
 from medvid_core.tasks import ends, masks_of, task_of
@@ -22,7 +23,15 @@ DISPLAYED = "measured.json"
 """In the folder of a case: what the page needs to show the display of a preprocessor."""
 _VALUES = "values.json"
 _MOST_BARS = 8
-_BEAT_COLUMNS = ("end diastole, frame", "end systole, frame", "at, s", "EF, %", "EDV, ml", "ESV, ml", "strain, %")
+_BEAT_COLUMNS = (
+    "end diastole, frame",
+    "end systole, frame",
+    "end systole, s",
+    "EF, %",
+    "EDV, ml",
+    "ESV, ml",
+    "strain, %",
+)
 _OVERCONFIDENT = Remark(
     "note", "Probabilities are the model's own. Unless it was calibrated, they may be overconfident."
 )
@@ -35,6 +44,7 @@ class Card:
 
     Attributes:
         answers: what the model says about the whole video, by title.
+        withheld_answers: the titles of those that it does not give.
         values: the measurements that have a title, also the withheld ones.
         probabilities: those of the likeliest classes, by output and class.
         moments: frames worth a look, by name.
@@ -47,6 +57,7 @@ class Card:
     """
 
     answers: Mapping[str, str] = field(default_factory=dict)
+    withheld_answers: Sequence[str] = ()
     values: Sequence[Value] = ()
     probabilities: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     moments: Mapping[str, int] = field(default_factory=dict)
@@ -67,6 +78,11 @@ class Card:
         """The answers and the values that are not withheld, without any remark, by title."""
         given = (replace(value, remark="") for value in self.values if not value.withheld)
         return {**self.answers, **{value.title: value.describe() for value in given}}
+
+    @property
+    def withheld(self) -> list[str]:
+        """The titles of the answers and the values that are withheld."""
+        return [*self.withheld_answers, *(value.title for value in self.values if value.withheld)]
 
     @property
     def legend(self) -> dict[str, str]:
@@ -113,15 +129,19 @@ def make_card(prediction: Prediction) -> Card:
     beats = prediction.event_tables.get(Heartbeat.TABLE, [])
     values = [value for value in prediction.values if value.title]
     probabilities = {name: _choose_likeliest(own) for name, own in prediction.probabilities.items()}
-    facts = dict([*_list_facts(prediction, row), *_list_areas(prediction)])
+    moments = {name: int(row[column]) for column, name in _MOMENTS.items() if column in row}
+    facts = dict(
+        [*_list_moments(prediction.case, moments, len(beats)), *_list_facts(prediction, row), *_list_areas(prediction)]
+    )
     remarks = _sort_remarks(prediction.remarks, values, prediction.doubt)
     return Card(
         answers=dict(_list_answers(row, find_units(prediction))),
+        withheld_answers=list(map(_name_answer, prediction.withheld)),
         values=values,
         probabilities=probabilities,
-        moments={name: int(row[column]) for column, name in _MOMENTS.items() if column in row},
+        moments=moments,
         facts=facts | _read_displayed_numbers(prediction.case.assessment),
-        beats=make_table(_BEAT_COLUMNS, [beat.values() for beat in beats]) if len(beats) > 1 else (),
+        beats=make_table(_BEAT_COLUMNS, map(_format_beat, beats)) if len(beats) > 1 else (),
         classes=masks.classes if masks else (),
         has_annotation=bool(masks) and "mask" in prediction.case.streams,
         remarks=[*remarks, _OVERCONFIDENT] if any(probabilities.values()) else remarks,
@@ -165,9 +185,32 @@ def _list_answers(row: Mapping[str, Any], units: Mapping[str, str]) -> Iterator[
     for column, cell in row.items():
         kind, _, name = column.partition("/")
         if kind == "predicted" and not _is_empty(cell) and not row.get(f"withheld/{name}"):
-            yield f"Predicted {name.replace('/', ', ')}", f"{_format(cell)} {units.get(name, '')}".rstrip()
+            yield _name_answer(name), f"{_format(cell)} {units.get(name, '')}".rstrip()
     if not _is_empty(row.get("lesion_count")):
         yield "Lesions found", str(row["lesion_count"])
+
+
+def _name_answer(name: str) -> str:
+    return f"Predicted {name.replace('/', ', ')}"
+
+
+def _list_moments(case: Case, moments: Mapping[str, int], beats: int) -> Iterator[tuple[str, str]]:
+    """Yield the frames of end diastole and end systole with their origin, if the ventricle was measured."""
+    if not moments:
+        return
+    if named_frames(case):
+        origin = "named by the data (ed_frame and es_frame), and not found by the model"
+    else:
+        origin = "found where the model's outline of the ventricle is largest and smallest, and not in an ECG"
+    of_beat = "; they are those of the beat nearest to the mean" if beats > 1 else ""
+    frames = " and ".join(map(str, moments.values()))
+    yield "End diastole, end systole", f"frames {frames}, counted from 0; {origin}{of_beat}"
+
+
+def _format_beat(beat: Mapping[str, Any]) -> list[Any]:
+    """Return the cells of a beat, with the same number of decimals in each column."""
+    decimals = {column: 2 if column.endswith("_s") else 1 for column in beat}
+    return [number(cell, decimals[column]) if isinstance(cell, float) else cell for column, cell in beat.items()]
 
 
 def _choose_likeliest(probabilities: Mapping[str, float]) -> dict[str, float]:
@@ -217,7 +260,7 @@ def _list_areas(prediction: Prediction) -> Iterator[tuple[str, str]]:
 
 
 def _sort_remarks(remarks: Sequence[Remark], values: Sequence[Value], doubt: str = "") -> list[Remark]:
-    """Return each remark once, but not those that repeat the ``doubt`` of a caution.
+    """Return each remark once, but not those that repeat the values, or the ``doubt`` of a caution.
 
     Findings also hold the cautions, the caveats and the reasons of single values. These get their own kinds here.
     """
@@ -227,6 +270,8 @@ def _sort_remarks(remarks: Sequence[Remark], values: Sequence[Value], doubt: str
     kept = []
     for remark in remarks:
         if doubt and doubt in remark.text and not remark.withholds:
+            continue
+        if remark.text.startswith(SUMMARY):  # the values stand above it
             continue
         if remark.kind == "finding" and any(reason in remark.text for reason in reasons):
             kept.append(replace(remark, kind="caveat"))

@@ -82,8 +82,11 @@ def _list_metrics(run: RunData) -> list[str]:
     others = [column for column in run.columns if not run.taken_apart(column)[1] and column != name]
     if run.has_masks and not run.others:  # their many further metrics would make the table unreadable
         others = [column for column in others if column.partition("/")[2] in ("true", "predicted")]
-    columns = [name, *run.results.list_class_parts(name).values(), *others]
-    known = [column for column in columns if run.values(column)]
+    of_classes = [column for column in run.results.list_class_parts(name).values() if run.values(column)]
+    if len(of_classes) == 1 and run.values(of_classes[0]) == run.values(name):
+        of_classes = []
+    columns = [name, *of_classes, *others]
+    known = [column for column in columns if run.values(column) and not run.results.is_redundant(column)]
     return [column for column in known if run.has_masks or set(run.values(column)) - {0.0, 1.0}]
 
 

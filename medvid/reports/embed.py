@@ -152,7 +152,8 @@ def _list_measurements(run: RunData, case_id: str) -> list[str]:
         predicted = as_float(row.get(column.removesuffix("true") + "predicted"))
         if not math.isnan(drawn) and not column.startswith(BY_CAMUS):
             name = name_measured(run, column.removesuffix("/true"))
-            lines.append(f"{name}: {number(predicted, 1)} predicted, {number(drawn, 1)} drawn")
+            answer = "prediction withheld" if math.isnan(predicted) else f"{number(predicted, 1)} predicted"
+            lines.append(f"{name}: {answer}, {number(drawn, 1)} drawn")
     return lines
 
 

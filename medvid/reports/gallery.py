@@ -149,7 +149,7 @@ def write_gallery(
         merged=merged,
         shared=[replace(remark, cases=()) for remark in merged],
         biplane=write_biplane(folder, rows),
-        titles=list(dict.fromkeys(title for card in cards for title in card.numbers)),
+        titles=_list_titles(cards),
         cases=cases,
         has_switch=any((folder / row["folder"] / PLAIN_POSTER).is_file() for row in rows),
         timelines=any(case.timelines for case in cases),
@@ -157,6 +157,14 @@ def write_gallery(
     )
     write_text(path := folder / f"{kind}s.html", page)
     return path
+
+
+def _list_titles(cards: Sequence[Card]) -> list[str]:
+    """Return the columns of the table: what some case has; also what is withheld, unless a sound case has a value."""
+    titles = [title for card in cards for title in card.numbers]
+    if not titles or all(card.cautions for card in cards):
+        titles += [title for card in cards for title in card.withheld]
+    return list(dict.fromkeys(titles))
 
 
 def _find_shared_remarks(cases: Sequence[_Case]) -> list[Remark]:

@@ -63,8 +63,10 @@ def find_unit(run: RunData, column: str) -> str:
         return ""
     if metric.startswith("ejection-fraction"):
         return "ml" if {"edv", "esv"} & {*parts} else "%" if {"true", "predicted"} & {*parts} else "percentage points"
-    if metric in ("atrial-volume", "longitudinal-strain"):
-        return "ml" if metric == "atrial-volume" else "%"
+    if metric == "longitudinal-strain":
+        return "%" if {"true", "predicted"} & {*parts} else "percentage points"
+    if metric == "atrial-volume":
+        return "ml"
     if metric == "detection-delay":
         return "frames"
     numbers = [output.name for output in run.outputs if task_of(output).numeric]

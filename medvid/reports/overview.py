@@ -51,7 +51,10 @@ def list_titles(run: RunData) -> dict[str, str]:
     metric = next(filter(run.results.list_class_parts, (run.headline, *_OF_CLASSES)), "")
     what = "Sensitivity" if metric in ("recall", "balanced-accuracy") else name_number(run, metric)
     labels = [label for label in run.results.list_class_parts(metric) if label not in run.absent]
-    titles |= {f"{metric}/{label}": f"{name_class(run, label)}: {what}" for label in labels[:MOST_ROWS]}
+    of_classes = {f"{metric}/{label}": f"{name_class(run, label)}: {what}" for label in labels[:MOST_ROWS]}
+    if len(labels) == 1 and math.isclose(run.result(f"{run.headline}/{labels[0]}"), run.result(run.headline)):
+        titles[run.headline] = of_classes.popitem()[1]  # the headline is that of the only class
+    titles |= of_classes
     beside = (*_BESIDE_HEADLINE, *_OF_ANOMALIES, *(name for name in LESION_METRICS if name not in titles))
     titles |= {column: name_number(run, column) for column in beside if not math.isnan(run.result(column))}
     for column in filter(run.values, _MEASURED):

@@ -85,7 +85,11 @@ def tabulate_rows[RowT: Row](
 def tabulate_metrics(results: Results[Row], names: Sequence[str], title: str, lead: str = "", after: str = "") -> Table:
     """Return a line for each of the named values, and a column for each row and baseline."""
     rows = results.rows_and_baselines
-    lines = [[name_with_arrow(results, name), *(format_value(row[name]) for row in rows)] for name in names]
+    lines = []
+    for name in names:
+        unit = results.find_unit(name)
+        heading = name_with_arrow(results, name, f"{metric_name(name)} ({unit})" if unit else "")
+        lines.append([heading, *(format_value(row[name]) for row in rows)])
     return Table(title, ["metric", *(row.label for row in rows)], lines, lead, after)
 
 

@@ -2,18 +2,17 @@
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from medvid.evaluation.analysis.estimate import BAD_DICE, GOOD_DICE
 from medvid.evaluation.analysis.robustness import is_large_loss
 from medvid.formatting import as_float, counted, joined, metric_name, number
-from medvid.reports.render.plots import ACCENT, INK, Axes, plot
+from medvid.reports.render.bars import Bar, make_bars
 from medvid.reports.rundata import RunData
 from medvid.statistics.permutation import SIGNIFICANT, holm
 
 _FEW_PATIENTS = 20
-_ORANGE = "#d9662b"  # legible on light and on dark pages
 
 
 def list_losses(found: Mapping[str, Any]) -> list[str]:
@@ -74,33 +73,27 @@ def _format_change(entry: Mapping[str, Any]) -> str:
 
 @dataclass(frozen=True)
 class Changes:
-    """How the model does on changed videos: in a sentence, and in a chart with a bar for each change."""
+    """How the model does on changed videos: in a sentence, and with a bar for each change, and their caption."""
 
     sentence: str
-    chart: str
+    bars: Sequence[Bar]
+    caption: str
 
 
 def show_changes(run: RunData) -> Changes | None:
     """Return what the page shows of the changed cases; None if none were scored."""
     if not (found := run.record.get("changed_cases")):
         return None
-    bars = {"unchanged": {"changed": found["unchanged"], "unanswered": 0}, **found["changes"]}
-    colours = {"unchanged": "#8a94a0"} | dict.fromkeys(list_losses(found), _ORANGE)
-    metric, direction = metric_name(found["metric"]), "higher" if found["higher_is_better"] else "lower"
-
-    def draw(axes: Axes) -> None:
-        values = [value if math.isfinite(value := as_float(entry["changed"])) else 0 for entry in bars.values()]
-        axes.barh(list(bars), values, 0.62, color=[colours.get(name, ACCENT) for name in bars])
-        axes.axvline(found["unchanged"], color=INK, linewidth=1, linestyle="--")
-        if found["higher_is_better"] and max(values) <= 1:
-            axes.set_xlim(min(0, *values), 1.005)
-        for place, entry in enumerate(bars.values()):
-            axes.text(1.015, place, _format_change(entry), transform=axes.get_yaxis_transform(), va="center")
-        axes.set_xlabel(f"{metric} ({direction} is better){'; orange marks a large loss' * (len(colours) > 1)}")
-        axes.yaxis.grid(False)
-        axes.invert_yaxis()
-
-    return Changes(describe_changes(found), plot(draw, f"{metric} under each change", 10, 0.7 + 0.27 * len(bars)))
+    entries = {"unchanged": {"changed": found["unchanged"], "unanswered": 0}, **found["changes"]}
+    losses = dict.fromkeys(list_losses(found), "bad")
+    values = {name: as_float(entry["changed"]) for name, entry in entries.items()}
+    bars = make_bars(values, found["higher_is_better"], {"unchanged": "own", **losses})
+    bars = [replace(bar, text=_format_change(entries[bar.label])) for bar in bars]
+    direction = "higher" if found["higher_is_better"] else "lower"
+    caption = f"{metric_name(found['metric'])} under each change ({direction} is better)."
+    if losses:
+        caption += " Orange marks a large loss."
+    return Changes(describe_changes(found), bars, caption)
 
 
 def describe_findings(record: Mapping[str, Any]) -> dict[str, str]:

@@ -13,6 +13,7 @@ from medvid.formatting import as_float, counted, joined, metric_name, number
 from medvid.reports.embed import Picture
 from medvid.reports.names import find_unit, spell_out
 from medvid.reports.overview import leave_out_classes, list_left_out, tabulate_first_screen
+from medvid.reports.render.bars import Bar, make_bars
 from medvid.reports.render.pages import render
 from medvid.reports.result_tables import format_p_value
 from medvid.reports.robustness import describe_findings
@@ -24,16 +25,6 @@ from medvid.statistics.permutation import SIGNIFICANT
 
 _MOST_NOTES = 20
 _PART = {"test": "held-out test", "val": "validation", "train": "training"}
-
-
-@dataclass(frozen=True)
-class _Bar:
-    """A value as a bar from zero. Its start and its length are percentages of the track."""
-
-    label: str
-    value: float
-    start: float = 0
-    length: float = 0
 
 
 @dataclass(frozen=True)
@@ -104,8 +95,8 @@ def _describe_headline(run: RunData) -> str:
     return words
 
 
-def _list_bars(run: RunData) -> Iterator[_Bar]:
-    """Yield a bar for the model and one for each baseline, to the left of zero if a value is negative."""
+def _list_bars(run: RunData) -> list[Bar]:
+    """Return a bar for the model and one for each baseline."""
     name = run.headline
     values = {"this model": run.result(name)}
     if name in run.live:
@@ -113,15 +104,7 @@ def _list_bars(run: RunData) -> Iterator[_Bar]:
     if (pair := (run.record.get("own_test") or {}).get(name)) and not run.absent:
         values["on the run's own test cases"] = pair["own"]
     values |= {row.label: row[name].value for row in run.results.baselines.values()}
-    ends = [0.0, *filter(math.isfinite, values.values())]
-    if run.higher_is_better(name):
-        ends.append(1.0)  # the best value of a share or a coefficient
-    percent = 100 / (max(ends) - min(ends) or 1)
-    for label, value in values.items():
-        if math.isfinite(value):
-            yield _Bar(label, value, start=percent * (min(value, 0) - min(ends)), length=percent * abs(value))
-        else:
-            yield _Bar(label, value)
+    return make_bars(values, run.higher_is_better(name), {"this model": "own"})
 
 
 def _judge(run: RunData) -> _Verdict:

@@ -81,7 +81,7 @@ def list_detail_tables(found: CrossValidation) -> list[Table]:
         )
         row = [final.run, str(final.epochs), final.reason]
         tables.append(Table("Final model", ["run", "epochs", "why so many"], [row], lead))
-    if parts := [name for name in found.names if name not in found.main]:
+    if parts := [name for name in found.names if name not in found.main and not found.is_redundant(name)]:
         tables.append(tabulate_metrics(found, parts, "Parts of the metrics", "By class, number or threshold."))
     return tables
 

@@ -1,7 +1,10 @@
 """A synthetic run directory, and a tiny annotated clip."""
 
 import csv
+import importlib.util
 import json
+import os
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +20,18 @@ EVIL = "<script>alert('1')</script>\"/../x"
 @pytest.fixture(scope="module")
 def quick_reports():
     """Here reports are whole, as they are for users."""
+
+
+@pytest.fixture
+def page():
+    chromium = shutil.which("chromium") or shutil.which("chromium-browser")
+    if not (chromium and importlib.util.find_spec("playwright")):
+        end = pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip
+        end("needs playwright and Chromium: uv sync --all-groups installs the first")
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright:
+        yield playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"]).new_page()
 
 
 @pytest.fixture

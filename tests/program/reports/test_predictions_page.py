@@ -1,9 +1,7 @@
 """``predictions.html``: what it says, and how it behaves in Chromium. The latter needs the group dev."""
 
 import base64
-import importlib.util
 import io
-import os
 import re
 import shutil
 from dataclasses import replace
@@ -32,18 +30,6 @@ from medvid_core.remarks import Remark
 made = load_module(Path(__file__).parents[3] / "plugins/deploy/tests/test_serve.py")
 OF_MODEL = Remark("caution", "The model was trained on synthetic clips.", of_model=True)
 BEAT = (16, 16, 15, 13, 12, 14, 15)
-
-
-@pytest.fixture
-def page():
-    chromium = shutil.which("chromium") or shutil.which("chromium-browser")
-    if not (chromium and importlib.util.find_spec("playwright")):
-        end = pytest.fail if os.environ.get("MEDVID_REQUIRE_BROWSER") else pytest.skip
-        end("needs playwright and Chromium: uv sync --all-groups installs the first")
-    from playwright.sync_api import sync_playwright
-
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"]).new_page()
 
 
 def write_page(folder: Path, cards: dict[str, Card], **options) -> Path:
@@ -86,11 +72,70 @@ def test_doubt_shows_in_the_table_and_no_cautioned_case_counts_as_without(page, 
     assert page.locator(":target").inner_text() == "The masks are doubtful (2 cases: shaky, odd)."
 
 
-def test_no_column_is_empty_for_all_cases(tmp_path):
+def test_no_column_is_empty_for_all_cases_unless_there_is_no_other(tmp_path):
     html = write_page(tmp_path, {"a": measured(value=60), "b": measured(withheld="cut off")}).read_text("utf-8")
     assert re.findall(r'scope="col">([^<]*)', html) == ["Case", "Ejection fraction"]
     html = write_page(tmp_path, dict.fromkeys("ab", measured(withheld="cut off"))).read_text("utf-8")
-    assert "<table" not in html
+    assert re.findall(r'scope="col">([^<]*)', html) == ["Case", "Ejection fraction", "Volume"]
+
+
+def read_table(page) -> list[str]:
+    return [
+        " ".join(text.split()) for text in page.locator("section", has_text="All cases").locator("tr").all_inner_texts()
+    ]
+
+
+@pytest.mark.slow
+def test_the_table_stays_if_all_cases_are_doubtful(page, tmp_path):
+    (videos := tmp_path / "videos").mkdir()
+    for frame, name in enumerate("ab"):
+        (videos / f"{name}.mkv").write_bytes(made.as_video(frames=made.cine()[[frame] * 4]))
+    medvid.predict(made.finder(), videos, tmp_path / "out", settings={"clip.adapt": True}, video=False)
+    page.goto((tmp_path / "out/predictions.html").as_uri())
+    head = "Case Ejection fraction End-diastolic volume End-systolic volume"
+    assert read_table(page) == [head, "a caution – – –", "b caution – – –"]
+    page.get_by_role("link", name="b", exact=True).click()
+    assert page.locator(":target h3").inner_text() == "b"
+
+    output = OutputSpec(name="label", task="classification", classes=("benign", "malignant"))
+    case = Case(case_id="a", group_id="a", frames=2, streams={})
+    scored = with_truth(case, [output], {"label": torch.tensor([0.2, 0.8])})
+    card = make_card(Prediction(case=case, outputs=[output], scored=scored, withheld={"label": "it is frozen"}))
+    frozen = [Remark("caution", "It is frozen.")]
+    page.goto(write_page(tmp_path, dict.fromkeys("ab", replace(card, remarks=frozen))).as_uri())
+    assert read_table(page) == ["Case Predicted label", "a caution –", "b caution –"]
+    page.goto(write_page(tmp_path, {"a": Card(), "b": Card(remarks=frozen)}).as_uri())
+    assert read_table(page) == ["Case", "a", "b caution"]
+
+
+@pytest.mark.slow
+def test_each_case_says_where_its_end_diastole_and_end_systole_come_from(page, tmp_path):
+    for name, radii in {"named": BEAT, "found": BEAT[1:], "beyond": (*BEAT, 15)}.items():
+        (tmp_path / f"{name}.dcm").write_bytes(made.as_dicom(tmp_path, radii, PixelSpacing=[1.5, 1]))
+    rows = ["case_id,file,ed_frame,es_frame", "named,named.dcm,0,3", "found,found.dcm,,", "beyond,beyond.dcm,0,99"]
+    (tmp_path / "manifest.csv").write_text("\n".join(rows))
+    medvid.predict(made.finder(), tmp_path / "manifest.csv", tmp_path / "out", video=False, progress=False)
+    page.goto((tmp_path / "out/predictions.html").as_uri())
+    said = page.locator("dt:has-text('End diastole, end systole') + dd").all_inner_texts()
+    rows = list(read_rows(tmp_path / "out/predictions.csv"))
+    origins = {"named": "named by the data", "found": "found where the model's", "beyond": "found where the model's"}
+    for text, row in zip(said, rows, strict=True):
+        frames = f"frames {row['end_diastole_frame']} and {row['end_systole_frame']}"
+        assert text.startswith(f"{frames}, counted from 0; {origins[row['case_id']]}")
+    assert sum(text.startswith("frames 0 and 3, counted from 0; named") for text in said) == 1
+
+
+@pytest.mark.slow
+def test_on_a_phone_a_case_begins_with_its_name_and_gives_its_values_once(page, sent):
+    page.set_viewport_size({"width": 375, "height": 667})
+    page.goto(sent.as_uri())
+    case = page.locator("article", has=page.locator(".tiles b"))
+    assert case.locator("h3").bounding_box()["y"] < case.locator("video").bounding_box()["y"]
+    assert case.inner_text().count(case.locator(".tiles b").first.inner_text()) == 1
+    switch = page.locator(".switch")
+    assert switch.bounding_box()["y"] > page.locator("table").bounding_box()["y"]  # it covers no remark and no table
+    case.evaluate("e => e.scrollIntoView()")
+    assert 0 < switch.bounding_box()["y"] < 667
 
 
 def test_a_reason_that_withholds_several_values_is_said_once(tmp_path):
@@ -140,7 +185,7 @@ def test_a_single_file_holds_its_media_and_no_further_identifier(sent):
     assert "DOE" not in text
     body, linked_body = (made.words(page.partition("<main>")[2]) for page in (text, linked))
     assert set(body.split()) <= set(linked_body.split())
-    assert "This model outlines lv." in body
+    assert "This model outlines Left ventricle (lv)." in body
     assert "does not say what it has learnt from, nor how well it scored" in body
 
 

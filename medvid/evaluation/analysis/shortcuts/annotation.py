@@ -146,7 +146,11 @@ def _restates_numbers(cells: Sequence[str], targets: Floats, output: OutputSpec,
         if len(known) < 2:
             continue
         true = column[known]
-        if is_named_so and _are_categories(cells, numbers) and _are_bands([cells[index] for index in known], true):
+        if (
+            is_named_so
+            and _are_categories(cells, numbers)
+            and _are_bands([cells[index] for index in known.tolist()], true)
+        ):
             return True
         if numbers is not None:
             error = min(np.quantile(np.abs(scale * numbers[known] - true), 1 - _SLIPS) for scale in _SCALES)
