@@ -319,8 +319,18 @@ def _write_results(fitted: Fitted, results: Results, observers: Observers) -> No
         index=session.data.index,
     )
     show_scored(scored)
+    _update_training_summary(session, results)
     fitted.cache.close()  # a plugin may change the network, and score it again
     observers.notify("medvid_scored", scored=scored)
+
+
+def _update_training_summary(session: Session, results: Results) -> None:
+    """Write the model again if the report's analyses have found a stronger baseline, such as a site, or a flaw."""
+    info = describe(session.network)
+    summary = _summarise_training(session, results).to_dict()
+    if summary != info.training_summary:
+        session.network.medvid = replace(info, training_summary=summary)  # type: ignore[assignment]
+        _save_model(session)
 
 
 def _list_unlabelled(session: Session) -> Sequence[Case]:

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid import load_model
 from medvid.evaluation.analysis.shortcuts.find import find_shortcuts, shortcut_warnings
 from medvid.evaluation.cells import read_numbers, unify_cells
 from medvid.evaluation.subgroups import UNKNOWN, find_test_sets, values_by
@@ -215,3 +216,7 @@ def test_a_run_on_a_messy_table_has_the_results_baselines_and_warnings_of_the_cl
         records.append((record["results"]["balanced-accuracy"], scores, record["shortcuts"], record["warnings"]))
     assert records[0] == records[1]
     assert {name for name in records[0][1] if name.endswith(" alone")} == {"site alone", "age alone"}
+    baselines = records[0][1]
+    assert max(baselines, key=baselines.get).endswith(" alone")
+    summary = load_model(tmp_path / "clean").medvid.training_summary
+    assert summary["score"]["baseline"] == pytest.approx(max(baselines.values()), abs=1e-3)
