@@ -32,6 +32,7 @@ evaluate:
 split:
   keep_shared: true
   keep_ids: true
+  same_ids: null
   keep_folders: true
 
 train:
