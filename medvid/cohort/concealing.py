@@ -21,6 +21,7 @@ from medvid.cohort.identifiers import (
     list_phrases,
     list_spellings,
     select_repeated,
+    split_words,
 )
 from medvid.cohort.identity import names_nobody
 from medvid.cohort.private_paths import find_paths, hide_paths, mark_private, mark_public, replace_phrases
@@ -43,6 +44,12 @@ def conceal_id(given_id: str) -> str:
     return pseudonym("patient", given_id)
 
 
+def has_identifiers(index: Index) -> bool:
+    """Whether some case has a DICOM header or an identifying column."""
+    videos = () if index.synthetic else _list_videos(index)
+    return any(has_dicom_header(video) or list_identifying_cells(video) for video in videos)
+
+
 def conceal_ids(
     index: Index, root: Path | str | None = None, shown: Set[str] = frozenset(), hidden: Set[str] = frozenset()
 ) -> Index:
@@ -56,7 +63,7 @@ def conceal_ids(
         shown: the pseudonyms of ids that stay as they are, since other results show them so.
         hidden: the pseudonyms of ids that are concealed in any case, since other results conceal them.
     """
-    if not _has_identifiers(index):
+    if not has_identifiers(index):
         return index
     videos = _list_videos(index)
     search = _Search.run(videos, _find_folder(videos, root))
@@ -91,7 +98,7 @@ def conceal_ids(
 
 def conceal_alike(listing: Index, index: Index, root: Path | str | None = None) -> Index:
     """Return `conceal_ids` of a further listing, in which the ids that a concealed index has too are the same."""
-    if not _has_identifiers(listing):
+    if not has_identifiers(listing):
         return listing
     names = {*index.skipped, *(name for video in _list_videos(index) for name in _list_ids(video))}
     hidden = set(filter(is_pseudonym, names))
@@ -104,7 +111,7 @@ def conceal_message(text: str, cases: Mapping[str, Case], root: Path) -> str:
     There will be no ``paths.csv``, so each case is called by its key in ``cases``, such as ``row 3``.
     """
     videos = list(cases.values())
-    if not _has_identifiers(Index(cases=tuple(videos), outputs=())):
+    if not has_identifiers(Index(cases=tuple(videos), outputs=())):
         return text
     search = _Search.run(videos, _find_folder(videos, root))
     ids, cells, files = dict[str, str](), dict[str, str](), dict[str, str]()
@@ -298,7 +305,10 @@ class _Concealer:
     def _conceal_phrase(self, phrase: str, is_quoted: bool) -> str | None:
         """Return the pseudonym of an id or a cell, unless it may as well be a count or a word of the message."""
         concealed = self.ids.get(phrase) or self.cells.get(phrase)
-        if concealed and not is_quoted:
+        if is_quoted:
+            is_respelt = "".join(split_words(phrase)).lstrip("0") in self.search.spellings
+            return concealed or ("..." if is_respelt else None)
+        if concealed:
             is_count = re.fullmatch(r"[1-9]\d{0,2}|0", phrase)
             is_word = re.fullmatch("[A-Za-z]" if phrase in self.case_ids else "[A-Za-z]+", phrase)
             if is_count or is_word or not any(map(str.isalnum, phrase)):
@@ -373,11 +383,6 @@ def _find_common_folder(paths: Iterable[str]) -> str:
         return os.path.commonpath(list(paths))
     except ValueError:  # there are none, or they lie on several drives
         return ""
-
-
-def _has_identifiers(index: Index) -> bool:
-    videos = () if index.synthetic else _list_videos(index)
-    return any(has_dicom_header(video) or list_identifying_cells(video) for video in videos)
 
 
 def _list_videos(index: Index) -> list[Case]:

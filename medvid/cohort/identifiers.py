@@ -4,9 +4,13 @@ A value is an identifier because of the column or DICOM tag in which it stands, 
 """
 
 import functools
+import itertools
+import os
 import re
 import unicodedata
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from medvid.cohort.known_files import recall
 from medvid.media.files import FileVersion
@@ -22,6 +26,7 @@ _COLUMN = re.compile(
 )
 _MOST_WORDS = 32  # as many as a UID can have
 _LONG_NUMBER = 5  # digits
+_MOST_FILES = 1000
 
 
 @functools.cache
@@ -40,6 +45,19 @@ def has_dicom_header(case: Case) -> bool:
     source = case.streams["video"]
     file_format = getattr(source.options, "file_format", source.reader)
     return bool(source.paths) and (file_format == "dicom" or bool(case.study_uid))
+
+
+def holds_dicom(folder: Path) -> bool:
+    """Whether there is DICOM among the first files under a folder, by their endings or, without any, their marks."""
+    files = (Path(parent, name) for parent, _, names in os.walk(folder) for name in names)
+    for path in itertools.islice(files, _MOST_FILES):
+        if path.suffix.lower() in (".dcm", ".dicom", ".ima"):
+            return True
+        if not path.suffix[1:2].isalpha() and path.is_file():
+            with suppress(OSError), open(path, "rb") as file:
+                if file.read(132)[128:] == b"DICM":
+                    return True
+    return False
 
 
 def find_header_spellings(case: Case, texts: Sequence[str]) -> set[str]:

@@ -13,11 +13,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from medvid.cohort.accounting import describe_unread_files
-from medvid.cohort.concealing import conceal_ids, reveal_paths
+from medvid.cohort.concealing import conceal_ids, has_identifiers, reveal_paths
 from medvid.cohort.contents import MOST_MASKS, Content, MaskScanner, has_foreign_reader, warn_of_empty_masks
 from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.earlier_ids import find_shown_ids
 from medvid.cohort.fields import convert_fields
+from medvid.cohort.identifiers import holds_dicom
 from medvid.cohort.identity import identify, is_keyed
 from medvid.cohort.known_files import load_facts, remembering_files, store_facts
 from medvid.cohort.new_data import NewData
@@ -45,6 +46,7 @@ from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.split import SplitConfig
 from medvid.system.hashes import hash_of_texts
 from medvid.system.packages import install_command
+from medvid.system.private import mark_identifying
 from medvid.system.progress import Progress
 from medvid.system.reuse import reused
 from medvid.system.sharing import collector_paused
@@ -118,15 +120,21 @@ def _list_cases(spec: DatasetSpec, root: Path | str | None, settings: Any, unlab
     if needs_labels and isinstance(root, Path):
         refuse_part(registry(), root, [spec])
     function, expected = f"The data set {spec.name!r} ({spec.index})", "medvid_core.Index(cases=…, outputs=…)"
-    index: Index = require(call(spec.index, "root, config", root, settings), Index, function, expected)
-    index = convert_fields(index)
-    if not index.cases:
-        reasons = summarise_failures(index.skipped)
-        raise DataError(f"Data set {spec.name!r} at {root or '(generated)'} holds no usable case. {reasons}")
-    check_index(index)
-    index = replace(index, notes=(*index.notes, *case_notes(index.cases)))
-    if needs_labels:
-        refuse_guesses(index.notes, settings)
+    index = Index(cases=(), outputs=())
+    try:
+        listed: Index = require(call(spec.index, "root, config", root, settings), Index, function, expected)
+        index = convert_fields(listed)
+        if not index.cases:
+            reasons = summarise_failures(index.skipped)
+            raise DataError(f"Data set {spec.name!r} at {root or '(generated)'} holds no usable case. {reasons}")
+        check_index(index)
+        index = replace(index, notes=(*index.notes, *case_notes(index.cases)))
+        if needs_labels:
+            refuse_guesses(index.notes, settings)
+    except DataError as error:  # nothing has been concealed yet
+        if has_identifiers(index) or (isinstance(root, Path) and holds_dicom(root)):
+            mark_identifying(error)
+        raise
     if unlabelled and spec.unlabelled:
         return _identify_with_unlabelled(index, all_videos=convert_fields(resolve(spec.unlabelled)(root, settings)))
     return identify(index)

@@ -16,6 +16,7 @@ _LABELS: dict[str, str] = {}
 
 _PATH_START = re.compile(r"""(?<![^\s'"(\[=])(?=\S)""")
 _PATH_END = re.compile(r"""(?<=\S)(?=[\s'",;:)\]/\\]|\.(?!\w)|$)""")
+_FOLDER_OR_ENDING = re.compile(r"[/\\]\S|\w\.\w")  # a plain word is no path, although a folder may be called so
 _PHRASE_START = re.compile(r"(?<![^\W_])(?=\S)")
 _PHRASE_END = re.compile(r"(?<=\S)(?![^\W_])")
 _LONGEST_PATH = 1024
@@ -44,7 +45,8 @@ def hide_paths(text: str, labels: Mapping[str, str] = _LABELS) -> str:
         folder = os.getcwd()
 
     def find_label(start: int, end: int) -> str | None:
-        return labels.get(os.path.normpath(os.path.join(folder, text[start:end])))
+        path = text[start:end]
+        return labels.get(os.path.normpath(os.path.join(folder, path))) if _FOLDER_OR_ENDING.search(path) else None
 
     return _replace_longest(text, _PATH_START, _PATH_END, _LONGEST_PATH, find_label)
 
@@ -55,7 +57,7 @@ def find_paths(text: str) -> list[str]:
 
     def note_path(start: int, end: int) -> str | None:
         path = text[start:end]
-        if not re.search(r"\w[/\\.]\w|[/\\]\S", path) or not os.path.lexists(path):
+        if not _FOLDER_OR_ENDING.search(path) or not os.path.lexists(path):
             return None
         paths.append(path)
         return path

@@ -17,6 +17,7 @@ from rich.console import Console
 from rich.text import Text
 
 from medvid.formatting import printable
+from medvid.system.private import describe_for_record
 from medvid.system.progress import Progress
 from medvid_core.errors import MedvidError
 from medvid_core.runtime.display import LineKind
@@ -128,7 +129,8 @@ def keep_log(folder: Path) -> Iterator[None]:
         try:
             yield
         except Exception as error:
-            printer.record(printable(error if isinstance(error, MedvidError) else traceback.format_exc()))
+            text = describe_for_record(error) if isinstance(error, MedvidError) else traceback.format_exc()
+            printer.record(printable(text))
             raise
         finally:
             printer.log = None

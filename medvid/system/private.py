@@ -1,4 +1,4 @@
-"""The place for temporary files that may show patients."""
+"""The place for temporary files that may show patients, and errors that may name them."""
 
 import subprocess
 import sys
@@ -19,6 +19,21 @@ for pause in (0, 0.1, 1, 3):  # loading processes may outlive their parent for a
         time.sleep(pause)
         shutil.rmtree(sys.argv[1], ignore_errors=True)
 """
+
+
+def mark_identifying(error: Exception) -> None:
+    """Note that an error may name patients. The user needs these names to mend the data, but no file may hold them."""
+    vars(error)["may_name_patients"] = True
+
+
+def describe_for_record(error: BaseException) -> str:
+    """Return the text of an error for a log or a page, unless it or one of its causes may name patients."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if getattr(cause, "may_name_patients", False):
+            return "The data cannot be opened. The reason may name patients, so only the command's output shows it."
+        cause = cause.__cause__ or cause.__context__
+    return str(error)
 
 
 @contextmanager

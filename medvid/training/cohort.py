@@ -44,7 +44,7 @@ def load_cohort(start: Start) -> Cohort:
     """List, check and split the cases, and describe the model for them. No video is prepared yet."""
     composed = start.composed
     parts = start.past.parts if start.past is not None else None
-    index = index_data(composed, start.past and start.past.directory)
+    index = index_data(composed, start.past.directory if start.past else None)
     check_processes_have_same_data(start.accelerator, index.cases)
     data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
     if start.past is not None:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from medvid.cohort.identifiers import is_identifying
 from medvid.cohort.notes import reword
 from medvid.measuring.names import id_key, is_gap, plain
 from medvid_core.errors import DataError, few
@@ -234,14 +235,21 @@ class TableColumn:
         known = self.known(lambda text: is_gap(text) and not text.isalpha())
         groups = spellings(known.values(), id_key)
         if groups:
-            self.note(f"{few([listed(group) for group in groups], 3)} are taken for one {kind}: spell it in one way")
+            self.note(f"{self._name_spellings(groups)} are taken for one {kind}: spell it in one way")
         usual = {text: group[0] for group in groups for text in group}
         found = {row: usual.get(text, text) for row, text in known.items()}
         if alike := spellings(found.values(), loose_key):
-            self.note(f"{few([listed(group) for group in alike], 3)} are kept apart: if one {kind}, spell it one way")
+            self.note(f"{self._name_spellings(alike)} are kept apart: if one {kind}, spell it one way")
         if odd := sorted({text for text in found.values() if _is_no_id(text)}):
             self.note(f"all rows with {listed(odd)} are taken for one {kind}")
         return found
+
+    def _name_spellings(self, groups: Sequence[Sequence[str]]) -> str:
+        """Return the spellings of the first few ids for a note; only their rows if they identify patients."""
+        if not is_identifying(self.name):
+            return few([listed(group) for group in groups], 3)
+        rows_of_ids = ([row for row, text in self.texts.items() if text in group] for group in groups[:4])
+        return few([f"the spellings in {rows_named(rows)}" for rows in rows_of_ids], 3)
 
     def check_ids(self) -> None:
         """Refuse ids such as ``1.23E+11``, whose last digits a spreadsheet has dropped."""

@@ -23,6 +23,7 @@ from medvid.cohort.recognition import recognise_patients
 from medvid.cohort.unlabelled import add_unlabelled
 from medvid.prediction.videos import list_videos
 from medvid.settings.composition import compose
+from medvid.system.console import keep_log
 from medvid.testing.parity import load_module
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.readers import read_images
@@ -272,6 +273,16 @@ def test_an_unreadable_case_keeps_its_id_only_if_it_is_named_like_the_others():
     assert index.paths == {conceal_id("Doe"): "Doe"}
 
 
+def test_an_error_keeps_a_word_after_which_a_folder_of_frames_is_named(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    source = Source(reader="frames", paths=tuple(str(tmp_path / "case" / name) for name in ("0.png", "1.png")))
+    case = Case(case_id="case", group_id="p", frames=2, streams={"video": source}, metadata={"surname": "Case"})
+    conceal_ids(Index(cases=(case,), outputs=()), tmp_path)
+    label = f"<{conceal_id('case')}/video"
+    error = DataError(f"In this case, {tmp_path / 'case'} lacks case/1.png.")
+    assert str(error) == f"In this case, {label}> lacks {label}/1>."
+
+
 def test_an_error_names_a_file_only_if_the_ids_are_kept(numbered):
     for word, name in (("false", f"<{conceal_id('884000_a')}/video>"), ("true", "884000_a.png")):
         case = index_data(compose(registry(), "unet", str(numbered), [f"split.keep_ids={word}"])).cases[0]
@@ -302,3 +313,26 @@ def test_runs_that_show_some_names_go_on_with_them(export, tmp_path, monkeypatch
     main(["evaluate", str(fold), "--out", str(tmp_path / "scored")])
     assert len(list(read_rows(tmp_path / "scored/cases.csv"))) == len(json.loads(splits)["test"])
     assert naming(tmp_path / "scored") == {"paths.csv"}
+
+
+@pytest.mark.parametrize("header", ["patient_name,other", "group_id,patient_name"])
+def test_a_note_on_two_spellings_of_a_name_quotes_neither(numbered, header):
+    names = ["Ann Roe", "Ann Roe", "ANN ROE", "Bo Poe", "Cy Doe", "Di Moe"]
+    rows = [f"88400{number}_a.png,{'ab'[number % 2]},{name},{name.title()}" for number, name in enumerate(names)]
+    (numbered / "manifest.csv").write_text("\n".join([f"file,label,{header}", *rows]))
+    notes = str(open_dataset(numbered, group_column=header.partition(",")[0]).notes)
+    assert "are taken for one patient" in notes
+    assert "roe" not in notes.lower()
+
+
+def test_only_the_terminal_names_the_files_of_data_that_cannot_be_opened(export, tmp_path, capsys):
+    for path in export.rglob("*.dcm"):
+        path.write_bytes(path.read_bytes()[:200])
+    with pytest.raises(SystemExit):
+        main(["data", "check", str(export), "--out", str(tmp_path / "checked")])
+    assert NAMES[0] in "".join(capsys.readouterr())
+    assert "The reason may name patients" in (tmp_path / "checked/check.html").read_text("utf-8")
+    with pytest.raises(DataError, match=NAMES[0]), keep_log(tmp_path / "checked"):
+        open_dataset(export)
+    assert "The reason may name patients" in (tmp_path / "checked/log.txt").read_text("utf-8")
+    assert naming(tmp_path / "checked") == set()

@@ -16,6 +16,7 @@ from medvid.media.frames import SUFFIXES
 from medvid.prediction.lesions.classes import find_lesion_classes, has_empty_frames
 from medvid.runs.cautions import NO_HEALTHY_FRAMES
 from medvid.settings.composition import compose_data
+from medvid.system.private import describe_for_record
 from medvid.system.progress import Progress
 from medvid_core.data.cases import Case, Index
 from medvid_core.errors import ConfigError, DataError, few
@@ -54,6 +55,7 @@ class Findings:
         synthetic: see `Index`.
         doubts: how many of the first remarks say that something was assumed, or may be wrong.
         quick: whether only a few frames and masks of each video were read.
+        recorded_problems: what the page says in place of ``problems``, if the data cannot be opened.
     """
 
     name: str
@@ -67,6 +69,7 @@ class Findings:
     synthetic: bool = False
     doubts: int = 0
     quick: bool = False
+    recorded_problems: Sequence[str] = ()
 
 
 def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progress) -> Findings:
@@ -90,7 +93,7 @@ def check_data(data: str, settings: Sequence[str], quick: bool, progress: Progre
     try:
         index = index_dataset(spec, root, config, given=Path(data))
     except DataError as error:
-        return Findings(spec.name, root, (), (), [str(error)])
+        return Findings(spec.name, root, (), (), [str(error)], recorded_problems=[describe_for_record(error)])
     seen, problems = _look_at(index, quick, progress)
     usable = [each for each in seen if not each.problem]
     doubts = [note for note in index.notes if as_remark(note).needs_action]

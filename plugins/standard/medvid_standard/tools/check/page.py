@@ -152,7 +152,7 @@ def write_findings(folder: Path, found: Findings) -> Path:
     pictures = read_in_parallel(lambda case: _draw(by_id[case.case_id], found.outputs), [seen.case for seen in shown])
     page = render(
         "medvid_standard/tools/check/page.html",
-        found=found,
+        found=replace(found, problems=found.recorded_problems or found.problems),
         verdict=_verdict(found),
         overview=overview(found),
         balance=tabulate_balance(found),
