@@ -112,7 +112,7 @@ def delete_class(project: Project, label: int, into: int = 0) -> Path:
             store.name: store.record() for store in map(project.store, project.videos) if store.record_file.exists()
         }
         for video in records:
-            project.store(video).update_record(key="", unfinished=True, proposal=None)
+            project.store(video).update_record(key="", unfinished=True, has_old_labels=True, proposal=None)
         if (drawn := project.out / "drawn").exists():
             drawn.rename(backup / drawn.name)
         staged.rename(drawn)
@@ -203,7 +203,7 @@ def _renumber_masks(project: Project, video: str, table: Array, record: Record, 
                 predicted = store.read_predicted(frame, record, classes=len(project.classes) + 1).renumber(table)
             yield frame, project.derive_mask(video, frame, plan, coverage, predicted)
 
-    store.write_masks(derive_masks(), coverage.unknown, unfinished=record.unfinished)
+    store.write_masks(derive_masks(), coverage.unknown, unfinished=record.unfinished, has_old_labels=False)
 
 
 def _renumber(unknown: Sequence[int], table: Array) -> list[int]:

@@ -9,9 +9,10 @@ from typing import Literal
 import numpy as np
 
 from medvid_annotate.drawings import Drawing
-from medvid_annotate.layers import Layers
+from medvid_annotate.layers import Layers, list_labels
 from medvid_annotate.plan import Keyframe
 from medvid_core.arrays import Array
+from medvid_core.data.cases import UNLABELLED
 
 Origin = Literal["drawn", "model-labelled", "unlabelled"]
 
@@ -80,3 +81,21 @@ class Coverage:
         shows_all = len(predicted.stack) == 1 and np.array_equal(picture, predicted.picture)
         is_plain = drawing is None and predicted.labels == self.known and shows_all
         return FrameMask(layers, picture, origin, predicted, is_plain)
+
+    def adopt_picture(self, picture: Array, before: Layers, own: Drawing | None) -> Drawing:
+        """Return the drawing that an edited picture stands for. What it did not show, covered or unknown, stays.
+
+        Args:
+            picture: the classes [H,W] in a file that someone has painted on.
+            before: the layers from which the file was made.
+            own: what had been drawn on the frame in this project.
+        """
+        shown = (self.known or self.labels).union(list_labels(picture)) - {UNLABELLED}
+        old_picture, *covered = before.select(shown).stack
+        layers = Layers.of(shown, [picture, *(np.where(picture == old_picture, layer, 0) for layer in covered)])
+        if shown == self.labels:
+            return Drawing(mask=picture, covered=layers.stack[1:])
+        own = (own or Drawing()).limit_to(self.labels)
+        unshown = own.find_outlined(len(self.labels)) - shown
+        layers = Layers.of_masks({label: before.find_whole(label) for label in unshown}, picture.shape).over(layers)
+        return own.with_layers(layers, layers.labels)

@@ -1,14 +1,11 @@
 """A folder of videos that is being annotated: all that the command and the page do with it."""
 
 import threading
-import zipfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import repeat
 from pathlib import Path
-
-import numpy as np
 
 from medvid.cohort.concealing import conceal_ids
 from medvid.cohort.pseudonyms import pseudonym, write_paths
@@ -27,9 +24,9 @@ from medvid_annotate.proposals import Proposal, Proposer
 from medvid_annotate.review import VIDEOS_TABLE, Doubt, RankedVideo, Review, write_table
 from medvid_annotate.sources import Keyframes, read_sources
 from medvid_annotate.store import Record, Store
-from medvid_annotate.tracking import Found, Frames, follow, pass_length, read_step, write_pass
+from medvid_annotate.tracking import Found, Frames, PassReader, follow, pass_length, write_pass
 from medvid_core.arrays import Array
-from medvid_core.data.cases import UNLABELLED, Case, drop_masks
+from medvid_core.data.cases import Case, drop_masks
 from medvid_core.data.readers import image_size
 from medvid_core.errors import DataError, StoppedError, did_you_mean
 from medvid_core.io.files import NoLocksError, locked
@@ -326,18 +323,10 @@ class Project:
         return adopted
 
     def _read_edit(self, video: str, frame: int, plan: Plan, edit: Array) -> Drawing:
-        """Return an edited picture as a drawing. What the picture did not show, covered or unknown, stays as it was."""
+        """Return the drawing that the edited file of a frame stands for."""
         coverage = self.find_coverage(video, plan)
-        before = self.derive_mask(video, frame, plan, coverage).layers
-        shown = (coverage.known or coverage.labels).union(np.unique(edit).tolist()) - {0, UNLABELLED}
-        picture, *covered = before.select(shown).stack
-        layers = Layers.of(shown, [edit, *(np.where(edit == picture, layer, 0) for layer in covered)])
-        if shown == coverage.labels:
-            return Drawing(mask=edit, covered=layers.stack[1:])
-        own, _ = self.store(video).read_drawing(frame) or (Drawing(), "")
-        own = own.limit_to(coverage.labels)
-        unshown = own.find_outlined(len(self.classes)) - shown
-        return own.with_layers(before.select(unshown).over(layers), shown | unshown)
+        own, _ = self.store(video).read_drawing(frame) or (None, "")
+        return coverage.adopt_picture(edit, self.derive_mask(video, frame, plan, coverage).layers, own)
 
     def conflicts(self, video: str) -> list[int]:
         """Return the frames that were drawn here, and have changed in the user's own files since."""
@@ -403,7 +392,7 @@ class Project:
         nothing = Layers.of_masks({}, store.size)
         masks = ((frame, self.derive_mask(video, frame, plan, coverage, nothing)) for frame in store.masked())
         store.update_record(unfinished=True)
-        store.write_masks(masks, coverage.unknown, key="", unfinished=False, doubts={})
+        store.write_masks(masks, coverage.unknown, key="", unfinished=False, has_old_labels=False, doubts={})
 
     def _key(self, video: str, *parts: object) -> str:
         """Return a hash of what a result depends on."""
@@ -534,25 +523,18 @@ class Project:
         """Replace the masks of a video; it gives up at a file that has just been edited."""
         store, case = self.store(video), self.videos[video].case
         files = {start: self._pass_file(video, plan, *start) for start in plan.passes}
-        archives: dict[tuple[int, int], zipfile.ZipFile] = {}
-
-        def found(frame: int, direction: int, step: int) -> Found:
-            if (frame, direction) not in archives:
-                archives[frame, direction] = zipfile.ZipFile(files[frame, direction])
-            return read_step(archives[frame, direction], step)
-
+        passes = PassReader(files)
         before, proposal = store.record(), self.proposal(video)
         coverage = self._cover(plan, self.find_unknown(video, plan))
         proposed = proposal.read() if proposal else repeat(None)
-        fusion = Fusion(plan, store.size, found)
+        fusion = Fusion(plan, store.size, passes.read)
         nothing = Layers.of_masks({}, store.size)
         doubts = {}
 
         def predict(frame: int) -> Layers:
             predicted, doubt, reason = fusion.predict(frame, coverage.known, next(proposed))
             doubts[frame] = f"{round(doubt, 4)} {reason}"
-            for start in [start for start in archives if frame + 1 not in plan.passes[start]]:
-                archives.pop(start).close()
+            passes.release(lambda start: frame + 1 in plan.passes[start])
             if frame not in plan.keyframes:
                 return predicted
             # The model's earlier masks of a drawn class come back if that drawing is undone or removed.
@@ -575,6 +557,7 @@ class Project:
                 derive_masks(),
                 coverage.unknown,
                 unfinished=False,
+                has_old_labels=False,
                 key=self.plan_key(video, plan),
                 recording=case.recording,
                 **self._find_files(video).describe(),
@@ -584,8 +567,7 @@ class Project:
         except _EditedError:
             return
         finally:
-            for archive in archives.values():
-                archive.close()
+            passes.close()
         for path in set(store.work.glob("*.zip")).difference(files.values()):
             path.unlink()
         self.write_review()

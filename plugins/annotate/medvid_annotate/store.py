@@ -39,6 +39,7 @@ class Record(msgspec.Struct):
 
     Attributes:
         key_before_edits: the ``key`` from before edits emptied it. It holds again if they are all taken back.
+        has_old_labels: whether its masks may still have the labels from before a class was deleted.
         checksums: by frame, those of the masks as they were written here.
         doubts: by frame, the doubt about the model's masks from 0 to 1, a space, and the main reason.
         proposal: the ``model`` and the ``labels`` of a `Proposal`; None if no trained model has proposed masks.
@@ -52,6 +53,7 @@ class Record(msgspec.Struct):
     unknown_on: dict[int, list[int]] = {}
     recording: str | None = None
     key_before_edits: str = ""
+    has_old_labels: bool = False
     checksums: dict[int, str] = {}
     doubts: dict[int, str] = {}
     proposal: dict[str, Any] | None = None
@@ -156,7 +158,7 @@ class Store:
             classes: as in `read_mask`, whose errors it raises.
         """
         nothing = Layers.of_masks({}, self.size)
-        found = None if record.unfinished else self.read_mask(frame, classes)
+        found = None if record.has_old_labels else self.read_mask(frame, classes)
         if found is None:
             return nothing
         path = self.folder.mask_file(self.name, frame)

@@ -3,7 +3,7 @@
 import io
 import threading
 import zipfile
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -210,6 +210,29 @@ def read_arrays(archive: zipfile.ZipFile, name: str) -> tuple[Array, Array]:
     with archive.open(name) as member:
         content = io.BytesIO(member.read(_FRAME_BYTES))
     return np.load(content), np.load(content)
+
+
+class PassReader:
+    """Reads the files of passes, each by its keyframe and direction. It keeps a file open until that is released."""
+
+    def __init__(self, files: Mapping[tuple[int, int], Path]) -> None:
+        self._files = files
+        self._archives: dict[tuple[int, int], zipfile.ZipFile] = {}
+
+    def read(self, frame: int, direction: int, step: int) -> Found:
+        """Return what was found from a keyframe, in a direction, so many frames away. Errors: as in `read_step`."""
+        if (frame, direction) not in self._archives:
+            self._archives[frame, direction] = zipfile.ZipFile(self._files[frame, direction])
+        return read_step(self._archives[frame, direction], step)
+
+    def release(self, is_needed: Callable[[tuple[int, int]], bool]) -> None:
+        """Close the files that are not needed any more."""
+        for start in [start for start in self._archives if not is_needed(start)]:
+            self._archives.pop(start).close()
+
+    def close(self) -> None:
+        """Close all files."""
+        self.release(lambda _: False)
 
 
 def read_step(archive: zipfile.ZipFile, step: int) -> Found:

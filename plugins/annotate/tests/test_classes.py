@@ -287,6 +287,7 @@ def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
     with pytest.raises(DataError, match="not finished"):
         open_dataset(project.out)
     again = Project(project.out)
+    assert again.mask("a", 3) == (None, "unlabelled")  # its file has the deleted class under the label of the other
     again.spread("a")
     assert all(np.array_equal(again.mask("a", frame)[0], paint(right=1)) for frame in range(5))
 

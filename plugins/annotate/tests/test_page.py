@@ -193,6 +193,13 @@ def test_masks_appear_while_they_are_followed(editor, tmp_path):
         editor.delete_class(1)
 
 
+def test_masks_stay_in_view_while_they_are_replaced(editor):
+    followed(editor)
+    before = editor.frame(0, 2)
+    editor.project.store("clip0").update_record(unfinished=True)
+    assert editor.frame(0, 2) == before
+
+
 def test_a_click_waits_for_the_frame_that_is_being_followed(editor, monkeypatch):
     inside, counts = set(), []
 
