@@ -104,7 +104,7 @@ def find_copies(sketches: Sequence[str]) -> list[tuple[int, int]]:
 def find_common_scenes(sketches: Sequence[str]) -> dict[int, float]:
     """Return the places of the sketches whose middle frame looks like many others, with the fraction of these."""
     places = np.flatnonzero([bool(sketch) for sketch in sketches])
-    clips = (decode_sketch(sketches[place]) for place in places)
+    clips = (decode_sketch(sketch) for sketch in sketches if sketch)
     details = _describe(_standardise(np.stack([clip[len(clip) // 2] for clip in clips])))
     common: dict[int, float] = {}
     for block in _list_blocks(details):

@@ -174,7 +174,7 @@ def _match_aliases(memory: Memory, cases: Sequence[Case]) -> Iterator[tuple[Case
     """Yield each case with the remembered ones that share an id, and with that alias. One side may lack the issuer."""
     if not cases:
         return
-    by_alias = defaultdict(dict[tuple[str, str], Remembered])
+    by_alias: dict[str, dict[tuple[str, str], Remembered]] = defaultdict(dict)
     for known in memory.cases.values():
         for hashed in known.aliases.split():
             by_alias[hashed][known.patient, known.aliases] = known

@@ -36,12 +36,12 @@ class _Listing(NamedTuple):
     """The result of `index_unlabelled`, and the further videos that only an id or a name links to the data set.
 
     Attributes:
-        index: all videos.
+        videos: the index of all videos.
         namesakes: ids of those that have the id of one of its patients. Empty once ``split.same_ids`` is set.
         same_names: ids of those that name no patient, and are called like one of its patients or videos.
     """
 
-    index: Index
+    videos: Index
     namesakes: Set[str] = frozenset()
     same_names: Set[str] = frozenset()
 
@@ -54,7 +54,7 @@ def index_unlabelled(composed: ResolvedConfig, index: Index) -> Index:
     Raises:
         DataError: ``train.unlabelled_data`` holds no video that can be read.
     """
-    return _list_once(composed, index).index
+    return _list_once(composed, index).videos
 
 
 def _list_once(composed: ResolvedConfig, index: Index) -> _Listing:
@@ -145,7 +145,7 @@ def add_unlabelled(composed: ResolvedConfig, data: Data) -> Data:
     if masks_of(outputs) is None:
         raise ConfigError("Only models of masks learn from unlabelled videos. Set train.unlabelled=false.")
     listing, trained = _list_once(composed, data.index), {case.case_id for case in data.splits["train"]}
-    found, held_out = listing.index, _list_held_out(listing.index, data)
+    found, held_out = listing.videos, _list_held_out(listing.videos, data)
     videos = [case for case in found.cases if case.case_id in trained and not has_target(case, *outputs)]
     videos = list(map(_drop_labels, exclude_held_out([*videos, *found.unlabelled], held_out)))
     notes = [*data.notes, *found.notes, *_warn_of_hidden_patients(videos, held_out)]
@@ -164,7 +164,7 @@ def refuse_unlabelled_namesakes(composed: ResolvedConfig, data: Data) -> None:
     if not composed.config.train.unlabelled_data or masks_of(composed.outputs(data.index.outputs)) is None:
         return
     listing = _list_once(composed, data.index)
-    excluded = _list_excluded(listing.index, _list_held_out(listing.index, data))
+    excluded = _list_excluded(listing.videos, _list_held_out(listing.videos, data))
     if namesakes := [case for case in excluded if case.case_id in listing.namesakes]:
         situation = "in train.unlabelled_data have the same ids as validation or test patients"
         raise explain_namesakes(namesakes, situation, "learn from them", "keep them out of training")

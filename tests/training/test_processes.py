@@ -147,7 +147,7 @@ def test_two_killed_processes_are_replaced_by_two_others(tiny_run, tmp_path, by_
     """What each was writing is removed before any of them writes there again; one table lists the cases of both."""
     out, data = tmp_path / "p", ("echo-phantom", "dataset.cases=4", "dataset.frames=5", "--no-video")
     for name in ("0123abcd", "4567abcd"):
-        (out / f".medvid-{files._host()}-{name}" / "new" / "masks").mkdir(parents=True)
+        (out / f".medvid-{files.hash_host()}-{name}" / "new" / "masks").mkdir(parents=True)
     by_two("predict", tiny_run, *data, "--out", out)
     assert [folder.name for folder in sorted(out.glob("*/"))] == [f"echo-0000{number}" for number in range(4)]
     assert len((out / "predictions.csv").read_text("utf-8").splitlines()) == 5

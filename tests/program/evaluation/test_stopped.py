@@ -145,7 +145,7 @@ def test_prediction(medvid, stopped, tiny_run, tmp_path, capsys):
     assert "Stopped after 2 of 4 cases. The same command goes on from there." in said
     first = {path: path.stat().st_mtime_ns for path in out.glob("*/masks/*")}
     assert len(first) == 10
-    (out / f".medvid-{files._host()}-0123abcd" / "new" / "masks").mkdir(parents=True)
+    (out / f".medvid-{files.hash_host()}-0123abcd" / "new" / "masks").mkdir(parents=True)
     medvid(*words)
     assert "kept     2 of 4 cases" in capsys.readouterr().err
     assert {path: path.stat().st_mtime_ns for path in first} == first

@@ -111,7 +111,7 @@ def model(trained, monkeypatch):
 
 @pytest.mark.slow
 def test_a_repeat_removes_what_a_killed_one_left_even_if_it_is_refused(model, refused):
-    left = Path("run", f".medvid-{files._host()}-0123abcd")
+    left = Path("run", f".medvid-{files.hash_host()}-0123abcd")
     left.mkdir()
     assert "exists already" in refused("calibrate", "run")
     assert not left.exists()

@@ -122,7 +122,7 @@ def test_tables_of_a_run_are_not_overwritten(refused, data, tmp_path):
 
 def test_a_check_that_was_killed_can_be_repeated(medvid, data, tmp_path, monkeypatch):
     def killed(path, _):
-        (path.parent / f".medvid-{files._host()}-0123abcd").mkdir()
+        (path.parent / f".medvid-{files.hash_host()}-0123abcd").mkdir()
         raise KeyboardInterrupt
 
     words = ("data", "check", data, "--out", tmp_path / "check")
