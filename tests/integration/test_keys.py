@@ -139,7 +139,7 @@ def test_evaluate_compare_and_cv_with_another_key(medvid, change_key, capsys):
     medvid("compare", "mine", "theirs", "--resamples", 100, "--out", "compared")
     medvid(*cv)
     change_key("aa")
-    text = said("evaluate", "mine", "--data", "later.csv", "--out", "with")
+    text = said("evaluate", "mine", "--data", "later.csv", "split.same_ids=true", "--out", "with")
     assert int(re.search(r"(\d+) case\(s\) are left out, as the model has learnt", text)[1]) > without
     assert "only recordings" not in text
 
