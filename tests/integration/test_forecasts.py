@@ -9,7 +9,8 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid.evaluation.analysis.shortcuts.columns import columns_of
+from medvid.evaluation.analysis.shortcuts.annotation import find_annotation_columns
+from medvid.evaluation.analysis.shortcuts.columns import read_columns
 from medvid.evaluation.metric_choice import metric_names
 from medvid.fitting.shrinkage import estimate_share
 from medvid.fitting.shrinkage_forecasts import add_interval, choose_forecaster
@@ -88,7 +89,8 @@ def test_two_eyes_are_two_series_and_one_visit_is_no_fault(tmp_path):
     assert {case.case_id: case.group_id for case in found.cases} == {"a/L/visit-2": "a", "a/R/visit-2": "a"}
     assert not found.skipped
     assert len(list_courses(found.cases, "next_size")) == 2
-    assert ("size", False) not in columns_of(found.cases, found.outputs)
+    columns = read_columns(found.cases)
+    assert "size" not in columns.keys() - find_annotation_columns(columns, found.cases, found.outputs)
 
 
 @pytest.mark.parametrize(

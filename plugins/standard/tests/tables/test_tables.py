@@ -14,6 +14,7 @@ import pytest
 from PIL import Image
 
 from medvid.cohort.identity import identify
+from medvid.cohort.recognition import Recognition
 from medvid.evaluation.analysis.shortcuts.columns import MOST_COLUMNS, read_columns
 from medvid.evaluation.selection import _Known
 from medvid.evaluation.subgroups import values_by
@@ -481,7 +482,8 @@ def test_columns_that_may_name_the_patient_or_the_clip():
 
 def test_a_patient_whom_the_run_did_not_know_is_found_on_both_sides():
     cases = indexed("label;Group ID", "a;p", "b;p", "a;q", "b;r").cases
-    known = _Known({"train": ["0", "3"], "test": ["1", "2"]}, {name: name for name in "0123"}, [], True, True, [])
+    splits = {"train": ["0", "3"], "test": ["1", "2"]}
+    known = _Known(splits, {name: name for name in "0123"}, True, [], Recognition(), Recognition())
     assert known.find_learnt(cases) == {"0", "1", "3"}
 
 
