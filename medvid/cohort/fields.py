@@ -146,7 +146,7 @@ def _to_name(value: Any) -> str:
 
 
 def _to_text(value: Any) -> str:
-    if isinstance(value, Collection) and not isinstance(value, str):
+    if callable(value) or (isinstance(value, Collection) and not isinstance(value, str)):
         raise _build_error(value)
     return "" if _is_missing(value) else str(value)
 

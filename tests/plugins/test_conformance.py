@@ -362,7 +362,7 @@ MUTATIONS = {
     "case that cannot be sent": (
         "datasets",
         "frames=config.frames,",
-        "frames=config.frames,\n            study_uid=lambda: 1,",
+        "frames=config.frames,\n            header_timing=(None, (lambda: 1,)),",
         "dataset.py.test_reaches_a_spawned_worker",
         "pickle",
     ),

@@ -59,6 +59,7 @@ def test_ordinary_values_get_the_declared_type(field, given, wanted):
     [
         ("group_id", None, "a text or a whole number, but it has None"),
         ("group_id", math.nan, "but it has nan"),
+        ("study_uid", "1.2.3".strip, "a text"),
         ("frames", 2.5, "a whole number, but it has 2.5"),
         ("labelled", np.array([True, False, True]), "each a whole number"),
         ("spacing", 0.3, "a tuple of 2 items"),
