@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from medvid.evaluation.analysis.estimate import BAD_DICE, GOOD_DICE
-from medvid.evaluation.analysis.robustness import is_large_loss
+from medvid.evaluation.analysis.score_loss import is_large_loss
 from medvid.formatting import as_float, counted, joined, metric_name, number
 from medvid.reports.render.bars import Bar, make_bars
 from medvid.reports.rundata import RunData

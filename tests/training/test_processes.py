@@ -151,7 +151,7 @@ def test_two_killed_processes_are_replaced_by_two_others(tiny_run, tmp_path, by_
     by_two("predict", tiny_run, *data, "--out", out)
     assert [folder.name for folder in sorted(out.glob("*/"))] == [f"echo-0000{number}" for number in range(4)]
     assert len((out / "predictions.csv").read_text("utf-8").splitlines()) == 5
-    assert [path.name for path in out.glob(".*")] == [".lock"]
+    assert not list(out.glob(".*"))
 
 
 WATCHED = """

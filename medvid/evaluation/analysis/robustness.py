@@ -18,6 +18,7 @@ import numpy as np
 
 from medvid.evaluation.alarms import set_alarms
 from medvid.evaluation.analysis.estimate import check_estimate
+from medvid.evaluation.analysis.score_loss import is_large_loss
 from medvid.evaluation.analysis.withheld import has_failed
 from medvid.evaluation.scored import Scored
 from medvid.formatting import as_float
@@ -32,9 +33,6 @@ from medvid_core.errors import DataError
 from medvid_core.evaluation.scoring import CaseRow, score_cases
 from medvid_core.models.build import describe
 from medvid_core.tasks import task_of
-
-SCORE_DROP, ERROR_RISE = 0.05, 0.25
-"""A loss is large if a score falls by more than the first, or if an error grows by more than the second, as a share."""
 
 _LONG = 5
 """A case with so many times the mean number of frames comes last: a video among stills would break the budget."""
@@ -117,13 +115,6 @@ def _compare_changes(scored: Scored) -> dict[str, Any]:
         "after_preparation": bool(scored.record.get("preprocess")) and scored.prepare_again is None,
         "quality_estimate": check_estimate(all_rows),
     }
-
-
-def is_large_loss(unchanged: float, changed: float, is_higher_better: bool) -> bool:
-    """Whether a value has become much worse, or undefined."""
-    if is_higher_better:
-        return not round(unchanged - changed, 9) <= SCORE_DROP * max(1, abs(unchanged))
-    return not changed - unchanged <= ERROR_RISE * abs(unchanged)
 
 
 def _compare_rows(
