@@ -114,7 +114,9 @@ def conceal_message(text: str, cases: Mapping[str, Case], root: Path) -> str:
     if not has_identifiers(Index(cases=tuple(videos), outputs=())):
         return text
     search = _Search.run(videos, _find_folder(videos, root))
-    ids, cells, files = dict[str, str](), dict[str, str](), dict[str, str]()
+    ids = dict[str, str]()
+    cells = dict[str, str]()
+    files = dict[str, str]()
     has_named_ids = not search.ids.isdisjoint(search.case_ids)
     for key, case in cases.items():
         ids |= {name: f"<{key}>" for name in _list_ids(case) if name in search.ids and name not in ids}
@@ -335,7 +337,8 @@ class _Concealer:
             return True
         if case.case_id not in self.ids or self.search.is_named_in(case.case_id):
             return False
-        words, name = list_naming_words(case.case_id), Path(case.case_id).name  # the patient in an unknown spelling
+        words = list_naming_words(case.case_id)  # the patient in an unknown spelling
+        name = Path(case.case_id).name
         return any(image == name or words & list_naming_words(image) for image in images)
 
 

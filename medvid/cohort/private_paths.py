@@ -80,7 +80,8 @@ def _replace_longest(
     text: str, start: re.Pattern[str], end: re.Pattern[str], longest: int, find: Callable[[int, int], str | None]
 ) -> str:
     """From left to right, replace the longest stretch between a start and an end for which something is found."""
-    pieces, done = [], 0
+    pieces = []
+    done = 0
     for first in (match.start() for match in start.finditer(text)):
         if first < done:
             continue

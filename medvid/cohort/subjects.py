@@ -147,7 +147,8 @@ def _read_grey(case: Case, height: int, width: int) -> tuple[Array, Array]:
 
 def _match_probes(probes: Array, frames: Array) -> tuple[Array, Array]:
     """Return the probes, and the frame nearest to each, with the brightness and contrast of that probe."""
-    probes, nearest = probes.astype(np.float32), []
+    probes = probes.astype(np.float32)
+    nearest = []
     centred = frames - frames.mean((1, 2), np.float32, keepdims=True)
     standardised = centred / centred.std((1, 2), keepdims=True).clip(min=1)
     for probe in probes:

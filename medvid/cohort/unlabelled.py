@@ -78,7 +78,8 @@ def _join_listings(composed: ResolvedConfig, index: Index) -> _Listing:
             skipped |= {name: reason for name, reason in own.skipped.items() if name not in known}
         except DataError as error:  # the labelled videos can still be trained on
             notes.append(f"the videos without labels cannot be listed: {error}")
-    namesakes, same_names = set[str](), set[str]()
+    namesakes = set[str]()
+    same_names = set[str]()
     if config.train.unlabelled_data:
         further = _list_further_videos(config.train.unlabelled_data)
         if not config.split.keep_ids:
@@ -144,8 +145,10 @@ def add_unlabelled(composed: ResolvedConfig, data: Data) -> Data:
     outputs = composed.outputs(data.index.outputs)
     if masks_of(outputs) is None:
         raise ConfigError("Only models of masks learn from unlabelled videos. Set train.unlabelled=false.")
-    listing, trained = _list_once(composed, data.index), {case.case_id for case in data.splits["train"]}
-    found, held_out = listing.videos, _list_held_out(listing.videos, data)
+    listing = _list_once(composed, data.index)
+    trained = {case.case_id for case in data.splits["train"]}
+    found = listing.videos
+    held_out = _list_held_out(listing.videos, data)
     videos = [case for case in found.cases if case.case_id in trained and not has_target(case, *outputs)]
     videos = list(map(_drop_labels, exclude_held_out([*videos, *found.unlabelled], held_out)))
     notes = [*data.notes, *found.notes, *_warn_of_hidden_patients(videos, held_out)]

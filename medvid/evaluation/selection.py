@@ -219,7 +219,8 @@ def _recognise_cases(
     for name in run.training_record.get("dataset", {}).get("shared", ()):  # may be exact copies of test cases
         if names.get(name) != name and names.get(name) in names:
             del names[name]
-    config, at_home = composed.config, _is_same_place(composed, runs[0])
+    config = composed.config
+    at_home = _is_same_place(composed, runs[0])
     # The answer that a run has stored is about its initial weights and its unlabelled videos, not about itself.
     same_ids = config.split.same_ids if SAME_IDS in parse_overrides(settings) else None
     trained = [name for part in ("train", "val") for name in recorded.get(part, ())]

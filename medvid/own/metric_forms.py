@@ -104,7 +104,8 @@ class MetricCall:
             readings, self.failure = _find_readings(function, forms, true, perfect, poor)
             is_of_library = any(is_from(library, function) for library in ("sklearn", "monai", "torchmetrics"))
             if self.is_mask and not is_of_library and (of_logits := _read_as_logits(function, readings, output)):
-                self.reading, self.failure = of_logits, None
+                self.reading = of_logits
+                self.failure = None
             elif not readings:
                 self.reading = _Reading(function, forms[0], is_from("sklearn", function))
             elif is_of_library:

@@ -88,7 +88,8 @@ def _describe_learnt(session: Session, lineage: Lineage) -> list[Note]:
         return []
     cases, tested, split = session.data.index.cases, session.data.splits["test"], session.config.split
     root = session.config.data_root
-    learnt, notes = lineage.find_patients(cases, session.config), lineage.describe_gaps(cases)
+    learnt = lineage.find_patients(cases, session.config)
+    notes = lineage.describe_gaps(cases)
     is_random = not split.file and not fixes_parts(cases)
     who = "--weights or the model that made the masks" if Lineage.of_masks(root).ancestors else "--weights"
     unlabelled = lineage.without_labels.find_patients(cases, session.config) - learnt

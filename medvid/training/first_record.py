@@ -188,7 +188,8 @@ def _fingerprint_splits(session: Session, parts: Mapping[str, Sequence[str]]) ->
 
 
 def _fingerprint_files(session: Session) -> dict[str, tuple[str, ...]]:
-    data, config = session.data, session.config
+    data = session.data
+    config = session.config
     used = {case.case_id for cases in data.splits.values() for case in cases} - data.omitted
     cases = [case for case in data.index.cases if case.case_id in used]  # as they are before any preprocessing
     return fingerprint_files(cases, config.clip.fan_crop, config.data_root)

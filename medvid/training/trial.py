@@ -149,7 +149,8 @@ class ReloadingCheck:
 
     def __call__(self) -> None:
         """Call it after a checkpoint is written. ConfigError: the network could not be saved."""
-        session, step = self._session, self._session.state.step
+        session = self._session
+        step = self._session.state.step
         if not self._is_needed or session.stop.asked or not 2 * self._checked_step <= step < session.batches.last_step:
             return
         if summarise_unsaved_state(session.network) == self._checked_state:
@@ -166,7 +167,8 @@ class ReloadingCheck:
             )
 
     def _find_fault(self) -> str:
-        session, device = self._session, self._session.accelerator.device
+        session = self._session
+        device = self._session.accelerator.device
         with leave_no_trace(), suppress(Exception):  # such as a lack of memory; the model file is checked in any case
             network = copy_module(session.network)
             rebuilt = build_model(session.info).to(device)

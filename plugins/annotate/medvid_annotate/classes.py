@@ -188,7 +188,8 @@ def _renumber_masks(project: Project, video: str, table: Array, record: Record, 
         record: that of the video before.
         had_input: whether anything was drawn or proposed. The model's masks go with the last of that.
     """
-    store, plan = project.store(video), project.plan(video)
+    store = project.store(video)
+    plan = project.plan(video)
     keeps_predictions = bool(plan.tracks or plan.proposed) or not had_input
     model_labelled = record.model_labelled if keeps_predictions else set()
     renumbered = msgspec.structs.replace(

@@ -166,8 +166,10 @@ class Project:
 
     def origins(self, video: str, plan: Plan | None = None) -> list[Origin]:
         """Return who made the mask of each frame."""
-        plan, store = plan or self.plan(video), self.store(video)
-        record, coverage = store.record(), self.find_coverage(video, plan)
+        plan = plan or self.plan(video)
+        store = self.store(video)
+        record = store.record()
+        coverage = self.find_coverage(video, plan)
         origins: list[Origin] = ["unlabelled"] * self.videos[video].frames
         for frame in (record.drawn | record.model_labelled).intersection(store.masked(), range(len(origins))):
             origins[frame] = "model-labelled"
@@ -263,7 +265,8 @@ class Project:
         masks = [(frame, mask)]
         if coverage != self.find_coverage(video, old_plan, record) or coverage.unknown != set(record.unknown):
             masks += self._derive_keyframes(video, plan, coverage, plan.keyframes.keys() - {frame})
-        key, last_key = self.plan_key(video, plan), record.key or record.key_before_edits
+        key = self.plan_key(video, plan)
+        last_key = record.key or record.key_before_edits
         is_local = old_plan.is_local(frame) and plan.is_local(frame) and record.key == self.plan_key(video, old_plan)
         is_current = mask.origin != "unlabelled" and (is_local or key == last_key)
         keys = {"key": key} if is_current else {"key": "", "key_before_edits": last_key}
@@ -294,7 +297,8 @@ class Project:
             if not self.pending(video, plan) and not self._has_other_frames(video):
                 self.spread(video)
                 return
-            store, coverage = self.store(video), self.find_coverage(video, plan)
+            store = self.store(video)
+            coverage = self.find_coverage(video, plan)
             masks = self._derive_keyframes(video, plan, coverage, plan.keyframes)
             store.write_masks(masks, coverage.unknown, key="", recording=self._recording(video, store.record()))
 
@@ -305,7 +309,8 @@ class Project:
             VagueClickError: the clicks select most of the picture.
         """
         size = self.store(video, frame).size
-        drawing, frames = Drawing((mark,)), range(frame, frame + 1)
+        drawing = Drawing((mark,))
+        frames = range(frame, frame + 1)
         drawing.check(size, len(self.classes), f"{video}, frame {frame}")
         (found,) = follow(self.tracker.load(), Frames(self.videos[video].case, size, frames), frames, drawing)
         return found.masks([mark.track], size)[mark.label]
@@ -314,7 +319,8 @@ class Project:
         """Take the masks that someone has edited in the output folder for drawings, and return their frames."""
         store, adopted = self.store(video), []
         with self.lock:
-            checksums, plan = store.record().checksums, None
+            checksums = store.record().checksums
+            plan = None
             for frame in store.masked():
                 if frame < self.videos[video].frames and (edit := store.edited(frame, checksums)) is not None:
                     plan = plan or self.plan(video)
@@ -387,7 +393,8 @@ class Project:
                 self._remove_model_labels(video)
 
     def _remove_model_labels(self, video: str) -> None:
-        store, plan = self.store(video), self.plan(video)
+        store = self.store(video)
+        plan = self.plan(video)
         coverage = self._cover(plan, self.find_unknown(video, plan))
         nothing = Layers.of_masks({}, store.size)
         masks = ((frame, self.derive_mask(video, frame, plan, coverage, nothing)) for frame in store.masked())
@@ -404,7 +411,8 @@ class Project:
         return self._key(video, digests, *([self.store(video).record().proposal] if plan.proposed else []))
 
     def _pass_file(self, video: str, plan: Plan, frame: int, direction: int) -> Path:
-        keyframe, work = plan.keyframes[frame], self.store(video).work
+        keyframe = plan.keyframes[frame]
+        work = self.store(video).work
         by_drawing = work / f"{self._key(video, frame, direction, keyframe.digest)}.zip"  # as up to release 0.9.0
         if not keyframe.covers and by_drawing.exists():
             return by_drawing
@@ -524,7 +532,8 @@ class Project:
         store, case = self.store(video), self.videos[video].case
         files = {start: self._pass_file(video, plan, *start) for start in plan.passes}
         passes = PassReader(files)
-        before, proposal = store.record(), self.proposal(video)
+        before = store.record()
+        proposal = self.proposal(video)
         coverage = self._cover(plan, self.find_unknown(video, plan))
         proposed = proposal.read() if proposal else repeat(None)
         fusion = Fusion(plan, store.size, passes.read)

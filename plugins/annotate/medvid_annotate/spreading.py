@@ -33,7 +33,9 @@ def propose_all(project: Project, run: Path) -> None:
         MedvidError: the model cannot be used. DataError: some videos failed; the others are finished first.
         StoppedError: after Ctrl-C.
     """
-    proposer, progress, failed = Proposer(run, project.folder, project.list_proposals()), Progress(), dict[str, str]()
+    proposer = Proposer(run, project.folder, project.list_proposals())
+    progress = Progress()
+    failed = dict[str, str]()
     for note in proposer.notes:
         progress.note(str(note))
     proposed, remarks = 0, dict[str, list[str]]()

@@ -181,7 +181,8 @@ class Store:
 
     def write_mask(self, frame: int, mask: FrameMask) -> str:
         """Write the picture of a frame together with the model's masks, and return the checksum of the picture."""
-        path, info = self.folder.mask_file(self.name, frame), PngImagePlugin.PngInfo()
+        path = self.folder.mask_file(self.name, frame)
+        info = PngImagePlugin.PngInfo()
         info.add_text(_STAMP, checksum(mask.picture))
         info.add_text(_PLACE, str(frame))
         if not mask.is_plain:

@@ -102,7 +102,8 @@ class Editor:
             if video not in self._timelines:
                 project, name = self.project, self._video(video).name
                 plan = project.plan(name)
-                letters, doubts = [origin[0] for origin in project.origins(name, plan)], project.doubts(name)
+                letters = [origin[0] for origin in project.origins(name, plan)]
+                doubts = project.doubts(name)
                 marks = {frame: "?" for frame, (doubt, _) in doubts.items() if doubt >= LEAST_DOUBT}
                 marks |= dict.fromkeys(project.keyframes(name), "p")
                 origins = "".join(own if own == "d" else marks.get(at, own) for at, own in enumerate(letters))
@@ -117,7 +118,9 @@ class Editor:
         with self._lock:
             try:
                 timeline = self._timeline(video)
-                origins, advice, is_proposed = timeline.origins, _advice(timeline), bool(timeline.plan.proposed)
+                origins = timeline.origins
+                advice = _advice(timeline)
+                is_proposed = bool(timeline.plan.proposed)
             except DataError as error:  # the other videos can still be worked on
                 origins, advice, is_proposed = "u" * frames, sentence(error), False
             reached = {frame for frame, _ in self.following.found(self._videos[video].name)}
@@ -162,7 +165,8 @@ class Editor:
         """Return the masks, clicks and boxes of a frame, by class. A ``pending`` mask waits for `segment`."""
         with self._lock:
             canvas = self._canvas(video, frame)
-            timeline, revision = self._timeline(video), self._revision
+            timeline = self._timeline(video)
+            revision = self._revision
         is_drawn = timeline.origins[frame] == "d"
         absent = timeline.coverage.absent if is_drawn else frozenset()
         unfinished = [] if timeline.is_current else self._list_unsegmented((video, frame), canvas.whole)
@@ -188,7 +192,8 @@ class Editor:
 
     def _segment(self, place: Place) -> str:
         """Make the previews of a frame, withdraw its vague clicks, and return what to say of these."""
-        name, frame = self._video(*place).name, place[1]
+        name = self._video(*place).name
+        frame = place[1]
         notice = ""
         while marks := self._list_unsegmented(place, self.project.drawing(name, frame)):
             try:
@@ -206,7 +211,8 @@ class Editor:
     def _withdraw_click(self, place: Place, refused: Mark) -> bool:
         """Take back the last click of a mark as if it had not been made. Return False if the user's files hold it."""
         with self._lock:
-            canvas, digest = self._canvas(*place), hash_prompt(refused)
+            canvas = self._canvas(*place)
+            digest = hash_prompt(refused)
             mark = next((mark for mark in _list_hints(canvas.own) if hash_prompt(mark) == digest), None)
             if canvas.own is None or mark is None:
                 return digest not in map(hash_prompt, _list_hints(canvas.whole))
@@ -222,12 +228,14 @@ class Editor:
 
     def _canvas(self, video: int, frame: int) -> Canvas:
         """Return a frame as the page shows it. If its mask file was edited elsewhere, that becomes its drawing."""
-        project, name = self.project, self._video(video, frame).name
+        project = self.project
+        name = self._video(video, frame).name
         store = project.store(name)
         if store.edited(frame, store.record().checksums) is not None:
             project.adopt_edits(name)
             self._changed(video)
-        timeline, whole = self._timeline(video), project.drawing(name, frame)
+        timeline = self._timeline(video)
+        whole = project.drawing(name, frame)
         keyframe = timeline.plan.keyframes.get(frame)
         if digest_of(whole) != (keyframe.digest if keyframe else ""):  # another program has changed the drawing
             self._changed(video)
@@ -248,7 +256,8 @@ class Editor:
 
     def _find_unsaved(self, place: Place, drawing: Drawing | None) -> dict[int, Array]:
         """Return the model's masks of a frame that are newer than the stored ones: previews, and what is followed."""
-        video, previews = self._videos[place[0]], self._previews.get(place, {})
+        video = self._videos[place[0]]
+        previews = self._previews.get(place, {})
         masks: dict[int, Array] = {}
         for mark in _list_hints(drawing):
             if runs := previews.get(hash_prompt(mark)):
@@ -278,7 +287,8 @@ class Editor:
         """Apply a tool to a frame, and store the result."""
         with self._lock:
             self._check_labels(edit.revision)
-            canvas, (author, revision) = self._canvas(video, frame), self._authors.get((video, frame), (edit.tab, 0))
+            canvas = self._canvas(video, frame)
+            author, revision = self._authors.get((video, frame), (edit.tab, 0))
             if author != edit.tab and revision > edit.revision and not canvas.adds_to(edit):
                 raise DataError("This frame has just been changed in another tab. Look at it, and try again.")
             self._steps[edit.tab, True].append(self._draw(edit.tab, (video, frame), canvas.own, canvas.after(edit)))
@@ -290,7 +300,8 @@ class Editor:
             if not (steps := self._steps[tab, back]):
                 raise DataError(f"There is nothing to {'undo' if back else 'redo'}.")
             step = steps.pop()
-            own, (video, frame) = self._canvas(*step.place).own, step.place
+            own = self._canvas(*step.place).own
+            video, frame = step.place
             if digest_of(own) != digest_of(step.expected):
                 where = f"Frame {frame} of {self._videos[video].name}"
                 raise DataError(f"{where} has since been changed in another tab or program, and stays as it is.")

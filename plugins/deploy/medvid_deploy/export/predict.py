@@ -581,7 +581,9 @@ def classes(probabilities: Array, size: tuple[int, ...]) -> Array:
 
 def convert_to_rgb(frame: Any, reformatter: Any) -> Array:
     """Convert a frame of PyAV by its colour matrix, as numbered in ITU-T H.273, in the way of medvid-run predict."""
-    bt601, bt2020, bt2020_constant_luminance = 5, 9, 10
+    bt601 = 5
+    bt2020 = 9
+    bt2020_constant_luminance = 10
     matrix = None
     if frame.colorspace not in (0, 1, 2, 4, 5, 6, 7, 9):  # a reserved number states none, and a grey frame needs none
         matrix = bt2020 if frame.colorspace == bt2020_constant_luminance else bt601

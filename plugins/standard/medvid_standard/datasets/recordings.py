@@ -116,7 +116,8 @@ def _are_parts_of_seconds(rows: Sequence[Sequence[str]], place: int) -> bool:
         return False
     if rows[0][place - 1] not in (".", ",") and {len(row[place]) for row in rows} not in _FRACTION_WIDTHS:
         return False
-    steps, carries = list[float](), list[float]()
+    steps = list[float]()
+    carries = list[float]()
     for earlier, later in itertools.pairwise(rows):
         step = float(f"0.{later[place]}") - float(f"0.{earlier[place]}")
         if earlier[:place] == later[:place]:
@@ -179,7 +180,8 @@ def _is_clock(series: Sequence[_Series], is_collection: bool) -> bool:
     ends_in_clock = all((clock := CLOCK.search(one.paths[0].stem)) and clock.end() > len(one.name) for one in series)
     if ends_in_clock or (_TIME_WORD.fullmatch(unit) and first[place + 1][0].isalpha()):
         return True
-    starts, ends = [one.numbers[0] for one in series], [one.numbers[-1] for one in series]
+    starts = [one.numbers[0] for one in series]
+    ends = [one.numbers[-1] for one in series]
     # Unlike recordings, the places of a clock are all full, except the first and the last.
     carries = len(set(ends[:-1])) == 1 and ends[-1] <= ends[0] and set(starts[1:]) == {0} and ends[0] + 1 >= _LEAST_BASE
     return not is_collection and (carries or len(set(starts)) > 1)

@@ -181,7 +181,8 @@ def _read_label(line: _Line, has_frame_count: bool) -> str:
 
 def _read_frame_count(line: _Line, folder: Path) -> str:
     """Return how many of a folder's frames a line takes. MMAction2 reads the first, and its flow has one fewer."""
-    count, present = line.cells[0], len(drop_other_streams(list_files(folder, IMAGES)))
+    count = line.cells[0]
+    present = len(drop_other_streams(list_files(folder, IMAGES)))
     if not count.isdecimal() or (present and not 0 < int(count) <= present):
         raise line.make_error(
             f"it gives {line.name!r} {count} frames, but the folder holds {present}. Extract the frames again, or "
