@@ -26,6 +26,7 @@ Below them:
 - ``settings/`` merges the user's settings with presets and defaults. ``runs/`` reads what a run has recorded.
 - ``media/`` decodes videos, finds the ultrasound sector, and augments clips. ``builtin.py`` registers its readers.
 - ``hub/`` downloads published weights, and ``system/`` chooses devices and reserves the folder of a run.
+- ``audience.py`` keeps advice for commands out of the messages that the visitor of a page reads.
 - ``statistics/`` computes on arrays, and knows of no run.
 - ``components.py`` creates a loss, a metric or a data set by name. ``own/`` takes in those that a program brings.
 

@@ -24,6 +24,7 @@ from av.stream import Disposition
 from av.video.frame import VideoFrame
 from av.video.stream import VideoStream
 
+from medvid.audience import for_commands
 from medvid.media import mp4
 from medvid.media.damage import State, state_of
 from medvid.media.files import FileVersion, check_limits
@@ -58,7 +59,8 @@ _PLACEHOLDER = 8
 
 def remedy(path: str) -> str:
     """Return what to do about a damaged file."""
-    return f"Copy it again from its source, or re-encode what is left of it: ffmpeg -i {quoted(path)} fixed.mp4"
+    repair = f", or re-encode what is left of it: ffmpeg -i {quoted(path)} fixed.mp4"
+    return f"Copy it again from its source{for_commands(repair, '.')}"
 
 
 @contextmanager
@@ -90,7 +92,8 @@ def stream_of(container: InputContainer, path: str) -> VideoStream:
     """
     stream = main_stream(container)
     if stream is None:
-        raise DataError(f"{path} has no video stream that FFmpeg can decode. Remove it from the data, or convert it.")
+        advice = for_commands("Remove it from the data, or convert it.", "Convert it.")
+        raise DataError(f"{path} has no video stream that FFmpeg can decode. {advice}")
     require_white(stream, f"The video {path}")
     height, width = _frame_size(stream) if stream.codec_context.width else _stated_size(path, stream.index)
     check_limits(f"The video {path}", height, width, len(stream.index_entries))

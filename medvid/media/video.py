@@ -20,6 +20,7 @@ from av.sidedata.sidedata import SideData, SideDataContainer
 from av.video.frame import VideoFrame
 from av.video.reformatter import Colorspace, VideoReformatter
 
+from medvid.audience import for_commands
 from medvid.media.containers import (
     BARE,
     check_whole,
@@ -60,18 +61,13 @@ _OTHER_MATRICES = frozenset((8, 11, 12, 13, 14, 15, 16, 17))
 _USUAL_MATRICES = frozenset((0, 1, 2, 4, 5, 6, 7, 9))
 _BT2020_CONSTANT_LUMINANCE = 10
 
-_SEVERAL = "the file holds several videos, and the first is read. To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"
+_SEVERAL = "the file holds several videos, and the first is read"
 _UNFINISHED = (
     "the recording was never finished, or other data follow it: the file does not say whether it is truncated or its "
     "end is damaged"
 )
 _BARE = "the video is a bare stream, without a container that would show whether frames are lost"
-SLOW_MOTION = Remark(
-    "doubt",
-    "a tag marks the video as slow motion or time lapse, so its times are those at which the phone took it. To "
-    "overrule that, give the column fps in a manifest",
-    code="slow_motion",
-)
+_SLOW_MOTION = "a tag marks the video as slow motion or time lapse, so its times are those at which the phone took it"
 _NO_ASPECT = "the video states an impossible shape for its pixels; they are taken to be square"
 
 
@@ -118,11 +114,12 @@ def _probe(file: FileVersion) -> VideoInfo:
         aspect = float(stream.sample_aspect_ratio or 1)
         slowing = find_slowing(container.metadata, fps, times_s)
         if slowing != 1:
-            notes.append(SLOW_MOTION)
+            advice = for_commands(". To overrule that, give the column fps in a manifest")
+            notes.append(Remark("doubt", _SLOW_MOTION + advice, code="slow_motion"))
         if kind in BARE:
             notes.append(_BARE)
         if has_several(container):
-            notes.append(_SEVERAL)
+            notes.append(_SEVERAL + for_commands(". To use another: ffmpeg -i IN -map 0:v:1 -c copy OUT"))
         if kind != "avi" and state(container, file.path) is State.UNFINISHED:
             notes.append(_UNFINISHED)
     if not 1 / _MOST_OBLONG <= aspect <= _MOST_OBLONG:
@@ -344,7 +341,5 @@ def _orientation(frame: VideoFrame) -> tuple[bool, int, int]:
 
 def _resized(path: str, number: int) -> DataError:
     """The error for a frame whose size differs from the first."""
-    return DataError(
-        f"The video {path} changes its image size at frame {number}. "
-        "Rescale all frames to one size with 'ffmpeg -i IN -vf scale=WIDTH:HEIGHT OUT.mp4'."
-    )
+    how = for_commands(" with 'ffmpeg -i IN -vf scale=WIDTH:HEIGHT OUT.mp4'")
+    return DataError(f"The video {path} changes its image size at frame {number}. Rescale all frames to one size{how}.")

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from medvid.audience import for_commands
 from medvid_core.arrays import Bools, Floats
 from medvid_core.models.info import ModelInfo
 from medvid_core.tasks import task_of
@@ -50,9 +51,9 @@ class AlarmRule:
         """Say what raises an alarm, and how many false ones to expect."""
         rule = f"A score above {self.threshold:.4g} raises an alarm."
         if not self.is_armed:
-            rule = (
-                f"No alarm is raised, because {UNSUPPORTED}. Predictions list the most unusual moments instead. For "
-                f"alarms, run medvid-run calibrate RUN --threshold SCORE. Evaluations use {self.threshold:.4g}."
+            rule = f"No alarm is raised, because {UNSUPPORTED}. Predictions list the most unusual moments instead."
+            rule += for_commands(
+                f" For alarms, run medvid-run calibrate RUN --threshold SCORE. Evaluations use {self.threshold:.4g}."
             )
         if self.false_alarms_per_hour >= 3600:  # alarms cannot follow each other faster
             return f"{rule} Too little normal video of a known frame rate was left out to say how often it is false."

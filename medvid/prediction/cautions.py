@@ -8,6 +8,7 @@ from itertools import zip_longest
 
 from torch import nn
 
+from medvid.audience import for_commands
 from medvid.cohort.notes import GUESSED_FRAMES
 from medvid.formatting import counted, joined
 from medvid.media.thinning import thin_videos
@@ -83,8 +84,8 @@ def remark_on_video(
 def remark_on_trust(found: Prediction, difference: Unlikeness) -> Iterator[Remark]:
     """Yield what speaks against the answers as a whole."""
     if mode := found.case.unexpected_mode:
-        advice = f"If the model is made for that, write {mode!r} in the column view of a manifest."
-        yield Remark("caution", f"The file shows {mode}. {advice}", withholds=True)
+        advice = for_commands(f" If the model is made for that, write {mode!r} in the column view of a manifest.")
+        yield Remark("caution", f"The file shows {mode}.{advice}", withholds=True)
     if difference and found.quality and not found.scored:  # the estimate decides, but it speaks only for masks
         yield Remark("note", difference.note)
     elif difference:
@@ -114,9 +115,10 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
     for video, adaptation in zip_longest(case.videos, adaptations):
         seen = clip.windows * clip.frames * (adaptation or Adaptation()).clip.get("stride", clip.stride)
         if is_limited and 2 * seen < thin_videos(info, [video])[0].frames:
+            advice = for_commands(" With clip.windows=0, it sees every frame.")
             cautions.append(
                 f"The model did not see most of the video: its answer rests on {counted(clip.windows, 'window')}, "
-                f"{counted(seen, 'frame')} in all. With clip.windows=0, it sees every frame."
+                f"{counted(seen, 'frame')} in all.{advice}"
             )
         cautions += _warn_of_pace(info, video)
         with suppress(DataError):  # the prediction reports a video that cannot be read
@@ -135,7 +137,8 @@ def warn_of_points(predicted: Mapping[str, Floats]) -> str:
 
 def note_adapted(case: Case, summary: str) -> str:
     """Say what was done to a video, given `Adaptation.summary`; empty if nothing was."""
-    return summary and f"{_name_subject(case)} was {summary} for the model; clip.adapt=false turns that off."
+    advice = for_commands("; clip.adapt=false turns that off")
+    return summary and f"{_name_subject(case)} was {summary} for the model{advice}."
 
 
 def _name_subject(case: Case) -> str:
@@ -184,25 +187,30 @@ def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False)
         return []
     low, high = min(info.fps), max(info.fps)
     least, most = (low / info.stride / 1.5, math.inf) if info.adapts(adapt) else (low / 3, 3 * high)
-    off = [f"{case.case_id} ({case.fps:.3g})" for case in cases if case.fps and not least <= case.fps <= most]
+    off = [_name_with_rate(case) for case in cases if case.fps and not least <= case.fps <= most]
     if not off:
         return []
     learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
-    return [
-        f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong. If the "
-        "training data were read by a data set that skips frames, name it here too: dataset=NAME"
-    ]
+    advice = for_commands(
+        ". If the training data were read by a data set that skips frames, name it here too: dataset=NAME"
+    )
+    return [f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong{advice}"]
+
+
+def _name_with_rate(case: Case) -> str:
+    return f"{for_commands(case.case_id, 'this clip')} ({case.fps:.3g})"
 
 
 def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
     """A model with ``clip.rate`` takes any video that states its rate, and has enough frames."""
     notes, needed = [], min((info.rate, *info.fps))
     if unknown := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
+        advice = for_commands(". If it is another, give it: in the column fps of a manifest, or with fps=… in Python")
         notes.append(
-            f"the frame rate of {few(unknown)} is unknown, and is taken to be {info.assumed_fps:.3g} fps, as in "
-            "training. If it is another, give it: in the column fps of a manifest, or with fps=… in Python"
+            f"the frame rate of {for_commands(few(unknown), 'this clip')} is unknown, and is taken to be "
+            f"{info.assumed_fps:.3g} fps, as in training{advice}"
         )
-    if slow := [f"{case.case_id} ({case.fps:.3g})" for case in cases if case.fps and 1.5 * case.fps < needed]:
+    if slow := [_name_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < needed]:
         notes.append(
             f"the model analyses {needed:.3g} frames a second, far more than the rate of {few(slow)}: everything seems "
             "faster to it, so its answers may be wrong"

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from medvid.audience import for_commands
 from medvid.prediction.windows import Windows
 from medvid_core.data.cases import Case, Sample
 from medvid_core.errors import DataError
@@ -98,6 +99,8 @@ def track_frames(
     try:
         found = network.track_video(frame, case.frames, sample["video"].shape[-2:], given)
     except DataError as error:
-        raise DataError(f"Clip {case.case_id}: {error}") from error
+        subject = for_commands(f"Clip {case.case_id}: ")
+        advice = for_commands(" For predict, use --prompts FILE.") if prompts is None else ""
+        raise DataError(f"{subject}{error}{advice}") from error
     for number, logits in zip(range(case.frames), found, strict=True):
         yield WindowBatch([number], [sample], {output.name: logits[None, None]}, number + 1)

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
+from medvid.audience import for_commands
 from medvid.prediction.ensemble import Ensemble
 from medvid.settings.evaluation import StudyConfig
 from medvid.settings.parsing import parse_overrides
@@ -128,7 +129,8 @@ def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:
     if not pooling:
         return []
     studies, config = group_by_study(cases), StudyConfig(views=pooling["views"])
-    notes = [f"one answer per study, pooled over its videos (study.pool={pooling['pool']}): a case is a study"]
+    setting = for_commands(f" (study.pool={pooling['pool']})")
+    notes = [f"one answer per study, pooled over its videos{setting}: a case is a study"]
     if lost := [name for (_, name), videos in studies.items() if not any(config.takes(v.view) for v in videos)]:
         notes.append(f"{len(lost)} of {len(studies)} studies have none of study.views and get no answer: {few(lost)}")
     return notes

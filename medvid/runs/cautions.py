@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
+from medvid.audience import for_commands
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Remark
 
@@ -14,9 +15,12 @@ NO_HEALTHY_FRAMES = (
     "a folder called healthy directly inside the folder of the data, and pack any shards again."
 )
 
-POSITION_CAUTION = (
+_DEPENDS_ON_POSITION = (
     "The model's answer for a frame changes when its window is shifted, so many frames may be wrong, whatever the "
-    "score on labelled ones. Train it again with clip.balance_positions=true clip.sampling=random, or clip.frames=1."
+    "score on labelled ones."
+)
+POSITION_CAUTION = (
+    f"{_DEPENDS_ON_POSITION} Train it again with clip.balance_positions=true clip.sampling=random, or clip.frames=1."
 )
 
 
@@ -39,7 +43,7 @@ def list_model_remarks(info: ModelInfo, answers: str = "", *, decides: bool = Tr
     """
     cautions = []
     if info.depends_on_position:
-        cautions.append(POSITION_CAUTION)
+        cautions.append(for_commands(POSITION_CAUTION, _DEPENDS_ON_POSITION))
     if info.synthetic:
         cautions.append(SYNTHETIC)
     if decides:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from medvid.audience import for_commands
 from medvid.measuring.vocabulary import names_sides
 from medvid.media.recorded import find_pose, is_volume
 from medvid.prediction.adapting.appearance import spread_frames
@@ -43,7 +44,8 @@ def _check_frames(video: Case, is_grey: bool) -> Iterator[str]:
     if any(flow):
         yield FLOW_CAUTION
     if all(black):
-        yield "The frames are black, so the answer means nothing. They may have been divided by 255 twice."
+        cause = for_commands(" They may have been divided by 255 twice.")
+        yield f"The frames are black, so the answer means nothing.{cause}"
     elif any(black):
         share = "Most" if 2 * sum(black) > len(black) else "Some"
         yield f"{share} frames are black, and the model answers for them as for any other: cut them out."
@@ -73,9 +75,10 @@ def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
         scaled = scale_video(video, stretches=True)
     plain, robust = (read_images(each.streams["video"], [video.frames // 2]).astype(int) for each in (video, scaled))
     if np.quantile(np.abs(plain - robust), 0.99) > _OTHER_LEVEL:
+        advice = for_commands(" In predict and evaluate, clip.adapt=true scales it robustly.")
         yield (
             "The file is scaled from its minimum to its maximum, so an extreme value or its number type changes the "
-            "brightness: the answer may be wrong. In predict and evaluate, clip.adapt=true scales it robustly."
+            f"brightness: the answer may be wrong.{advice}"
         )
 
 

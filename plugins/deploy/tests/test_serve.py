@@ -42,7 +42,6 @@ from medvid_deploy.serve.limits import Limits
 from medvid_deploy.serve.page import heading, read_gestures, with_prompt
 from medvid_deploy.serve.page_routes import RESULT, STATUS, create_page
 from medvid_deploy.serve.trial import Trial
-from medvid_deploy.serve.wording import reword_for_page
 from medvid_standard.formats import nifti
 
 ROOT = Path(__file__).parents[3]
@@ -273,11 +272,11 @@ def test_what_cannot_be_used_gets_a_sentence(answer, tmp_path, tmp_path_factory)
         ("clip.dcm", as_dicom(tmp_path)[:-9999], {}, "DICOM"),
         ("clip.dcm", as_dicom(tmp_path, syntax=uid.DeflatedExplicitVRLittleEndian), {}, "deflated"),
         ("clip.dcm", as_dicom(tmp_path), {"side": 127}, "128 × 128 pixels"),
-        ("clip.mkv", as_video(), {"side": 127}, "raise --max-side"),
-        ("clip.mkv", as_video(), {"frames": 3}, "raise --max-frames"),
+        ("clip.mkv", as_video(), {"side": 127}, "Scale it down"),
+        ("clip.mkv", as_video(), {"frames": 3}, "Shorten it"),
         ("clip.nii.gz", gzip.compress(volume), {"frames": 8}, "more than 8 frames"),
         ("clip.nii", volume[:400], {}, "clip.nii"),
-        ("clip.nii", as_nifti(np.zeros((4, 3, 8, 8), np.uint8)), {}, "holds 3 slices .* medvid-run predict"),
+        ("clip.nii", as_nifti(np.zeros((4, 3, 8, 8), np.uint8)), {}, "holds 3 slices"),
         ("clip.dcm", as_dicom(tmp_path, SliceVector=[1, 2] * (len(WIDTHS) // 2)), {}, "holds 2 slices"),
     ]:
         with pytest.raises(DataError, match=sentence) as refusal:
@@ -294,48 +293,34 @@ def test_a_long_video_is_refused_before_it_is_decoded(answer, monkeypatch):
 
 def test_reasons_are_in_words_for_one_clip(answer, tmp_path):
     video, model = as_video(frames=np.tile(cine(), (10, 1, 1))), finder()
-    copy = "Copy it again from its source."
+    copy = "Copy it again from its source, or leave it out."
     for name, content, limits, ending in [
-        ("clip.mkv", video[: len(video) // 2], {}, f"The video has no end: it is truncated. {copy}"),
+        ("clip.mkv", video[: len(video) // 2], {}, "has no end: it is truncated. Copy it again from its source."),
         ("clip.dcm", as_dicom(tmp_path)[:-9999], {}, f"it is truncated or damaged. {copy}"),
-        ("clip.dcm", as_dicom(tmp_path, (16,)), {}, "check it yourself and save it as a video."),
+        ("clip.dcm", as_dicom(tmp_path, (16,)), {}, "or a cine as a video."),
         ("clip.dcm", as_dicom(tmp_path, SliceVector=[1, 2, 1, 2]), {}, "takes one cine. Export one slice."),
         (
             "clip.nii",
             as_nifti(cine())[:999],
             {},
-            f"The NIfTI file ends before its 4 frames do: it is truncated. {copy}",
+            f"ends before its 4 frames do: it is truncated. {copy}",
         ),
         ("clip.nii", bytes(999), {}, f"cannot be read: it is truncated, damaged or not a NIfTI file. {copy}"),
         ("clip.mkv", as_video(), {"frames": 3}, "The clip has more than 3 frames. Shorten it."),
         ("clip.mkv", as_video(), {"side": 99}, "the server takes 99 a side. Scale it down."),
-        ("clip", b"%PDF-1.7", {}, " ".join(clip_suffixes()) + "."),
+        ("clip", b"%PDF-1.7", {}, " ".join(clip_suffixes())),
     ]:
         with pytest.raises(DataError) as refusal:
             answer(model, Clip(name, content), **limits)
-        assert reword_for_page(str(refusal.value)).endswith(ending)
+        assert str(refusal.value).endswith(ending)
 
 
-@pytest.mark.parametrize(
-    ("text", "reworded"),
-    [
-        (
-            "clip.nii.gz has no video stream. Remove it from the data, or convert it.",
-            "The file has no video stream. Convert it.",
-        ),
-        (
-            "The video was mirrored for the model; clip.adapt=false turns that off.",
-            "The video was mirrored for the model.",
-        ),
-        ("It may be wrong. In predict and evaluate, clip.adapt=true scales it robustly.", "It may be wrong."),
-        ("Its size changes. Rescale it with 'ffmpeg -i IN -vf scale=W:H OUT.mp4'.", "Its size changes. Rescale it."),
-        ("Clip clip: Give prompts (medvid-run predict --prompts FILE), or stop.", "Give prompts, or stop."),
-        ("Case 'clip' needs clip.fan_crop=mask", "The clip needs clip.fan_crop=mask."),
-        ("No size: a--b is 1.5 mm (n=3); check it, or measure it. Is it a cine?", None),
-    ],
-)
-def test_only_advice_for_commands_is_left_out(text, reworded):
-    assert reword_for_page(text) == (reworded or text)
+def test_a_program_gets_the_advice_that_a_visitor_does_not(tmp_path):
+    trial = Trial(finder(), tmp_path, Limits(frames=3))
+    with pytest.raises(DataError, match=r"Shorten it\.$"):
+        trial.answer(Clip("clip.mkv", as_video()))
+    with pytest.raises(DataError, match="raise --max-frames"), trial.turn(threading.Event()):
+        trial.limits.check(4, 8, 8)
 
 
 def test_remarks_are_in_words_for_one_clip(answer, monkeypatch):

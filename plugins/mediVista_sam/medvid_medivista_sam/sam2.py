@@ -33,7 +33,7 @@ _MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 
 _UNPROMPTED = (
     "it has neither a prompt nor an annotated frame, and sam2-video segments only prompted objects. Give it "
-    "prompts (medvid-run predict --prompts FILE), or take a model that needs none."
+    "prompts, or take a model that needs none."
 )
 
 
@@ -192,7 +192,7 @@ class SAM2Video(nn.Module):
             masks = {frame: mask for frame, mask in masks.items() if (mask != UNLABELLED).any()}
             if masks:
                 return prompts_from(masks, objects(self.classes), self.prompt_from)
-        raise DataError(_UNPROMPTED)
+        raise DataError(f"{_UNPROMPTED} For predict, use --prompts FILE.")
 
     def _segment(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> Tensor:
         """Logits [T,K,H,W] of one clip."""

@@ -11,6 +11,7 @@ from typing import Any
 import av
 import av.error
 
+from medvid.audience import for_commands
 from medvid.cohort.index import find_loose_videos
 from medvid.media.containers import decoder_limits, stream_of
 from medvid.media.formats import clip_suffixes
@@ -83,10 +84,8 @@ def checked(file: Path, limits: Limits) -> Case:
 
 def _require_one(count: int) -> None:
     if count > 1:
-        raise DataError(
-            f"The file holds {count} slices or kinds of image, and the server takes one cine. Export one slice, or use "
-            "medvid-run predict, which takes them all."
-        )
+        advice = "Export one slice" + for_commands(", or use medvid-run predict, which takes them all")
+        raise DataError(f"The file holds {count} slices or kinds of image, and the server takes one cine. {advice}.")
 
 
 def _check_video(file: Path, limits: Limits) -> None:

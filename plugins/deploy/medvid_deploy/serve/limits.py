@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from medvid.audience import for_commands
 from medvid_core.errors import ConfigError, DataError
 
 FRAMES_AT_RATE = 500_000
@@ -44,21 +45,25 @@ class Limits:
     @property
     def too_large(self) -> str:
         """The sentence for a file with more than `megabytes`."""
-        return f"The file has more than {self.megabytes} MB. Shorten the clip, or raise --max-megabytes."
+        return f"The file has more than {self.megabytes} MB. Shorten the clip{_offer_option('megabytes')}."
 
     def check_unpacked(self, size: int) -> None:
         """Raise a `DataError` for a file that unpacks to too many bytes."""
         if size > self.bytes:
             raise TooLargeError(
-                f"Unpacked, the file has more than {self.megabytes} MB. Shorten the clip, or raise --max-megabytes."
+                f"Unpacked, the file has more than {self.megabytes} MB. Shorten the clip{_offer_option('megabytes')}."
             )
 
     def check(self, frames: int, height: int, width: int) -> None:
         """Raise a `DataError` for a clip with too many frames or pixels."""
         if max(height, width) > self.side:
             raise TooLargeError(
-                f"The clip has {width} × {height} pixels; the server takes {self.side} a side. Scale it down, or raise "
-                "--max-side."
+                f"The clip has {width} × {height} pixels; the server takes {self.side} a side. "
+                f"Scale it down{_offer_option('side')}."
             )
         if frames > self.frames:
-            raise TooLargeError(f"The clip has more than {self.frames} frames. Shorten it, or raise --max-frames.")
+            raise TooLargeError(f"The clip has more than {self.frames} frames. Shorten it{_offer_option('frames')}.")
+
+
+def _offer_option(limit: str) -> str:
+    return for_commands(f", or raise --max-{limit}")

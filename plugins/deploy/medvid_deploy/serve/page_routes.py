@@ -8,6 +8,7 @@ from fastapi import Depends, FastAPI, Request
 from fastapi.responses import HTMLResponse, JSONResponse
 from starlette.exceptions import HTTPException
 
+from medvid.audience import address_visitor
 from medvid.media.formats import clip_suffixes
 from medvid_core.errors import DataError
 from medvid_deploy.serve.api.request import parse_prompts, receive_clip
@@ -15,7 +16,6 @@ from medvid_deploy.serve.calls import Callers, answer_disk_error, refuse
 from medvid_deploy.serve.clips import Clip
 from medvid_deploy.serve.page import list_structures, read_gestures, render_page
 from medvid_deploy.serve.trial import Trial
-from medvid_deploy.serve.wording import reword_for_page
 
 STATUS = "/page/status"
 RESULT = "/page/result"
@@ -26,11 +26,13 @@ def create_page(trial: Trial, top: str) -> FastAPI:
     limits = trial.limits
     structures = list_structures(trial.prompted)
     fingerprint = trial.fingerprint_model()
+    with address_visitor():
+        too_large = limits.too_large
     status = {
         "model": fingerprint,
         "endings": clip_suffixes(),
         "most_bytes": limits.bytes,
-        "too_large": reword_for_page(limits.too_large),
+        "too_large": too_large,
         "limits": f"Video, DICOM or NIfTI, each up to {limits.megabytes} MB, {limits.frames:,} frames and "
         f"{limits.side:,} pixels a side.",
     }
@@ -58,7 +60,8 @@ def create_page(trial: Trial, top: str) -> FastAPI:
     @app.post(RESULT, dependencies=[Depends(require_same_model)])
     async def predict(request: Request, folder: Annotated[Path, Depends(callers.admit)]) -> JSONResponse:
         upload = folder / "upload"
-        ending, gestures = await receive_clip(request, upload, limits)
+        with address_visitor():
+            ending, gestures = await receive_clip(request, upload, limits)
         try:
             prompts = read_gestures(parse_prompts(gestures), structures)
         except DataError as error:
@@ -72,4 +75,4 @@ def create_page(trial: Trial, top: str) -> FastAPI:
 
 
 async def _answer_error(request: Request, error: HTTPException) -> JSONResponse:
-    return await refuse(request, error.status_code, reword_for_page(error.detail))
+    return await refuse(request, error.status_code, error.detail)

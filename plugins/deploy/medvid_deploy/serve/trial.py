@@ -14,6 +14,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from medvid.apply import check_positions, predict_into
+from medvid.audience import address_visitor
 from medvid.media.formats import format_notes
 from medvid.media.held import hold_frames
 from medvid.prediction.case_folders import made_by
@@ -67,12 +68,12 @@ class Trial:
         return hash_of(made_by(self.predictor.model, **self._settings))
 
     def answer(self, clip: Clip, unwanted: threading.Event | None = None) -> str:
-        """Return the result as HTML, with its video inside. ``unwanted`` is for `giving_up`.
+        """Return the result for a visitor as HTML, with its video inside. ``unwanted`` is for `giving_up`.
 
         Raises:
             DataError: the clip cannot be used; the text names no folder.
         """
-        with self.turn(unwanted or threading.Event()) as folder:
+        with address_visitor(), self.turn(unwanted or threading.Event()) as folder:
             file = folder / clip.name
             file.write_bytes(clip.content)
             case = checked(file, self.limits)

@@ -25,9 +25,9 @@ from medvid.reports.render.timeline import choose_cards, render_cards, render_ti
 from medvid.reports.render.video import VideoWriter, shown_fps, shown_times
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
+from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
-from medvid_deploy.serve.wording import reword_for_page
 
 SHORTEST, LONGEST = 512, 960
 """Sides of the video that is shown, in pixels."""
@@ -49,7 +49,7 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
     """
     case = predicted.case
     card = make_card(predicted.prediction)
-    remarks = [replace(remark, text=reword_for_page(remark.text, case.case_id)) for remark in card.remarks]
+    remarks = [_punctuate(remark) for remark in card.remarks]
     height, width = image_size(case.streams["video"])
     video, fps = _draw_video(predicted, fitted_size(height, width, SHORTEST, LONGEST, case.shown_aspect))
     timelines = predicted.prediction.shown_timelines
@@ -72,6 +72,12 @@ def render_result(predicted: Predicted, prompts: Sequence[Mapping[str, Any]], pr
         playback=time_frames(case, range(case.frames)) if is_playable else None,
         curves=_plot_curves(predicted),
     )
+
+
+def _punctuate(remark: Remark) -> Remark:
+    """Return a remark with a capital and a full stop, which notes for the console lack."""
+    text = remark.text[:1].upper() + remark.text[1:]
+    return replace(remark, text=text if text.endswith((".", "?", "!")) else f"{text}.")
 
 
 def _show_segments(case: Case, timeline: Timeline, doubt: str) -> Markup:

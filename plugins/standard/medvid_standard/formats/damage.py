@@ -7,10 +7,11 @@ from pathlib import Path
 
 import numpy as np
 
+from medvid.audience import for_commands
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError, raise_if_unavailable
 
-REMEDY = "Copy it again from its source, or remove its case from the data."
+REMEDY = "Copy it again from its source, or leave it out."
 
 
 @contextmanager
@@ -24,8 +25,9 @@ def report_damage(kind: str, path: str) -> Iterator[None]:
         raise_if_unavailable(error, f"The {kind} file {path}")
         said = str(error).replace(str(path), Path(path).name)  # a server could not hide a path that is cut off
         cause = " ".join(f"{type(error).__name__}: {said}".split())[:120]
+        details = for_commands(f" ({cause})")
         raise DataError(
-            f"The {kind} file {path} cannot be read ({cause}): it is truncated, damaged or not a {kind} file. {REMEDY}"
+            f"The {kind} file {path} cannot be read{details}: it is truncated, damaged or not a {kind} file. {REMEDY}"
         ) from error
 
 

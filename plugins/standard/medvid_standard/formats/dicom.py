@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 
 import numpy as np
 
+from medvid.audience import for_commands
 from medvid.cohort.known_files import PlainInfo, recall
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.media.fan import looked_at
@@ -58,12 +59,7 @@ __all__ = ["elements", "find_deflated", "recognises"]
 _TOO_SMALL_FOR_TEXT = 32  # pixels
 _FIRST_ELEMENT = re.compile(rb"[\x02\x08]\0.\0[A-Z]{2}|\x08\0.\0.\0\0\0", re.DOTALL)  # of a file without preamble
 _MISSING = "The DICOM file does not exist. Restore it, or remove its case from the data."
-_PLACEHOLDER = Remark(
-    "doubt",
-    "the PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient. Name the patients in "
-    "the column group_id of a manifest",
-    code=CineInfo.PLACEHOLDER,
-)
+_PLACEHOLDER = "the PatientID is a placeholder, such as ANONYMOUS, so all who have it count as one patient"
 
 
 def recognises(path: Path) -> bool:
@@ -197,7 +193,8 @@ def _info(dataset: Dataset, file: BinaryIO, path: str, size: int) -> CineInfo:
     if held > frames:
         notes.append("the DICOM file holds more frames than its NumberOfFrames says: the further ones are not read")
     if header.is_placeholder(dataset):
-        notes.append(_PLACEHOLDER)
+        advice = for_commands(". Name the patients in the column group_id of a manifest")
+        notes.append(Remark("doubt", _PLACEHOLDER + advice, code=CineInfo.PLACEHOLDER))
     info = replace(timed, patient=header.patient(dataset), study=header.study(dataset), **declared)
     aspect = header.pixel_aspect(dataset, info.spacing)
     return replace(info, notes=tuple(notes), pixel_aspect=aspect, aliases=header.list_aliases(dataset))

@@ -51,7 +51,9 @@ class Marks:
         text_outside: whether some of what is hidden looks like a line of letters.
     """
 
-    UNSAFE: ClassVar[str] = "names in it cannot be blacked out. To use it, check it yourself and save it as PNG."
+    UNSAFE: ClassVar[str] = (
+        "names in it cannot be blacked out. To use it, check it yourself and save it as PNG, or a cine as a video."
+    )
 
     packed: bytes
     share: float

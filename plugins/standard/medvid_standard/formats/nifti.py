@@ -28,6 +28,7 @@ from typing import Any
 
 import numpy as np
 
+from medvid.audience import for_commands
 from medvid.media.files import MOST_DEFLATED, FileVersion, check_limits, check_range, spread
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
@@ -51,11 +52,8 @@ _COMMENT = 6  # the code of such an extension of the header
 
 _MILLIMETRES = {"mm": 1.0, "meter": 1000.0, "micron": 0.001, "unknown": 1.0}
 _SECONDS = {"sec": 1.0, "msec": 1e-3, "usec": 1e-6, "unknown": 1.0}
-_DEFAULT_SCALE = Remark(
-    "note",
-    "the pixel size is unknown: the NIfTI header has 1 mm and no position, which converters write by default. For "
-    "lengths and volumes, give spacing_mm in a manifest",
-    code=CineInfo.UNSCALED,
+_DEFAULT_SCALE = (
+    "the pixel size is unknown: the NIfTI header has 1 mm and no position, which converters write by default"
 )
 _LARGEST_PIXEL, _LONGEST_FRAME = 20, 2
 """Pixels of more mm than this, and frames of at least so many seconds without a unit, betray a wrong unit."""
@@ -133,24 +131,25 @@ def _probe(file: FileVersion, stack: bool) -> CineInfo:
         sides = [_known(zoom, _MILLIMETRES[space], space) for zoom in zooms[:2]]
         spacing = (sides[1], sides[0]) if sides[0] and sides[1] else None
         notes: list[Note] = []
+        give_spacing = for_commands(". For lengths and volumes, give spacing_mm in a manifest")
         if spacing == (1, 1) and not header.get_best_affine()[:3, 3].any():
             spacing = None
-            notes.append(_DEFAULT_SCALE)
+            notes.append(Remark("note", _DEFAULT_SCALE + give_spacing, code=CineInfo.UNSCALED))
         if step and shape[2] > 1 and step >= _LONGEST_FRAME:
             known = time != "unknown"
             notes.append(
                 f"the NIfTI header gives {_LONGEST_FRAME} s or more between frames, which is used; if it means ms, "
-                "correct its unit or give fps in a manifest"
+                f"correct its unit{for_commands(' or give fps in a manifest')}"
                 if known
                 else "the NIfTI header gives the time between frames without a unit, and it may be ms: the frame rate "
-                "counts as unknown. Give fps in a manifest"
+                f"counts as unknown{for_commands('. Give fps in a manifest')}"
             )
             step = step if known else None
         if spacing and max(spacing) > _LARGEST_PIXEL:
             spacing = None
             text = (
                 f"the pixel size is unknown: the NIfTI header gives pixels of more than {_LARGEST_PIXEL} mm, so its "
-                "unit is probably wrong. For lengths and volumes, give spacing_mm in a manifest"
+                f"unit is probably wrong{give_spacing}"
             )
             notes.append(Remark("doubt", text, code=CineInfo.UNSCALED))
         return CineInfo(shape[2], 1 / step if step else None, spacing, notes=tuple(notes))
@@ -462,10 +461,13 @@ def _shape(header: Any, path: str) -> tuple[int, int, int]:
     """
     shape = _axes(header, path)
     if len(header.get_data_shape()) > 3 and shape[2] != 1:
+        alternative = for_commands(
+            " In predict, a manifest or class folders, each slice is a cine if the header gives less than "
+            f"{_LONGEST_FRAME} s between volumes."
+        )
         raise DataError(
             f"The NIfTI file {path} holds {shape[2]} slices in each of {shape[3]} volumes (axes {shape}): it "
-            "is not a video of one plane. Save each slice as a file of axes (x, y, time). In predict, a manifest or "
-            f"class folders, each slice is a cine if the header gives less than {_LONGEST_FRAME} s between volumes."
+            f"is not a video of one plane. Save each slice as a file of axes (x, y, time).{alternative}"
         )
     return shape[0], shape[1], shape[2] * shape[3]
 

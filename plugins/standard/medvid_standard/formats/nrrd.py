@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from medvid.audience import for_commands
 from medvid.media.files import check_limits, check_range, spread
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo
@@ -112,7 +113,8 @@ def read(path: str, frames: Sequence[int]) -> Array:
     """Read the requested frames, in any order and with repeats, as uint8 [T,H,W,3]."""
     found = header(path)
     if is_segmentation(path):
-        raise DataError(f"{path} holds the masks of 3D Slicer, and is no clip. Give --data its folder, with the clip.")
+        advice = for_commands("Give --data its folder, with the clip.", "Give the clip itself.")
+        raise DataError(f"{path} holds the masks of 3D Slicer, and is no clip. {advice}")
     images = np.empty((len(frames), *size(path), 3), np.uint8)
     for image, picture in zip(images, _pictures(found, frames), strict=True):
         image[:] = picture if found.dtype == np.uint8 else scale_to_bytes(picture, *_extremes(found))

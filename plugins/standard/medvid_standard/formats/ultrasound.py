@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from medvid.audience import for_commands
 from medvid.measuring.vocabulary import TERMS, term
 from medvid_core.box import Box
 from medvid_core.data.cases import Case, Region, is_same_scale
@@ -26,12 +27,9 @@ _TISSUE, _COLOUR_FLOW, _CENTIMETRE = 1, 2, 3  # elements of a region, PS3.3 C.8.
 _M_MODE_BITS, _SPECTRAL_BITS, _VOLUME_BITS = 0x22, 0x0C, 0x40  # ImageType, PS3.3 C.8.5.6.1.1
 _MODALITIES = ("CT", "ES", "GM", "IVOCT", "IVUS", "MR", "NM", "OCT", "OP", "OPT", "PT", "RF", "XA", "XC")
 _VIEWS = {each.code: each.name for each in TERMS if each.kind == "view"}
-_RESIZED = "as in a resized copy. Use the original, or give spacing_mm in a manifest"
+_RESIZED = "as in a resized copy. Use the original"
 _CONTRADICTED = f"PixelSpacing contradicts the ultrasound regions, {_RESIZED}"
-_DEFAULT = (
-    "a PixelSpacing of exactly 1 mm is what converters write by default. Use the original, or "
-    "give spacing_mm in a manifest"
-)
+_DEFAULT = "a PixelSpacing of exactly 1 mm is what converters write by default. Use the original"
 _MISFIT = f"the ultrasound regions extend beyond the picture, {_RESIZED}"
 
 # resting state, before procedure (CID 12002); baseline state; retired codes for images at baseline and before stress
@@ -180,4 +178,5 @@ def stage_of(dataset: Dataset) -> tuple[str, bool]:
 
 
 def _leave_unscaled(reason: str) -> dict[str, Any]:
-    return {"notes": (Remark("doubt", f"the pixel size is unknown: {reason}", code=CineInfo.UNSCALED),)}
+    alternative = for_commands(", or give spacing_mm in a manifest")
+    return {"notes": (Remark("doubt", f"the pixel size is unknown: {reason}{alternative}", code=CineInfo.UNSCALED),)}
