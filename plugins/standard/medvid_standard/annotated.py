@@ -95,6 +95,8 @@ class AnnotatedFolder:
         named: the classes that the source or the prompts name, once these have been read; it is not saved.
         default_stills: the value of ``dataset.stills`` unless the settings give one. It keeps the videos of an older
             folder as they were: false up to release 0.6.0, and ``by-name`` in 0.7.0.
+        keeps_folders: whether `list_source` has found that folders of several recordings were annotated whole; it is
+            not saved.
     """
 
     path: Path
@@ -108,6 +110,7 @@ class AnnotatedFolder:
     renamed: dict[str, str] = field(default_factory=dict)
     named: set[str] = field(default_factory=set)
     default_stills: Literal[False, "by-name"] | None = None
+    keeps_folders: bool = False
 
     @classmethod
     def open(cls, path: Path) -> AnnotatedFolder | None:
@@ -207,15 +210,26 @@ class AnnotatedFolder:
             ConfigError: several data sets can read the source, or a setting does not fit.
         """
         spec, root, config = self._compose_source()
-        with keep_folders(spec.name == "annotations"):  # its prompts count the frames of a whole folder
+        self.keeps_folders = False
+        try:
             index = self._list_videos(spec, root, config)
-        if spec.name == "annotations" or not (missing_count := self._count_missing_videos(index)):
-            return index
-        with keep_folders(), suppress(DataError):  # masks that were drawn on a whole folder keep their frame numbers
-            of_whole_folders = self._list_videos(spec, root, config)
-            if self._count_missing_videos(of_whole_folders) < missing_count:
-                return of_whole_folders
-        return index
+        except DataError:
+            of_whole_folders = self._list_whole_folders(spec, root, config, Index(cases=(), outputs=()))
+            if of_whole_folders is None:
+                raise
+            return of_whole_folders
+        return self._list_whole_folders(spec, root, config, index) or index
+
+    def _list_whole_folders(self, spec: DatasetSpec, root: Path, config: Any, divided: Index) -> Index | None:
+        """List each folder of frames as one video, if masks were drawn on them so: these keep their frame numbers."""
+        if not (missing_count := self._count_missing_videos(divided)):
+            return None
+        with keep_folders(), suppress(DataError):
+            index = self._list_videos(spec, root, config)
+            if self._count_missing_videos(index) < missing_count:
+                self.keeps_folders = True
+                return index
+        return None
 
     def _count_missing_videos(self, index: Index) -> int:
         """Return how many of ``videos`` a listing lacks, under their given ids and under their pseudonyms."""
@@ -247,7 +261,8 @@ class AnnotatedFolder:
         spec, _, config = self._compose_source()
         if spec.name != "annotations":
             return None
-        videos = dataset.list_prompted_videos(self.source, config, skipped)
+        with keep_folders(self.keeps_folders):
+            videos = dataset.list_prompted_videos(self.source, config, skipped)
         self._refuse_guesses(case_notes(video.case for video in videos), config)
         return videos
 

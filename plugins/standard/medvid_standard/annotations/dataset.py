@@ -199,7 +199,8 @@ def _divide_only_recording(case: Case, listing: Listing) -> list[Case]:
 
 def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[str, str]) -> list[AnnotatedVideo]:
     """Return every video with the shapes that the settings choose, be they outlines or not. Errors: as in `index`."""
-    videos = read_annotated_videos(Listing(root.absolute(), LAYOUT, skipped), config)
+    listing = Listing(root.absolute(), LAYOUT, skipped)
+    videos = [part for video in read_annotated_videos(listing, config) for part in _divide_video(video, listing)]
     declared = videos[0].drawing.classes if videos else ()
     class_of = outlines.map_asked_labels(config, declared, declared) or {label: label for label in declared}
     classes = tuple(dict.fromkeys(class_of.values()))
@@ -208,6 +209,19 @@ def list_prompted_videos(root: Path, config: AnnotationsConfig, skipped: dict[st
         replace(video, drawing=replace(outlines.select_shapes(video.drawing, class_of, config), classes=classes))
         for video in videos
     ]
+
+
+def _divide_video(video: AnnotatedVideo, listing: Listing) -> list[AnnotatedVideo]:
+    """Return each recording in a folder of frames with its own shapes; any other video as it is."""
+    cases = listing.divide([video.case])
+    if len(cases) == 1:
+        return [video]
+    frame_of = {path: frame for frame, path in enumerate(video.case.streams["video"].paths)}
+    recordings = []
+    for case in cases:
+        frames = [frame_of[path] for path in case.streams["video"].paths]
+        recordings.append(replace(video, case=case, drawing=video.drawing.select_frames(frames)))
+    return recordings
 
 
 def _require_root(root: Path | None) -> Path:

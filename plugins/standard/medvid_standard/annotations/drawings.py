@@ -1,5 +1,6 @@
 """What was drawn on one video or image, in whichever tool."""
 
+from bisect import bisect_left
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -118,6 +119,23 @@ class Drawing:
         ended = {frame: frozenset(names.get(each, each) for each in labels) for frame, labels in self.ended.items()}
         tags = tuple(replace(tag, label=names.get(tag.label, tag.label)) for tag in self.tags)
         return replace(self, frames=frames, ended=ended, tags=tags)
+
+    def select_frames(self, frames: Sequence[int]) -> Drawing:
+        """Return the shapes on some frames, in rising order, as the drawing of a video of these. It has no tags."""
+        index_of = {frame: index for index, frame in enumerate(frames)}
+        shown = self.shown
+        if shown is not None:
+            shown = range(bisect_left(frames, shown.start), bisect_left(frames, shown.stop))
+        return replace(
+            self,
+            shown=shown,
+            unseen=frozenset(index_of[frame] for frame in self.unseen if frame in index_of),
+            length=len(frames),
+            frames={index_of[frame]: shapes for frame, shapes in self.frames.items() if frame in index_of},
+            tags=(),
+            empty_by_model=frozenset(index_of[frame] for frame in self.empty_by_model if frame in index_of),
+            ended={index_of[frame]: labels for frame, labels in self.ended.items() if frame in index_of},
+        )
 
     @property
     def outlined(self) -> tuple[int, ...]:

@@ -7,11 +7,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.media.formats import stem
+from medvid.media.whole_folders import are_folders_kept
+from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case
 from medvid_standard.annotations import cvat
 from medvid_standard.annotations.files import AnnotationFile, recognised
 from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.manifest_parts.manifest_rows import SPLITS
+from medvid_standard.datasets.recordings import are_named_videos, group_series
 from medvid_standard.datasets.stills import ADDED_BY_ROBOFLOW, VIDEO_ENDING, find_numbered_folder
 
 CONTAINERS = frozenset(("images", "image", "imgs", "img", "frames", "pictures", "default", "data", *SPLITS))
@@ -38,23 +41,26 @@ def divide_folder(media: Media) -> list[Media]:
     if 2 * parsed.count(None) > len(parsed):
         return [media]
     tasks = _list_cvat_tasks(folder)
-    videos: dict[str, list[tuple[int, Path]]] = {}
-    for path, name, found in zip(media.paths, names, parsed, strict=True):
-        video, number = found or (re.sub(ADDED_BY_ROBOFLOW, "", name), 0)
-        task = next((task for task, frames in tasks.items() if number in frames), "")
-        videos.setdefault(video or task, []).append((number, path))
-    are_names = bool(tasks) or _is_dealt(folder) or (1 < len(videos) <= len(names) / 2 and all(map(_is_name, videos)))
-    if not are_names or list(videos) == [""]:
+    stems = {}
+    order = {}
+    for path, name, video_and_number in zip(media.paths, names, parsed, strict=True):
+        video, number = video_and_number or (re.sub(ADDED_BY_ROBOFLOW, "", name), 0)
+        video = video or next((task for task, frames in tasks.items() if number in frames), "")
+        stems[path] = _restore_name(name, video, number)
+        order[path] = (natural_key(video), number, path)
+    videos = group_series(sorted(media.paths, key=order.__getitem__), stems)
+    if not (tasks or _is_dealt(folder) or are_named_videos(videos)) or list(videos) == [""]:
         return [media]
-    return [
-        replace(media, paths=tuple(path for _, path in sorted(pictures)), label=video)
-        for video, pictures in videos.items()
-    ]
+    index_of = {path: index for index, path in enumerate(media.paths)}
+    clips = [replace(media, paths=tuple(paths), label=video) for video, paths in videos.items()]
+    return sorted(clips, key=lambda clip: min(map(index_of.__getitem__, clip.paths)))
 
 
-def _is_name(text: str) -> bool:
-    """Whether what stands before a number may name a video, as ``P01`` may, but not ``12-30`` or the time ``t1``."""
-    return not re.fullmatch(r"(?:[tTzZ]?[0-9]+(?:[-_. ]+|T|$))*", text)
+def _restore_name(name: str, video: str, number: int) -> str:
+    """Return the name of a picture as ``VIDEO_NUMBER``, without what a tool has added. A time stays as it is."""
+    plain = re.sub(ADDED_BY_ROBOFLOW, "", name)
+    is_plain = re.fullmatch(f"{re.escape(video)}[-_. ]+[0-9]+", plain)
+    return plain if is_plain and not are_folders_kept() else f"{video}_{number}"
 
 
 def _is_dealt(folder: Path) -> bool:

@@ -2,7 +2,7 @@
 
 import itertools
 import re
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -44,6 +44,11 @@ def divide_case(case: Case) -> list[Case]:
     case = replace(case, notes=(*(note for note in case.notes if note != RESTART), _DIVIDED))
     parts = zip(labels, recordings.values(), strict=True)
     return [with_order_notes(_select(case, f"{case.case_id}/{label}", frames)) for label, frames in parts]
+
+
+def find_undivided_id(case_id: str, undivided_ids: Container[str]) -> str:
+    """Return the id that a case had before `divide_case`."""
+    return case_id if case_id in undivided_ids else case_id.rpartition("/")[0]
 
 
 def _find_frames(case: Case) -> dict[str, list[int]]:

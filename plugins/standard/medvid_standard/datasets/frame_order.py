@@ -25,8 +25,6 @@ CLOCK = re.compile(
     r"(?<![0-9])([012]?[0-9])([-_.:])([0-5][0-9])\2([0-5][0-9](?:\.[0-9]+)?)(?:\s?([ap])m\b)?(?=[^0-9]*$)"
 )
 _COPY = re.compile(r"(?:[-_ ]+(?:copy|kopie|copie|copia)(?: [0-9]+)?)?(?: ?\([0-9]+\))?$")
-_LAST_NUMBER = re.compile(r"[-_. ]*[0-9]*$")
-_SECONDS = re.compile(r"(.*?)[-_ ]*([0-9]+)[.,]([0-9]+)s?")
 _UNITS = ("h", "m", "min", "s")
 
 _GAPS = "the numbers of its frame files have gaps: frames are counted without the missing ones, as if evenly spaced"
@@ -63,32 +61,6 @@ def in_frame_order(paths: Sequence[Path]) -> list[Path]:
     if len({path.parent for path in paths}) > 1:
         return list(paths)
     return [by_name[name] for name in frame_order(list(by_name))]
-
-
-def sequences(paths: Sequence[Path]) -> dict[str, list[Path]]:
-    """Divide the ordered images of a folder into clips, by their names without the last number.
-
-    In ``3.08`` that number is the whole if the names rise evenly as seconds, and otherwise frame 8 of clip 3.
-    """
-    timed: dict[str, dict[Path, re.Match[str]]] = {}
-    for path in paths:
-        if found := _SECONDS.fullmatch(path.stem):
-            timed.setdefault(found[1], {})[path] = found
-    names = {path: _LAST_NUMBER.sub("", path.stem) for path in paths}
-    joined = [name for name, own in timed.items() if len({names[path] for path in own}) > 1 and _are_seconds(own)]
-    names |= {path: name for name in joined for path in timed[name]}
-    runs: dict[str, list[Path]] = {}
-    for path, name in names.items():
-        runs.setdefault(name, []).append(path)
-    return runs | {name: in_frame_order(runs[name]) for name in joined}
-
-
-def _are_seconds(names: dict[Path, re.Match[str]]) -> bool:
-    """Whether numbers with a point are evenly spaced, and what follows the point is no count."""
-    counts = {int(found[3]) for found in names.values()}
-    times = sorted(float(f"{found[2]}.{found[3]}") for found in names.values())
-    steps = [later - earlier for earlier, later in itertools.pairwise(times)]
-    return max(counts) > len(counts) and max(steps) < 2.5 * min(steps)
 
 
 def _stem(name: str) -> str:

@@ -17,7 +17,6 @@ from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.faults import together
 from medvid.measuring.vocabulary import term
 from medvid.media.formats import stem
-from medvid.media.whole_folders import keep_folders
 from medvid.statistics.forecasting import SERIES
 from medvid_core.data.cases import Case, Index, Source, Target
 from medvid_core.data.readers import image_size
@@ -26,6 +25,7 @@ from medvid_core.errors import ConfigError, DataError, few, quoted
 from medvid_core.remarks import Note, Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.clips import Media
+from medvid_standard.datasets.divided_cases import find_undivided_id
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.manifest_parts import class_lists, nnunet_folder
 from medvid_standard.datasets.manifest_parts.events.files import names_table
@@ -252,9 +252,9 @@ def _list_forecasts(
             whose = name_series(row.cells.get("group_id", ""), series.get(row.number, ""))
             planned.setdefault(whose, []).append(row.number)
     clips, rows_of_clips = _RowReader(listing, config.covariates, columns=[column]).read(recorded)
-    lines = {clip.case_id: row.number for clip, row in zip(clips, rows_of_clips, strict=True)}
-    with keep_folders():  # a visit is one clip
-        found = listing.make_index(clips)
+    found = listing.make_index(clips)
+    rows_by_id = {clip.case_id: row.number for clip, row in zip(clips, rows_of_clips, strict=True)}
+    lines = {clip.case_id: rows_by_id[find_undivided_id(clip.case_id, rows_by_id)] for clip in found.cases}
     known = {name_series(clip.group_id, each) for clip in clips for each in ("", clip.metadata.get(SERIES, ""))}
     for whose in sorted(planned.keys() - known):
         listing.skipped[f"row {planned[whose][0]}"] = "it plans a visit, but no clip has its group_id and series"

@@ -8,8 +8,9 @@ from PIL import Image
 
 from medvid.system.file_names import natural_key
 from medvid_core.errors import DataError
-from medvid_standard.datasets.frame_order import frame_order, order_notes, sequences
+from medvid_standard.datasets.frame_order import frame_order, order_notes
 from medvid_standard.datasets.media import locate
+from medvid_standard.datasets.recordings import group_series
 from medvid_standard.tools.stream.live import live_frames
 
 
@@ -99,7 +100,7 @@ def test_a_file_that_is_no_frame_of_the_sequence(other, cause):
 )
 def test_clips_in_one_folder(clips):
     names = ordered([name for stems in clips.values() for name in files(stems)])
-    found = sequences([Path(name) for name in names])
+    found = group_series([Path(name) for name in names])
     assert {clip: list(map(str, paths)) for clip, paths in found.items()} == {k: files(v) for k, v in clips.items()}
 
 

@@ -1,6 +1,7 @@
 """Folders that hold the frames of several recordings, or other streams beside their frames."""
 
 import json
+import re
 from pathlib import Path
 
 import numpy as np
@@ -11,11 +12,13 @@ from PIL import Image
 from medvid import open_dataset, read_images
 from medvid.cohort.concealing import conceal_id
 from medvid.cohort.index import find_loose_videos
+from medvid.media.whole_folders import keep_folders
 from medvid.system.file_names import natural_key
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_standard.annotated import AnnotatedFolder, KnownVideo
-from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
+from medvid_standard.datasets.recordings import drop_other_streams, find_recordings, group_series
+from medvid_standard.tools.stream.live import live_frames
 
 
 def name_files(patterns, numbers=range(1, 5)):
@@ -108,10 +111,8 @@ def test_a_pause_between_numbered_series_divides_them():
     ("frames", "others"),
     [
         ("img_{:05}", "flow_x_{:05}|flow_y_{:05}"),
-        ("img_{:05}", "x_{:05}|y_{:05}"),
-        ("rgb{}", "depth{}"),
-        ("{:04}", "{:04}_depth"),
-        ("a1_{}|a2_{}", "a1_flow_u_{}|a2_flow_u_{}"),
+        ("{:04}", "{:04}_flowx|{:04}_flowy"),
+        ("a1_{}|a2_{}", "a1_flow_u_{}|a2_flow_u_{}|a1_flow_v_{}|a2_flow_v_{}"),
     ],
 )
 def test_streams_beside_the_frames_are_left_out(frames, others):
@@ -159,6 +160,7 @@ def lay_out(root, layout, has_flow=False):
             save(root / f"{image}.png", scene)
             if has_flow:
                 save(root / f"{image.replace('_image', '_flow_x_')}.png", scene)
+                save(root / f"{image.replace('_image', '_flow_y_')}.png", scene)
             if mask:
                 save(root / f"{mask}.png", draw_mask(frame))
     if layout == "manifest":
@@ -235,6 +237,166 @@ def test_a_folder_that_was_annotated_whole_stays_whole(tmp_path, spell):
     assert len(folder.list_source().cases) == 8
     folder.videos["v0"] = KnownVideo(case_id=spell("v0"), recording="")
     assert [case.frames for case in folder.list_source().cases] == [6] * 4
+
+
+def write_series(folder, stems, images):
+    paths = [folder / f"{stem}.png" for stem in stems]
+    for path, image in zip(paths, images, strict=True):
+        folder.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(image).save(path)
+    return paths
+
+
+def draw_scene(seed, shape=(32, 32)):
+    return np.random.default_rng(seed).integers(30, 220, shape, np.uint8)
+
+
+def name_times(seconds, pattern="echo_{:02}-{:02}"):
+    return [pattern.format(*divmod(second, 60)) for second in seconds]
+
+
+def fade(count, seed=0):
+    """Return frames that change slowly from one scene into another."""
+    weights = np.linspace(0, 1, count)
+    return [(draw_scene(seed) * (1 - weight) + draw_scene(seed + 1) * weight).astype(np.uint8) for weight in weights]
+
+
+@pytest.mark.parametrize("pattern", ["echo_{:02}-{:02}", "echo_{}_{:02}", "{:02}.{:02}", "echo_{:02}m{:02}s"])
+@pytest.mark.parametrize("seconds", [range(58, 62), range(50, 190), range(130), range(0, 200, 5)], ids=str)
+def test_seconds_that_carry_into_minutes_are_one_video(pattern, seconds):
+    paths = [Path(f"{stem}.png") for stem in name_times(seconds, pattern)]
+    assert list(find_recordings(paths).values()) == [paths]
+    assert list(find_recordings(paths, is_collection=True).values()) == [paths]
+    assert list(group_series(paths).values()) == [paths]
+
+
+@pytest.mark.parametrize("pattern", ["_{:02}-{:02}", "_{:02}m{:02}s"])
+def test_recordings_that_are_named_by_times_are_divided_by_their_names(pattern):
+    expected = {
+        name: [Path(f"{stem}.png") for stem in name_times(range(50, 70), name + pattern)] for name in ("left", "right")
+    }
+    assert find_recordings([*expected["left"], *expected["right"]]) == expected
+
+
+@pytest.mark.parametrize("numbers", [range(25), range(1, 60), range(100)], ids=str)
+def test_counts_that_do_not_carry_at_sixty_are_recordings(numbers):
+    assert list(find_recordings(name_files("echo_00-{:02}|echo_01-{:02}", numbers))) == ["echo_00", "echo_01"]
+
+
+@pytest.mark.parametrize("count", [90, 120])
+def test_the_images_decide_between_minutes_and_recordings_of_sixty_frames(tmp_path, count):
+    stems = name_times(range(count))
+    assert len(find_recordings(write_series(tmp_path / "one", stems, fade(count)))) == 1
+    assert len(find_recordings(write_series(tmp_path / "two", stems, [*fade(60), *fade(count - 60, seed=5)]))) == 2
+
+
+def test_unclear_times_are_refused_with_advice_that_works(tmp_path):
+    scenes = list(map(draw_scene, range(120)))
+    write_series(tmp_path / "frames", name_times(range(120)), scenes)
+    (tmp_path / "manifest.csv").write_text("file,label\nframes,a\nrenamed,b\n")
+    write_series(tmp_path / "renamed", name_times(range(120), "echo_{:02}m{:02}s"), scenes)
+    index = open_dataset(tmp_path)
+    assert re.search(r"echo_00-59.png and echo_01-00.png may be min.*split.keep_folders=true", index.skipped["frames"])
+    assert [(case.case_id, case.frames) for case in index.cases] == [("renamed", 120)]
+    with keep_folders():
+        assert [case.frames for case in open_dataset(tmp_path).cases] == [120, 120]
+
+
+def test_a_class_folder_keeps_a_timed_video_whole_unless_a_stored_run_has_divided_it(tmp_path):
+    for label in "ab":
+        write_series(tmp_path / label, name_times(range(56, 64)), fade(8))
+
+    def list_ids():
+        return [case.case_id for case in open_dataset(tmp_path, "class-folders", stills=False).cases]
+
+    assert list_ids() == ["a/echo", "b/echo"]
+    with keep_folders():
+        assert list_ids() == ["a/echo_00", "a/echo_01", "b/echo_00", "b/echo_01"]
+
+
+def draw_doppler():
+    image = np.stack([draw_scene(0)] * 3, -1)
+    image[8:16, 8:16] = (200, 30, 30)
+    return image
+
+
+@pytest.mark.parametrize(
+    ("name", "image", "count", "expected"),
+    [
+        ("scan_flow", draw_doppler(), 4, ["scan", "scan_flow"]),
+        ("scan_flow", draw_scene(1), 7, ["scan", "scan_flow"]),
+        ("scan_flow", np.full((32, 32, 3), (255, 200, 120), np.uint8), 4, "refused"),
+        ("scan_depth", draw_scene(1), 4, "refused"),
+        ("scan_x|scan_y", draw_scene(1) // 4, 4, "refused"),
+        ("scan_x|scan_y", np.full((32, 32), 128, np.uint8), 4, "left out"),
+        ("scan_depth", np.full((32, 32), 4000, np.uint16), 4, "left out"),
+    ],
+    ids=["doppler", "longer", "colour wheel", "8-bit depth", "two planes", "components", "16-bit depth"],
+)
+def test_no_series_is_left_out_for_a_word_in_its_name(tmp_path, name, image, count, expected):
+    write_series(tmp_path, [f"scan_{number}" for number in range(4)], [draw_scene(0)] * 4)
+    for series in name.split("|"):
+        write_series(tmp_path, [f"{series}_{number}" for number in range(count)], [image] * count)
+    if expected == "refused":
+        with pytest.raises(DataError, match="have the same number"):
+            find_loose_videos(tmp_path, ["dataset.stills=false"])
+        return
+    cases = find_loose_videos(tmp_path, ["dataset.stills=false"]).cases
+    if expected == "left out":
+        assert [case.frames for case in cases] == [4]
+    else:
+        assert {Path(case.case_id).name: case.frames for case in cases} == dict(zip(expected, (4, count), strict=True))
+
+
+def test_a_visit_with_several_recordings_equals_one_with_a_row_for_each(tmp_path):
+    lay_out(tmp_path, "normal-videos")
+    for name, files in {"folders": ["v{}"], "rows": ["v{}/*_a9_*", "v{}/*_a10_*"]}.items():
+        rows = [f"{file.format(n)},p{n // 2},2020-0{1 + n}-01,{n}.5,{10 + n}\n" for n in range(4) for file in files]
+        rows = [f"c{number},{row}" for number, row in enumerate(rows)]
+        (tmp_path / f"{name}.csv").write_text("".join(["case_id,file,group_id,visit_time,size,fps\n", *rows]))
+    folders, rows = (open_dataset(tmp_path / f"{name}.csv", progression="size").cases for name in ("folders", "rows"))
+    assert [case.case_id for case in folders] == ["p0/visit-2", "p1/visit-2"]
+    assert [case.streams["video"] for case in folders] == [case.streams["video"] for case in rows]
+    assert [case.times_s for case in folders] == [case.times_s for case in rows]
+
+
+def test_a_stream_refuses_several_recordings_also_if_one_comes_later(tmp_path):
+    write_series(tmp_path, NAMES[:3], fade(3))
+    frames = live_frames(str(tmp_path), idle_s=0.05)
+    assert [next(frames).number for _ in range(3)] == [0, 1, 2]
+    write_series(tmp_path, NAMES[3:], fade(3))
+    for stream in (frames, live_frames(str(tmp_path), idle_s=0.05)):
+        with pytest.raises(DataError, match=r"2 recordings \(exam_a9_image.*exam_a10_image\).*medvid-run predict"):
+            next(stream)
+
+
+def test_a_stream_takes_a_timed_video_without_its_optical_flow(tmp_path):
+    write_series(tmp_path / "timed", name_times(range(56, 64)), fade(8))
+    assert len(list(live_frames(str(tmp_path / "timed"), idle_s=0.05))) == 8
+    stems = [path.stem for path in name_files("img_{}|flow_x_{}|flow_y_{}")]
+    write_series(tmp_path / "flow", stems, fade(12))
+    assert len(list(live_frames(str(tmp_path / "flow"), idle_s=0.05))) == 4
+
+
+def test_annotate_divides_an_export_as_training_does_unless_it_was_annotated_whole(tmp_path):
+    stems = [f"{recording}_{frame}" for recording in (1, 2) for frame in (1, 2, 3)]
+    paths = write_series(tmp_path / "data/exam", stems, fade(6))
+    shape = {"label": "lesion", "shape_type": "polygon", "points": [[2, 2], [20, 2], [20, 20]]}
+    for path in (paths[0], paths[4]):
+        drawing = {"imagePath": path.name, "imageHeight": 32, "imageWidth": 32, "shapes": [shape]}
+        path.with_suffix(".json").write_text(json.dumps(drawing))
+    folder = AnnotatedFolder(tmp_path / "out", tmp_path / "data")
+
+    def list_drawn_frames():
+        listed = [case.case_id for case in folder.list_source().cases]
+        drawn = {video.case.case_id: list(video.drawing.frames) for video in folder.read_annotations({})}
+        assert list(drawn) == listed
+        return drawn
+
+    trained = {case.case_id: list(case.labelled) for case in open_dataset(tmp_path / "data").cases}
+    assert list_drawn_frames() == trained == {"exam/1": [0], "exam/2": [1]}
+    folder.videos["exam"] = KnownVideo(case_id="exam", recording="")
+    assert list_drawn_frames() == {"exam": [0, 4]}
 
 
 @pytest.mark.slow

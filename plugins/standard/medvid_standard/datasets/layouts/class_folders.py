@@ -28,7 +28,6 @@ from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
 from medvid_standard.datasets.clips import Media, clips_of, join_folders, list_clips
 from medvid_standard.datasets.folders import list_files, list_folders, order_for_model, require_folder
-from medvid_standard.datasets.frame_order import sequences
 from medvid_standard.datasets.layouts import buv, camus, cardiac_udc, echonet, ovarian, polyps, videos, vos, vtus
 from medvid_standard.datasets.layouts.unlabelled import listed
 from medvid_standard.datasets.listing import Listing
@@ -36,7 +35,7 @@ from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.manifest_rows import manifests_in
 from medvid_standard.datasets.masks.mask_names import are_parallel
 from medvid_standard.datasets.media import is_one_series, join_frames, name_in
-from medvid_standard.datasets.recordings import drop_other_streams
+from medvid_standard.datasets.recordings import drop_other_streams, group_series
 from medvid_standard.datasets.stills import Stills, divide_stills, join_namesakes
 from medvid_standard.formats import dicom
 from medvid_standard.formats.detect import reader_by_name
@@ -254,7 +253,7 @@ class _ClipFinder:
         files, pictures, folders = self._list_folder(folder, self.volumes)
         for media in clips_of(files):
             yield f"{folder.name}/{name_in(folder, media)}", "", media
-        runs = sequences(drop_other_streams(pictures))
+        runs = group_series(drop_other_streams(pictures))
         for run in sorted(runs, key=natural_key):
             video = re.match(r"bowel_[0-9]+(?=_score_)", run)  # Nerthus files a video's segments under several grades
             yield f"{folder.name}/{run or folder.name}", video[0] if video else "", Media("frames", tuple(runs[run]))

@@ -9,12 +9,10 @@ from typing import NamedTuple
 
 from medvid.media.formats import stem
 from medvid.media.frames import SUFFIXES
-from medvid.media.whole_folders import are_folders_kept
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import image_size
 from medvid_standard.datasets.clips import Media, clips_of, list_clips
 from medvid_standard.datasets.folders import is_result, list_files, list_folders
-from medvid_standard.datasets.frame_order import sequences
 from medvid_standard.datasets.listing import Listing
 from medvid_standard.datasets.lookalikes import masks_among
 from medvid_standard.datasets.manifest_parts.case_table import read_cases
@@ -138,9 +136,9 @@ def _list_clips(folder: PairedFolder) -> list[Media]:
     """Return the video files, and the pictures as one clip, or one for each name like ``scan7`` in ``scan7_01``."""
     frames = {*drop_other_streams(folder.pictures), *folder.masks}
     images = [path for path in folder.pictures if path in frames]
-    series = sequences(images) if are_folders_kept() else find_recordings(images, is_collection=True)
+    series = find_recordings(images, is_collection=True)
     # Series without a number may be classes of stills. If they are recordings, the index divides them.
-    if not (1 < len(series) <= len(images) / 2 and all(re.search("[0-9]", name) for name in series)):
+    if not all(re.search("[0-9]", name) for name in series):
         series = {"": images}
     pictures = [Media("frames", tuple(paths), label=name) for name, paths in series.items() if paths]
     return [*clips_of(folder.videos), *pictures]

@@ -7,6 +7,7 @@ import os
 import re
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,10 +24,12 @@ from medvid.system.file_names import natural_key
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import read_images
-from medvid_core.errors import DataError
+from medvid_core.errors import DataError, few
 from medvid_standard.datasets.folders import is_fan_mask
 from medvid_standard.datasets.frame_order import frame_order, order_notes
 from medvid_standard.datasets.media import holds_dicom_cines, locate
+from medvid_standard.datasets.recordings import drop_other_streams, find_recordings
+from medvid_standard.datasets.timed_frames import UnclearTimesError
 
 POLL_S = 0.02
 """Seconds between two checks of a folder."""
@@ -153,14 +156,21 @@ def _later_names(folder: Path, last: str, taken: int) -> tuple[list[str], str]:
     """Return the next images by name after the last one taken, in their order, and the last one found.
 
     Raises:
-        DataError: there are more files before it than were taken: one came late. Or they are no sequence.
+        DataError: there are more files before it than were taken: one came late. Or they are not one sequence.
     """
     with os.scandir(folder) as entries:
         images = {entry.name for entry in entries if entry.name.lower().endswith(SUFFIXES) and entry.name[0] != "."}
     images = {name for name in images if "fan." not in name or not is_fan_mask(Path(name))}
     names = frame_order(sorted(images | ({last} if last else set()), key=natural_key))
+    frames = {path.name for path in drop_other_streams([folder / name for name in names])}
+    names = [name for name in names if name in frames or name == last]
+    numbered = [folder / name for name in names if any(map(str.isdigit, name))]
     if not last:
-        order_notes([str(folder / name) for name in names if any(map(str.isdigit, name))])
+        _require_one_recording(numbered)
+        order_notes(list(map(str, numbered)))
+    elif names[-1] != last:
+        with suppress(UnclearTimesError):  # a clock that has just filled another minute
+            _require_one_recording(numbered)
     earlier = names.index(last) + 1 if last else 0
     found = names[earlier:]
     if earlier > taken:
@@ -169,6 +179,16 @@ def _later_names(folder: Path, last: str, taken: int) -> tuple[list[str], str]:
             "goes forward: number the files in the order in which they are written."
         )
     return found[:BATCH], found[-1] if found else ""
+
+
+def _require_one_recording(paths: list[Path]) -> None:
+    """Refuse the frames of several recordings, since a stream would carry what it has seen across the cuts."""
+    recordings = find_recordings(paths)
+    if len(recordings) > 1:
+        raise DataError(
+            f"{paths[0].parent} holds the frames of {len(recordings)} recordings ({few(list(recordings))}), but a "
+            "stream is one. Give each recording a folder of its own, or use medvid-run predict, which takes them all."
+        )
 
 
 def _following(name: str) -> str:
