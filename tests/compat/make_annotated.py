@@ -18,6 +18,7 @@ import numpy as np
 from PIL import Image
 
 from medvid import open_dataset
+from medvid_annotate import propagation, proposing
 from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
@@ -72,8 +73,8 @@ def annotate(root):
     def propose(case, store):
         write_arrays(store.proposal_file, ((make_squares(frame), np.array(0.1)) for frame in range(FRAMES)))
 
-    project.propose("proposed", SimpleNamespace(propose=propose, identity="model", labels=[0, 1, 2]))
-    project.spread("proposed")
+    proposing.propose(project, "proposed", SimpleNamespace(propose=propose, identity="model", labels=[0, 1, 2]))
+    propagation.spread(project, "proposed")
     use(editor, 1, 1, "brush", 1, (1, 12), (6, 12))
     use(editor, 1, 2, "accept", 1)
     use(editor, 0, 0, "brush", 1, (2, 5), (8, 5))
@@ -81,7 +82,7 @@ def annotate(root):
     use(editor, 0, 3, "box", 1, (5, 2), (11, 8))
     editor.add_class("vessel")
     for name in VIDEOS:
-        project.spread(name)
+        propagation.spread(project, name)
     (root / "expected.json").write_text(json.dumps(describe(Editor(project))), "utf-8")
 
 

@@ -1,10 +1,9 @@
-"""A folder of videos that is being annotated: all that the command and the page do with it."""
+"""A folder of videos that is being annotated: its videos, what is drawn on them, and the state of their masks."""
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from itertools import repeat
 from pathlib import Path
 
 from medvid.cohort.concealing import conceal_ids
@@ -13,31 +12,22 @@ from medvid.cohort.recordings import CaseFiles
 from medvid.system.abandoned import remove_abandoned
 from medvid.system.hashes import hash_of
 from medvid_annotate.classes import limit_drawings
-from medvid_annotate.drawings import Drawing, Mark
-from medvid_annotate.fusion import Fusion
+from medvid_annotate.drawings import Drawing
 from medvid_annotate.layers import Layers, Size
 from medvid_annotate.masks import Coverage, FrameMask, Origin
 from medvid_annotate.model import Tracker
 from medvid_annotate.opening import open_folder
 from medvid_annotate.plan import Keyframe, Plan, digest_of
-from medvid_annotate.proposals import Proposal, Proposer
+from medvid_annotate.proposals import Proposal
 from medvid_annotate.review import VIDEOS_TABLE, Doubt, RankedVideo, Review, write_table
 from medvid_annotate.sources import Keyframes, read_sources
 from medvid_annotate.store import Record, Store
-from medvid_annotate.tracking import Found, Frames, PassReader, follow, pass_length, write_pass
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, drop_masks
 from medvid_core.data.readers import image_size
-from medvid_core.errors import DataError, StoppedError, did_you_mean
+from medvid_core.errors import DataError, did_you_mean
 from medvid_core.io.files import NoLocksError, locked
 from medvid_core.io.json import read_json
-
-Watcher = Callable[[int, int, dict[int, Array]], object]
-"""It is given a frame, its distance from the keyframe, and the mask of each class that is followed, by label."""
-
-
-class _EditedError(Exception):
-    """Someone has edited a mask while the masks of its video were being replaced."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +91,8 @@ class Project:
         self._only = only
         self.folder = open_folder(Path(folder), None if out is None else Path(out), settings, prompts)
         self.tracker = Tracker.chosen(self.folder, weights, image_size, agreed)
-        self.out, self.lock = self.folder.path, threading.RLock()
+        self.out = self.folder.path
+        self.lock = threading.RLock()
         self.videos: dict[str, Video] = {}
         self.skipped: dict[str, str] = {}
         self.notes: list[str] = []
@@ -111,7 +102,8 @@ class Project:
 
     def read_source(self) -> None:
         """List the videos, and what the user's own files have drawn on them."""
-        index, skipped = self.folder.list_source(), dict[str, str]()
+        index = self.folder.list_source()
+        skipped: dict[str, str] = {}
         classes = len(self.classes)
         sources = read_sources(self.folder, index, skipped)
         given_ids = [case.case_id for case in index.cases]
@@ -218,10 +210,15 @@ class Project:
         return [label for label, name in enumerate(self.classes, 1) if label not in stated and name not in named]
 
     def find_coverage(self, video: str, plan: Plan, record: Record | None = None) -> Coverage:
-        """Return which classes the masks of a video hold. One that the model's masks lack joins them in `spread`."""
+        """Return which classes the masks of a video hold. One that the model's masks lack joins when it is spread."""
         record = record or self.store(video).record()
-        has_model_labels = bool(record.model_labelled.difference(plan.keyframes))
-        return self._cover(plan, record.unknown if has_model_labels else self.find_unknown(video, plan))
+        if record.model_labelled.difference(plan.keyframes):
+            return self._cover(plan, record.unknown)
+        return self.find_planned_coverage(video, plan)
+
+    def find_planned_coverage(self, video: str, plan: Plan) -> Coverage:
+        """Return which classes the masks of a video will hold once all are made anew."""
+        return self._cover(plan, self.find_unknown(video, plan))
 
     def _cover(self, plan: Plan, unknown: Iterable[int]) -> Coverage:
         absent = plan.stated - plan.proposed - {label for label, _ in plan.tracks}
@@ -287,37 +284,17 @@ class Project:
                 predicted = self.read_predicted(video, frame, plan, record)
                 yield frame, self.derive_mask(video, frame, plan, coverage, predicted)
 
-    def update_masks(self, video: str) -> None:
-        """Bring the masks of a video up to date if that needs no SAM 2, and otherwise those of its keyframes."""
-        with self.lock:
-            self.adopt_edits(video)
-            plan = self.plan(video)
-            if plan.is_empty or self.is_current(video, plan):
-                return
-            if not self.pending(video, plan) and not self._has_other_frames(video):
-                self.spread(video)
-                return
-            store = self.store(video)
-            coverage = self.find_coverage(video, plan)
-            masks = self._derive_keyframes(video, plan, coverage, plan.keyframes)
-            store.write_masks(masks, coverage.unknown, key="", recording=self._recording(video, store.record()))
-
-    def preview(self, video: str, frame: int, mark: Mark) -> Array:
-        """Return the mask, bool [H,W], that SAM 2 makes of a box or clicks; nothing is saved.
-
-        Raises:
-            VagueClickError: the clicks select most of the picture.
-        """
-        size = self.store(video, frame).size
-        drawing = Drawing((mark,))
-        frames = range(frame, frame + 1)
-        drawing.check(size, len(self.classes), f"{video}, frame {frame}")
-        (found,) = follow(self.tracker.load(), Frames(self.videos[video].case, size, frames), frames, drawing)
-        return found.masks([mark.track], size)[mark.label]
+    def update_keyframes(self, video: str, plan: Plan) -> None:
+        """Derive the masks of the keyframes of a video again. Its other masks then count as out of date."""
+        store = self.store(video)
+        coverage = self.find_coverage(video, plan)
+        masks = self._derive_keyframes(video, plan, coverage, plan.keyframes)
+        store.write_masks(masks, coverage.unknown, key="", recording=self._recording(video, store.record()))
 
     def adopt_edits(self, video: str) -> list[int]:
         """Take the masks that someone has edited in the output folder for drawings, and return their frames."""
-        store, adopted = self.store(video), []
+        store = self.store(video)
+        adopted = []
         with self.lock:
             checksums = store.record().checksums
             plan = None
@@ -357,66 +334,14 @@ class Project:
         about = store.record().proposal
         return Proposal(store.proposal_file, about["model"], about["labels"]) if about else None
 
-    def list_proposals(self) -> list[Proposal]:
-        """Return what trained models have proposed for the videos whose records can be read."""
-        proposals = []
-        for video in self.videos:
-            with suppress(DataError):  # it is named when its turn comes
-                proposals.append(self.proposal(video))
-        return list(filter(None, proposals))
-
-    def wants_proposal(self, video: str, proposer: Proposer) -> bool:
-        """Whether nobody has drawn on a video, or its masks are another model's proposal."""
-        with self.lock:
-            self.adopt_edits(video)
-            self._forget_changed_frames(video)
-            if proposal := self.proposal(video):
-                is_same = (proposal.model, proposal.labels) == (proposer.identity, proposer.labels)
-                return not (is_same and proposal.file.exists())
-            return not self.keyframes(video) and not self.store(video).record().drawn
-
-    def propose(self, video: str, proposer: Proposer) -> None:
-        """Keep a trained model's masks of a video. `spread` then gives them to all frames that nobody has drawn on."""
-        with self._reserved(video):
-            proposer.propose(self.videos[video].case, self.store(video))
-            proposal = {"model": proposer.identity, "labels": proposer.labels}
-            with self.lock:
-                self.store(video).update_record(proposal=proposal, **self._find_files(video).describe())
-
-    def discard_proposal(self, video: str) -> None:
-        """Remove the proposed masks of a video, so that its drawings are followed instead."""
-        store = self.store(video)
-        with self.lock:
-            if self.proposal(video):
-                self.adopt_edits(video)
-                store.forget_proposal()
-                self._remove_model_labels(video)
-
-    def _remove_model_labels(self, video: str) -> None:
-        store = self.store(video)
-        plan = self.plan(video)
-        coverage = self._cover(plan, self.find_unknown(video, plan))
-        nothing = Layers.of_masks({}, store.size)
-        masks = ((frame, self.derive_mask(video, frame, plan, coverage, nothing)) for frame in store.masked())
-        store.update_record(unfinished=True)
-        store.write_masks(masks, coverage.unknown, key="", unfinished=False, has_old_labels=False, doubts={})
-
-    def _key(self, video: str, *parts: object) -> str:
+    def hash_inputs(self, video: str, *parts: object) -> str:
         """Return a hash of what a result depends on."""
         return hash_of([self.videos[video].case.recording, self.tracker.identity, *parts])[:32]
 
     def plan_key(self, video: str, plan: Plan) -> str:
         """Return a hash of what the masks of a video depend on."""
         digests = {frame: keyframe.digest for frame, keyframe in plan.keyframes.items()}
-        return self._key(video, digests, *([self.store(video).record().proposal] if plan.proposed else []))
-
-    def _pass_file(self, video: str, plan: Plan, frame: int, direction: int) -> Path:
-        keyframe = plan.keyframes[frame]
-        work = self.store(video).work
-        by_drawing = work / f"{self._key(video, frame, direction, keyframe.digest)}.zip"  # as up to release 0.9.0
-        if not keyframe.covers and by_drawing.exists():
-            return by_drawing
-        return work / f"{self._key(video, frame, direction, keyframe.prompt_digest)}.zip"
+        return self.hash_inputs(video, digests, *([self.store(video).record().proposal] if plan.proposed else []))
 
     def is_current(self, video: str, plan: Plan | None = None) -> bool:
         """Whether the masks of a video are those of its present drawings."""
@@ -426,160 +351,39 @@ class Project:
         masked = set(store.masked())
         if plan.is_empty:
             return not masked
-        if self._has_other_frames(video) or record.unknown != self.find_unknown(video, plan):
+        if self.has_other_frames(video) or record.unknown != self.find_unknown(video, plan):
             return False
         is_whole = record.drawn | record.model_labelled <= masked
         return is_whole and not record.unfinished and record.key == self.plan_key(video, plan)
 
-    def _find_files(self, video: str) -> CaseFiles:
+    def find_files(self, video: str) -> CaseFiles:
+        """Return the files that hold the frames of a video."""
         return CaseFiles(drop_masks(self.videos[video].case))
 
-    def _has_other_frames(self, video: str) -> bool:
+    def has_other_frames(self, video: str) -> bool:
         """Whether the files of a video have changed since its masks were made."""
-        return self._find_files(video).differ_from(read_json(self.store(video).record_file))
+        return self.find_files(video).differ_from(read_json(self.store(video).record_file))
 
-    def _forget_changed_frames(self, video: str) -> None:
+    def forget_changed_frames(self, video: str) -> None:
         """Drop what was followed or proposed in frames that have been replaced since."""
-        if self._has_other_frames(video):
+        if self.has_other_frames(video):
             store = self.store(video)
             for path in store.work.glob("*.zip"):
                 path.unlink()
             store.forget_proposal()
-            store.update_record(key="", **self._find_files(video).describe())
-
-    def pending(self, video: str, plan: Plan) -> list[range]:
-        """Return the frames of each pass that SAM 2 has yet to make."""
-        lengths = {start: pass_length(self._pass_file(video, plan, *start)) for start in plan.passes}
-        return [frames for start, frames in plan.passes.items() if lengths[start] < len(frames)]
-
-    def spread(
-        self,
-        video: str,
-        progress: Callable[[int, int], object] = lambda done, total: None,
-        cancelled: Callable[[], bool] = lambda: False,
-        watch: Watcher | None = None,
-    ) -> bool:
-        """Give every frame of a video a mask, computing only what its drawings have changed.
-
-        Args:
-            video: its name.
-            progress: is told the number of frames that SAM 2 has seen, and has to see in all.
-            cancelled: is asked after every frame. Finished passes are kept, and the masks stay as they were.
-            watch: is shown each frame's masks as they are found, before the directions are joined.
-
-        Returns:
-            Whether it was finished.
-
-        Raises:
-            DataError: another process is spreading this video. MedvidError: SAM 2 cannot be loaded.
-        """
-        with self._reserved(video), suppress(StoppedError):
-            while True:  # until nobody has drawn meanwhile
-                with self.lock:
-                    self.adopt_edits(video)
-                    self._forget_changed_frames(video)
-                    plan = self.plan(video)
-                    if self.is_current(video, plan):
-                        return True
-                    if not (pending := self.pending(video, plan)):
-                        self._write_masks(video, plan)
-                        continue
-                self._follow(video, plan, pending, progress, cancelled, watch)
-        return False
+            store.update_record(key="", **self.find_files(video).describe())
 
     @contextmanager
-    def _reserved(self, video: str) -> Iterator[None]:
-        (work := self.store(video).work).mkdir(parents=True, exist_ok=True)
+    def reserve(self, video: str) -> Iterator[None]:
+        """Keep other processes from spreading a video. DataError: one is doing so."""
+        work = self.store(video).work
+        work.mkdir(parents=True, exist_ok=True)
         remove_abandoned(work)
         with ExitStack() as held:
             with suppress(NoLocksError):
                 if not held.enter_context(locked(work / ".lock")):
                     raise DataError(f"{video} is being spread by another process. Wait for it, or stop it.")
             yield
-
-    def _follow(
-        self,
-        video: str,
-        plan: Plan,
-        passes: Sequence[range],
-        progress: Callable[[int, int], object],
-        cancelled: Callable[[], bool],
-        watch: Watcher | None,
-    ) -> None:
-        done, total, model = 0, sum(map(len, passes)), self.tracker.load()
-
-        def watched(found: Iterator[Found], frames: range) -> Iterator[Found]:
-            nonlocal done
-            for step, each in enumerate(found):
-                if watch:
-                    watch(frames[step], step, each.masks(plan.keyframes[frames.start].present, self.videos[video].size))
-                progress(done := done + 1, total)
-                if cancelled():
-                    raise StoppedError
-                yield each
-
-        progress(0, total)
-        for frames in passes:
-            drawing = self.drawing(video, frames.start)
-            if drawing is None or digest_of(drawing) != plan.keyframes[frames.start].digest:
-                return
-            images = Frames(self.videos[video].case, self.videos[video].size, frames)
-            found = watched(follow(model, images, frames, drawing), frames)
-            write_pass(self._pass_file(video, plan, frames.start, frames.step), found)
-
-    def _write_masks(self, video: str, plan: Plan) -> None:
-        """Replace the masks of a video; it gives up at a file that has just been edited."""
-        store, case = self.store(video), self.videos[video].case
-        files = {start: self._pass_file(video, plan, *start) for start in plan.passes}
-        passes = PassReader(files)
-        before = store.record()
-        proposal = self.proposal(video)
-        coverage = self._cover(plan, self.find_unknown(video, plan))
-        proposed = proposal.read() if proposal else repeat(None)
-        fusion = Fusion(plan, store.size, passes.read)
-        nothing = Layers.of_masks({}, store.size)
-        doubts = {}
-
-        def predict(frame: int) -> Layers:
-            predicted, doubt, reason = fusion.predict(frame, coverage.known, next(proposed))
-            doubts[frame] = f"{round(doubt, 4)} {reason}"
-            passes.release(lambda start: frame + 1 in plan.passes[start])
-            if frame not in plan.keyframes:
-                return predicted
-            # The model's earlier masks of a drawn class come back if that drawing is undone or removed.
-            earlier = self.read_predicted(video, frame, plan, before).select(plan.keyframes[frame].settled)
-            return earlier.replace_classes(predicted)
-
-        def derive_masks() -> Iterator[tuple[int, FrameMask]]:
-            has_predictions = bool(plan.tracks or proposal)  # else nothing is known of frames without a drawing
-            for frame in range(case.frames) if has_predictions else plan.keyframes:
-                mask = self.derive_mask(video, frame, plan, coverage, predict(frame) if has_predictions else nothing)
-                if store.edited(frame, before.checksums) is not None:
-                    raise _EditedError
-                yield frame, mask
-            for frame in {*store.masked(), *before.drawn, *before.model_labelled}.difference(doubts, plan.keyframes):
-                yield frame, coverage.derive_mask(None, None, nothing)
-
-        store.update_record(unfinished=True)
-        try:
-            store.write_masks(
-                derive_masks(),
-                coverage.unknown,
-                unfinished=False,
-                has_old_labels=False,
-                key=self.plan_key(video, plan),
-                recording=case.recording,
-                **self._find_files(video).describe(),
-                model=self.tracker.identity,
-                doubts=doubts,
-            )
-        except _EditedError:
-            return
-        finally:
-            passes.close()
-        for path in set(store.work.glob("*.zip")).difference(files.values()):
-            path.unlink()
-        self.write_review()
 
     def doubts(self, video: str) -> dict[int, tuple[float, str]]:
         """Return the doubt of each model-labelled frame, from 0 to 1, and its main reason."""
@@ -590,7 +394,7 @@ class Project:
     def review(self, video: str | None = None) -> list[Doubt]:
         """Return the frames to review, of one video or of all, worst first."""
         names = list(self.videos) if video is None else [video]
-        return sorted((each for name in names for each in self._review(name).frames), key=lambda each: -each.doubt)
+        return sorted((frame for name in names for frame in self._review(name).frames), key=lambda frame: -frame.doubt)
 
     def _review(self, video: str) -> Review:
         path = self.store(video).record_file
@@ -605,7 +409,7 @@ class Project:
     def rank_videos(self) -> list[RankedVideo]:
         """Return the videos whose masks a trained model has proposed, worst first."""
         ranked = (self._review(video).rank for video in self.videos)
-        return sorted(filter(None, ranked), key=lambda each: -each.doubt)
+        return sorted(filter(None, ranked), key=lambda rank: -rank.doubt)
 
     def write_review(self) -> Path:
         """Write `review` and `rank_videos` as tables, and return the path of the first."""

@@ -12,6 +12,7 @@ from pathlib import Path
 from medvid.faults import describe_failures
 from medvid.formatting import counted
 from medvid.system.progress import Progress
+from medvid_annotate import propagation, proposing
 from medvid_annotate.export import export
 from medvid_annotate.project import Project
 from medvid_annotate.proposals import Proposer
@@ -33,7 +34,7 @@ def propose_all(project: Project, run: Path) -> None:
         MedvidError: the model cannot be used. DataError: some videos failed; the others are finished first.
         StoppedError: after Ctrl-C.
     """
-    proposer = Proposer(run, project.folder, project.list_proposals())
+    proposer = Proposer(run, project.folder, proposing.list_proposals(project))
     progress = Progress()
     failed = dict[str, str]()
     for note in proposer.notes:
@@ -43,9 +44,9 @@ def propose_all(project: Project, run: Path) -> None:
         with progress:
             for name in progress.track([video.name for video in project.list_chosen()], "videos"):
                 try:
-                    if project.wants_proposal(name, proposer):
-                        project.propose(name, proposer)
-                        project.spread(name)
+                    if proposing.wants_proposal(project, name, proposer):
+                        proposing.propose(project, name, proposer)
+                        propagation.spread(project, name)
                         proposed += 1
                         for remark in _list_remarks(proposer, project.videos[name].case):
                             remarks.setdefault(remark, []).append(name)
@@ -93,7 +94,7 @@ def spread_all(project: Project, format_name: str = "") -> None:
         with progress:
             for name in progress.track(list(work), "videos"):
                 try:
-                    project.spread(name, shown)
+                    propagation.spread(project, name, shown)
                 except DataError as error:
                     failed[name] = str(error)
     except KeyboardInterrupt:
@@ -123,7 +124,7 @@ def _survey(project: Project, progress: Progress, failed: dict[str, str]) -> dic
             if plan.is_empty:  # earlier masks stay: their annotation file may only be missing
                 bare.append(name)
             elif not project.is_current(name, plan):
-                work[name] = sum(map(len, project.pending(name, plan)))
+                work[name] = sum(map(len, propagation.list_pending(project, name, plan)))
         except DataError as error:
             failed[name] = str(error)
     if not work and len(bare) == len(project.videos):

@@ -14,7 +14,7 @@ from PIL import Image
 
 import medvid
 from medvid.cli.main import main
-from medvid_annotate import tracking
+from medvid_annotate import propagation, tracking
 from medvid_annotate.classes import add_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
@@ -132,16 +132,16 @@ def test_a_stop_at_any_moment_changes_no_result(data, stand_in, tmp_path, monkey
     whole = contents(annotate(data, *SETTINGS) / "masks" / "a")
     project = Project(data, tmp_path / "out", settings=SETTINGS)
     stand_in.seen.clear()
-    assert not project.spread("a", cancelled=lambda: len(stand_in.seen) > 7)
+    assert not propagation.spread(project, "a", cancelled=lambda: len(stand_in.seen) > 7)
     write = Store.write_mask
     with monkeypatch.context() as patch:
         patch.setattr(Store, "write_mask", lambda self, frame, mask: write(self, frame, mask) if frame < 6 else 1 / 0)
         with pytest.raises(ZeroDivisionError):
-            project.spread("a")
+            propagation.spread(project, "a")
     with pytest.raises(DataError, match="not finished"):
         medvid.open_dataset(tmp_path / "out")
     stand_in.seen.clear()
-    assert Project(tmp_path / "out").spread("a")
+    assert propagation.spread(Project(tmp_path / "out"), "a")
     assert stand_in.seen == []
     assert contents(tmp_path / "out" / "masks" / "a") == whole
 
@@ -151,10 +151,10 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
     project = Project(tmp_path / "videos")
     label = add_class(project, "cyst")
     clicks = Drawing((Mark(label, 1, points=((6, 4),), positive=(True,)), Mark(label, 2, box=(22, 12, 27, 17))))
-    assert np.array_equal(sum(project.preview("a", 2, mark) for mark in clicks.marks), truth(2) == 1)
+    assert np.array_equal(sum(propagation.preview(project, "a", 2, mark) for mark in clicks.marks), truth(2) == 1)
     project.draw("a", 2, clicks)
     project.draw("a", 9, Drawing(mask=np.zeros(SIZE, np.uint8)))
-    assert project.spread("a")
+    assert propagation.spread(project, "a")
     assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [9]
     for frame in range(FRAMES):
         assert np.array_equal(project.mask("a", frame)[0], (truth(frame) == 1) & (frame < 9))
@@ -163,7 +163,7 @@ def test_clicks_boxes_and_absence(tmp_path, stand_in):
         project.draw("a", 3, Drawing(mask=truth(3)))
     for frame in (2, 9):
         project.draw("a", frame, None)
-    assert project.spread("a")
+    assert propagation.spread(project, "a")
     assert set(project.origins("a")) == {"unlabelled"}
 
 
@@ -239,10 +239,10 @@ def test_a_click_on_the_page_gives_way_to_a_later_outline(tmp_path, stand_in, to
     editor.add_class("cyst")
     for tool in tools:
         editor.edit(Edit(tool, 1, [point]), 0, 3)
-    assert editor.project.spread("a")
+    assert propagation.spread(editor.project, "a")
     (tmp_path / "videos" / "a.xml").write_text(cvat(square(3, 6)))
     project = Project(tmp_path / "videos")
-    assert project.spread("a")
+    assert propagation.spread(project, "a")
     mask, found = project.mask("a", 3)
     assert (found, mask[14, 25]) == (origin, origin != "drawn")
     assert mask[2:8, 6:12].all()
@@ -257,7 +257,7 @@ def test_clicks_start_again_where_an_outline_was_taken_away(tmp_path, stand_in):
     editor.add_class("vein")
     for tool in ("nothing", "inside"):
         editor.edit(Edit(tool, 1, [(8, 4)]), 0, 3)
-    assert editor.project.spread("a")
+    assert propagation.spread(editor.project, "a")
     assert np.array_equal(editor.project.mask("a", 3)[0][:10], truth(3)[:10])
 
 

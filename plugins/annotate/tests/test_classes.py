@@ -8,6 +8,7 @@ from PIL import Image
 
 from medvid import open_dataset
 from medvid.cli.main import main
+from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.page.editor import Editor
@@ -58,7 +59,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     project = Project(videos)
     if drawn_in == "the page":
         project.draw("a", 0, Drawing(mask=paint(left=add_class(project, "left"))))
-    project.spread("a")
+    propagation.spread(project, "a")
     assert open_dataset(project.out).cases[0].model_labelled == (1, 2, 3, 4)
 
     assert add_class(project, "right") == 2
@@ -71,7 +72,7 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.labelled) == ((2,), None)  # it joins the masks once it is followed
     assert np.array_equal(read_masks(case.streams["mask"], [4])[0], paint(left=1))
-    project.spread("a")
+    propagation.spread(project, "a")
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((), (0, 1, 2, 3))
     mask, origin = project.mask("a", 0)
@@ -86,22 +87,22 @@ def test_a_new_class_is_unknown_on_earlier_frames(videos, drawn_in):
 def test_a_class_that_is_marked_in_no_frame_is_unknown_until_it_is_said_to_be_absent(project):
     add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
-    project.spread("a")
+    propagation.spread(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == (2,)
     project.draw("a", 3, Drawing((Mark(2),)))
-    project.spread("a")
+    propagation.spread(project, "a")
     assert open_dataset(project.out).cases[0].unknown_classes == ()
 
 
 def test_masks_that_do_not_record_their_unknown_classes_are_written_again(project, stand_in):
     add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, box=(2, 2, 7, 7)),)))
-    project.spread("a")
+    propagation.spread(project, "a")
     stored = json.loads(project.folder.record_file("a").read_text())
     record = {key: value for key, value in stored.items() if not key.startswith("unknown")}
     project.folder.record_file("a").write_text(json.dumps(record))
     stand_in.seen.clear()
-    Project(project.out).spread("a")
+    propagation.spread(Project(project.out), "a")
     assert (open_dataset(project.out).cases[0].unknown_classes, stand_in.seen) == ((2,), [])
 
 
@@ -111,7 +112,7 @@ def test_a_new_class_brings_no_object_onto_a_frame_that_was_drawn_without_it(pro
     project.draw("a", 2, Drawing((left,), paint(left=1)))
     add_class(project, "vessel")
     project.draw("a", 4, Drawing((Mark(2),)))
-    project.spread("a")
+    propagation.spread(project, "a")
     assert np.array_equal(project.mask("a", 2)[0], paint(left=1))
 
 
@@ -154,7 +155,7 @@ def test_the_order_of_two_outlines_is_followed_with_them(project):
     editor.add_class("inner")
     editor.edit(Edit("brush", 1, [(5, 5)], radius=2, revision=1), 0, 0)
     editor.edit(Edit("brush", 2, [(5, 5)], radius=1, revision=1), 0, 0)
-    project.spread("a")
+    propagation.spread(project, "a")
     assert np.array_equal(project.mask("a", 3)[0], paint(left=2))
     delete_class(project, 2)
     assert np.array_equal(project.mask("a", 3)[0], paint(left=1))
@@ -163,7 +164,7 @@ def test_the_order_of_two_outlines_is_followed_with_them(project):
 def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
     add_class(project, "inner")
     project.draw("a", 0, Drawing(mask=paint(left=2), covered=(paint(left=1),)))
-    project.spread("a")
+    propagation.spread(project, "a")
     editor = Editor(project)
     seen = {label: layer["whole"] for label, layer in enumerate(editor.frame(0, 3)["layers"], 1)}
     editor.edit(Edit("brush", 1, [(20.5, 1.5)], radius=0.5, seen=seen), 0, 3)
@@ -171,15 +172,15 @@ def test_correcting_a_class_leaves_it_under_the_models_mask_of_another(project):
     wanted[1, 20] = 1
     for _ in range(2):
         assert np.array_equal(project.mask("a", 3)[0], wanted)
-        project.spread("a")
+        propagation.spread(project, "a")
 
 
 def test_a_painted_file_says_nothing_of_a_class_that_nobody_has_looked_for(project):
     project.draw("a", 0, Drawing(mask=paint(left=1)))
-    project.spread("a")
+    propagation.spread(project, "a")
     add_class(project, "right")
     Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
-    project.spread("a")
+    propagation.spread(project, "a")
     (case,) = open_dataset(project.out).cases
     assert (case.unknown_classes, case.model_labelled) == ((2,), (1, 2, 4))
 
@@ -195,7 +196,7 @@ def test_a_painted_file_keeps_what_its_picture_covers(project):
 def test_nothing_here_for_a_new_class_leaves_the_drawn_frames_drawn(project, stand_in):
     for frame in (0, 3):
         project.draw("a", frame, Drawing(mask=paint(left=1)))
-    project.spread("a")
+    propagation.spread(project, "a")
     stand_in.seen.clear()
     editor = Editor(project)
     editor.add_class("right")
@@ -259,7 +260,7 @@ def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
     add_class(project, "right")
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
     project.draw("a", 2, Drawing((Mark(1, points=((4, 4),), positive=(True,)),)))
-    project.spread("a")
+    propagation.spread(project, "a")
     before = (project.out / "drawn" / "a" / "000000.json").read_bytes()
     backup = delete_class(project, 1)
     assert (backup / "drawn" / "a" / "000000.json").read_bytes() == before
@@ -271,7 +272,7 @@ def test_later_classes_move_up_and_the_old_drawings_are_kept(project):
 def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
     add_class(project, "right")
     project.draw("a", 0, Drawing((Mark(1, mask=paint(left=1) > 0),)))
-    project.spread("a")
+    propagation.spread(project, "a")
     delete_class(project, 1)
     assert project.origins("a") == ["unlabelled"] * 5
 
@@ -279,7 +280,7 @@ def test_deleting_the_only_marks_of_a_video_leaves_no_empty_masks(project):
 def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
     add_class(project, "right")
     project.draw("a", 0, Drawing(mask=paint(left=1, right=2)))
-    project.spread("a")
+    propagation.spread(project, "a")
     with monkeypatch.context() as patch:
         patch.setattr(Store, "write_mask", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
@@ -288,13 +289,13 @@ def test_an_interrupted_deletion_is_finished_by_spreading(project, monkeypatch):
         open_dataset(project.out)
     again = Project(project.out)
     assert again.mask("a", 3) == (None, "unlabelled")  # its file has the deleted class under the label of the other
-    again.spread("a")
+    propagation.spread(again, "a")
     assert all(np.array_equal(again.mask("a", frame)[0], paint(right=1)) for frame in range(5))
 
 
 def test_renaming_changes_only_the_name(project):
     project.draw("a", 0, Drawing(mask=paint(left=1)))
-    project.spread("a")
+    propagation.spread(project, "a")
     rename_class(project, 1, "nodule")
     assert Project(project.out).is_current("a")
     assert open_dataset(project.out).outputs[0].classes == ("nodule",)
@@ -332,7 +333,7 @@ def test_ignored_pixels_and_edited_files_outlast_a_new_class(project):
     project.draw("a", 3, Drawing(mask=paint(left=1)))
     Image.fromarray(paint(right=1)).save(project.folder.mask_file("a", 3))
     add_class(project, "vessel")
-    project.spread("a")
+    propagation.spread(project, "a")
     assert [frame for frame, origin in enumerate(project.origins("a")) if origin == "drawn"] == [0, 3]
     assert np.array_equal(project.mask("a", 0)[0], paint(left=1, right=255))
     delete_class(project, 2)

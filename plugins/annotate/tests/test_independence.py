@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid_annotate import propagation, proposing
 from medvid_annotate.page.editor import Editor
 from medvid_annotate.page.edits import Edit
 from medvid_annotate.page.pixels import from_runs, stroke
@@ -54,8 +55,8 @@ class Session:
             mask[1:5, 1:5], mask[1:5, 5:9] = 1, 2
             write_arrays(store.proposal_file, ((np.roll(mask, frame, 0), np.array(0.1)) for frame in range(FRAMES)))
 
-        self.editor.project.propose("a", SimpleNamespace(propose=write, identity="model", labels=[0, 1, 2]))
-        self.editor.project.spread("a")
+        proposing.propose(self.editor.project, "a", SimpleNamespace(propose=write, identity="model", labels=[0, 1, 2]))
+        propagation.spread(self.editor.project, "a")
         self.editor = Editor(self.editor.project)
 
     def load(self, frame):

@@ -19,7 +19,7 @@ import medvid
 from medvid import open_dataset
 from medvid.cli.main import main
 from medvid.prediction.blocks import FrameBlock
-from medvid_annotate import tracking
+from medvid_annotate import propagation, tracking
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.model import Tracker
 from medvid_annotate.page.editor import Editor
@@ -250,7 +250,7 @@ def test_accepting_says_nothing_of_a_class_that_the_tab_has_not_seen(editor):
 def test_a_click_that_selects_most_of_the_picture_gives_no_mask(editor):
     use(editor, "inside", (40, 30))
     with pytest.raises(DataError, match="Drag a box"):
-        editor.project.spread("clip0")
+        propagation.spread(editor.project, "clip0")
     with pytest.raises(DataError, match=r"was not kept\. Drag a box"):
         editor.segment(0, 0)
     assert (editor.state("", 0)["origins"], editor.state("", 0)["undo"]) == ("u" * 8, False)

@@ -13,6 +13,7 @@ from medvid.cli.main import main
 from medvid.measuring.mask_quality import Quality
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
+from medvid_annotate import propagation
 from medvid_annotate.classes import add_class, delete_class, rename_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.page.editor import Editor
@@ -91,13 +92,13 @@ def test_a_correction_changes_only_its_frame_until_the_proposal_is_discarded(vid
     assert set(stand_in.seen) == {2}
 
     project.draw("clear", 0, None)
-    project.spread("clear")
+    propagation.spread(project, "clear")
     assert np.array_equal(project.mask("clear", 0)[0], square(0))
     editor = Editor(project)
     assert editor.state("", 0)["proposed"]
     editor.discard_proposal(0)
     assert (editor.state("", 0)["proposed"], editor.state("", 0)["origins"]) == (False, "uup")
-    project.spread("clear")
+    propagation.spread(project, "clear")
     assert set(stand_in.seen) == {0, 1, 2}
 
 

@@ -129,7 +129,7 @@ class Session:
     def check_page(self):
         for frame, sheet in enumerate(self.sheets):
             shown = self.editor.frame(0, frame)
-            assert shown["complete"] == (sheet.settled == set(self.classes))
+            assert all(layer["settled"] for layer in shown["layers"]) == (sheet.settled == set(self.classes))
             for name, layer in zip(self.classes, shown["layers"], strict=True):
                 assert (layer["origin"] == "drawn") == (name in sheet.settled)
                 assert name not in sheet.settled or np.array_equal(from_runs(layer["whole"], SIZE), sheet.pixels(name))

@@ -10,6 +10,7 @@ from typing import Any
 from medvid.formatting import counted
 from medvid.media.text import hide_text
 from medvid.prediction.colours import palette, to_hex
+from medvid_annotate import propagation, proposing
 from medvid_annotate.classes import add_class, delete_class, list_new_labels, rename_class
 from medvid_annotate.drawings import Drawing, Mark
 from medvid_annotate.layers import Size
@@ -176,7 +177,6 @@ class Editor:
             "layers": [_describe_class(canvas, label, label in absent, label in pending) for label in labels],
             "drawn": is_drawn,
             "open": sorted(timeline.coverage.known - timeline.coverage.absent - canvas.settled),
-            "complete": len(canvas.settled) == canvas.classes,
             "doubt": timeline.doubts[frame][1] if timeline.origins[frame] == "?" else "",
             "revision": revision,
         }
@@ -197,7 +197,7 @@ class Editor:
         notice = ""
         while marks := self._list_unsegmented(place, self.project.drawing(name, frame)):
             try:
-                runs = to_runs(self.project.preview(name, frame, marks[0]))
+                runs = to_runs(propagation.preview(self.project, name, frame, marks[0]))
                 self._previews.setdefault(place, {})[hash_prompt(marks[0])] = runs
             except VagueClickError:
                 notice = (
@@ -377,7 +377,7 @@ class Editor:
         """Remove the masks that a trained model has proposed for a video."""
         if self.following.running:
             raise DataError("A video is being followed. Wait for it, or stop it, before you discard masks.")
-        self.project.discard_proposal(self._video(video).name)
+        proposing.discard_proposal(self.project, self._video(video).name)
         self._changed(video)
 
     def follow(self, video: int) -> None:
@@ -394,7 +394,7 @@ class Editor:
         with self._lock:
             for number, video in enumerate(self._videos):
                 if not self._timeline(number).is_current and not self.following.is_following(video.name):
-                    self.project.update_masks(video.name)
+                    propagation.update_masks(self.project, video.name)
                     self._changed(number)
             plans = {video.name: self._timeline(number).plan for number, video in enumerate(self._videos)}
             stale = [video.name for number, video in enumerate(self._videos) if not self._timeline(number).is_current]

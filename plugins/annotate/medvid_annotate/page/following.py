@@ -9,6 +9,7 @@ from typing import Any
 
 from medvid.formatting import counted
 from medvid.system.gpu_errors import explain_gpu_error
+from medvid_annotate import propagation
 from medvid_annotate.page.pixels import Pixels, to_runs
 from medvid_annotate.project import Project
 from medvid_annotate.tracking import VagueClickError
@@ -75,7 +76,7 @@ class Following:
         try:
             while True:
                 try:
-                    project.spread(name, report, self._stop.is_set, self._watch)
+                    propagation.spread(project, name, report, self._stop.is_set, self._watch)
                     break
                 except VagueClickError as error:
                     if error.frame in refused_frames:

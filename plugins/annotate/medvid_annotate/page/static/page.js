@@ -411,8 +411,8 @@ addEventListener("keydown", (event) => {
   if (action) event.preventDefault(), action(event);
 });
 addEventListener("beforeunload", (event) => unsent && event.preventDefault());
-// A reload comes back to its frame. Each start of the command has another path, and begins with the first video.
-addEventListener("pagehide", () => (sessionStorage[location.pathname] = JSON.stringify(chosen)));
+// A reload comes back to its frame. Each start of the command has another path, and begins at the top of the list.
+addEventListener("pagehide", () => project && (sessionStorage[location.pathname] = JSON.stringify(chosen)));
 
 for (const textContent of Object.values(HINTS)) $("hints").append(Object.assign(document.createElement("p"), { textContent, ariaHidden: "true" }));
 useTool("inside");
