@@ -48,10 +48,11 @@ from medvid.prediction.studies import count_studies, unread_clips
 from medvid.prediction.videos import plan_clips
 from medvid.runs.flaws import MODEL_LABELLED_NOTE, Flaw, collect_flaws, read_flaws
 from medvid.runs.weights import weights_hash
+from medvid.system.abandoned import is_empty
 from medvid.system.bfloat16 import uses_bfloat16
 from medvid.system.console import keep_log, open_console
 from medvid.system.environment import describe_environment, now
-from medvid.system.folder import LOCK, from_main, reserved
+from medvid.system.folder import from_main, reserved
 from medvid.system.header import prepare_lines, say_notes, say_scan, weights_lines
 from medvid.system.nvidia import card_lines
 from medvid.system.progress import Progress
@@ -474,5 +475,5 @@ def _require_free(folder: Path) -> None:
         return
     if (folder / StoredRun.SUMMARY).exists() or (folder / StoredRun.CASES).exists():
         raise DataError(f"{folder} already holds an evaluation. Choose another --out.")
-    if any(entry.name != LOCK for entry in folder.iterdir()):
+    if not is_empty(folder):
         raise DataError(f"{folder} is not empty. Choose another --out.")

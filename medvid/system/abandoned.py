@@ -1,5 +1,6 @@
-"""Remove the temporary folders of processes that were killed."""
+"""What earlier commands leave behind: the temporary folders of killed ones, and the lock of a refused one."""
 
+import os
 import shutil
 import time
 from contextlib import ExitStack, suppress
@@ -15,7 +16,14 @@ from medvid_core.io.files import (
     remove_scratch_lock,
 )
 
+LOCK = ".lock"
+"""The file that a command locks while it works in a folder. It stays there afterwards."""
 _DAY_S = 24 * 3600
+
+
+def is_empty(folder: Path) -> bool:
+    """Whether a folder holds nothing, or only its `LOCK`."""
+    return set(os.listdir(folder)) <= {LOCK}
 
 
 def remove_abandoned(parent: Path, own: bool = False) -> None:

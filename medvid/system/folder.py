@@ -12,14 +12,12 @@ from typing import Any, cast
 from accelerate import Accelerator
 from torch import distributed
 
-from medvid.system.abandoned import remove_abandoned
+from medvid.system.abandoned import LOCK, is_empty, remove_abandoned
 from medvid_core.errors import DataError, MedvidError
-from medvid_core.io.files import NoLocksError, locked, scratch
+from medvid_core.io.files import NoLocksError, locked
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import host_group
 
-LOCK = ".lock"
-"""The file that a command locks while it works in a folder. It stays there afterwards."""
 _MOST_TRIES = 100_000
 
 
@@ -29,12 +27,14 @@ def reserved(
 ) -> Iterator[Path]:
     """Reserve a folder until the block ends or this process dies: no other command can take it meanwhile.
 
-    A folder that was made here is removed if nothing was written to it, so that a refused command can be repeated.
+    The folder stays with its lock, also if nothing was written: another command may be about to lock that file. It
+    then counts as empty. Only a ``new`` folder is removed, since no other command takes one that exists.
 
     Args:
         accelerator: the processes. The main one takes the folder for all of them.
         folder: where to write.
-        new: whether the folder must be new; if it exists, ``folder-1``, ``folder-2``, … is taken instead.
+        new: whether the folder must be new; if it exists, ``folder-1``, ``folder-2``, … is taken instead. Job
+            arrays start many runs in the same second.
         check: refuses a folder because of its content.
 
     Raises:
@@ -66,38 +66,23 @@ def from_main[T](accelerator: Accelerator, find: Callable[[], T]) -> T:
 @contextmanager
 def _reserved(wanted: Path, new: bool, check: Callable[[Path], None] | None) -> Iterator[Path]:
     """Take a folder for one process."""
-    folder, made = make_folder(wanted, new)
+    folder = make_folder(wanted, new)
     if check is not None and not os.path.lexists(folder / LOCK):  # a refused folder of the user's gets no such file
         check(folder)
     with ExitStack() as after_release, alone(folder / LOCK):
-        try:
-            if check is not None:
-                check(folder)
-            remove_torn(folder)
-            yield folder
-        finally:
-            if made:
-                _withdraw_if_unused(folder, after_release)
+        if new:
+            after_release.callback(_remove_if_empty, folder)
+        if check is not None:
+            check(folder)
+        remove_torn(folder)
+        yield folder
 
 
-def _withdraw_if_unused(folder: Path, after_release: ExitStack) -> None:
-    """Remove a folder that holds nothing but its lock, which the caller holds.
-
-    The folder is moved away whole, so that there is never one under its name whose lock has been replaced.
-    """
+def _remove_if_empty(folder: Path) -> None:
     with suppress(OSError):
-        if os.listdir(folder) != [LOCK]:
-            return
-        if os.name == "nt":  # it moves no folder with an open file, and removes no file that another process has open
-            after_release.callback(_remove_with_lock, folder)
-        else:
-            folder.rename(after_release.enter_context(scratch(folder.parent)) / "unused")
-
-
-def _remove_with_lock(folder: Path) -> None:
-    with suppress(OSError):
-        (folder / LOCK).unlink()
-        folder.rmdir()
+        if is_empty(folder):
+            (folder / LOCK).unlink(missing_ok=True)
+            folder.rmdir()
 
 
 def remove_torn(folder: Path) -> None:
@@ -110,8 +95,8 @@ def remove_torn(folder: Path) -> None:
         remove_abandoned(inside, own=inside.name == "checkpoints")
 
 
-def make_folder(wanted: Path, new: bool = False) -> tuple[Path, bool]:
-    """Return a folder, and whether it was made here. Job arrays start many runs in the same second.
+def make_folder(wanted: Path, new: bool = False) -> Path:
+    """Return a folder, which is made unless it exists. For ``new``, see `reserved`.
 
     Raises:
         DataError: it cannot be made.
@@ -120,14 +105,14 @@ def make_folder(wanted: Path, new: bool = False) -> tuple[Path, bool]:
         folder = wanted.with_name(f"{wanted.name}-{number}") if new and number else wanted
         try:
             folder.mkdir(parents=True)
-            return folder, True
+            return folder
         except FileExistsError as error:
             if blocking := next((each for each in folder.parents if os.path.lexists(each) and not each.is_dir()), None):
                 what = _describe_non_folder(blocking)
                 raise DataError(f"{folder} cannot be made, as {blocking} is {what}. Choose another --out.") from error
             if folder.is_dir() and not new:
-                return folder, False
-            if os.path.lexists(folder) and not new:  # else a refused command has just removed it
+                return folder
+            if not new:
                 what = _describe_non_folder(folder)
                 raise DataError(f"{folder} is {what}; it must be a folder. Choose another --out.") from None
         except OSError as error:

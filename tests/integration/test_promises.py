@@ -43,7 +43,7 @@ def test_settings_that_fit_no_mask_are_refused_before_the_first_step(refused, me
     text = refused(*QUICK, "--data", root, "dataset.mask_values=[0,1]", "--out", tmp_path / "run")
     assert text.startswith("The masks of all 4 cases cannot be used: ")
     assert "holds the values 255, which belong to no class; allowed are 0, 1. Set dataset.mask_values=[…]" in text
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
     medvid(*QUICK, "--data", root, "dataset.mask_values=[0,255]", "--out", tmp_path / "run")
 
 

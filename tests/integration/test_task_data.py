@@ -184,7 +184,7 @@ def test_stress_echo_of_one_patient_is_refused_unless_clips_are_to_be_divided(re
             "so that none can be held out for the test. Add other patients, hold none out (split.test=0), or divide "
             "the clips of this one (split.group=none), knowing that the result says nothing about other patients."
         )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
     divided = ("dataset.label_column=stage_name", "split.group=none", "evaluate.overlays=1")
     medvid(*words, *divided, "--out", tmp_path / "run")
     assert len(rows(tmp_path / "run")) == 4
@@ -407,7 +407,7 @@ def test_outputs_that_no_one_can_give(refused, clips, tmp_path):
         "Metric 'mae' does segmentation, regression, but"
     )
     assert refused("--model", "cnn", *words, "loss=dice").startswith("Loss 'dice' does segmentation, but the data ask")
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_a_part_of_which_nothing_is_known_is_refused_before_anything_is_trained(refused, clips, tmp_path):
@@ -417,7 +417,7 @@ def test_a_part_of_which_nothing_is_known_is_refused_before_anything_is_trained(
         "None of the 1 val case(s) is annotated for ef. Annotate some, or divide the cases differently: change their "
         "split or, if they have none, split.seed, split.val or split.test."
     )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 @pytest.mark.parametrize(
@@ -471,4 +471,4 @@ def test_targets_that_are_none_are_refused_by_name(
     text = refused("--model", "cnn", *TINY, *phantom, "dataset.beats=2", "--out", tmp_path / "run")
     assert text.startswith("Case '")
     assert message in text
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))

@@ -93,7 +93,7 @@ def plain(medvid, tmp_path_factory):
 def test_unknown_tracker_is_refused_with_the_close_one(refused, tmp_path):
     message = refused(*WORDS, "train.trackers=[wandbb]", "--out", tmp_path / "run")
     assert message == "No tracker is called 'wandbb'. Did you mean 'wandb'? Known: tensorboard, trackio, wandb."
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_absent_package_is_refused_before_anything_begins(refused, monkeypatch, tmp_path):
@@ -104,7 +104,7 @@ def test_absent_package_is_refused_before_anything_begins(refused, monkeypatch, 
         f"train.trackers: wandb is not installed. Install with: {install_command('medvid-standard[wandb]')}; "
         "or leave it out of train.trackers."
     )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_a_folder_of_that_name_is_no_package(monkeypatch, tmp_path):

@@ -125,7 +125,7 @@ def test_another_number_of_processes_than_expected_is_refused(tmp_path, by_two):
         "2 process(es) are running, but --expect-processes says 3. On a CPU start them with: "
         "torchrun --nproc_per_node 3 -m medvid …"
     ) in done.stderr
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 @pytest.mark.exhaustive

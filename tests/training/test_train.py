@@ -417,7 +417,7 @@ def test_fp16_without_a_gpu_is_refused(refused, tmp_path):
 def test_what_is_refused_leaves_no_run_behind(medvid, refused, tmp_path):
     words = ("--model", "unet", "preset=tiny", "train.max_steps=1", "dataset.cases=4", "--out", tmp_path / "run")
     assert "train.batch_size=2 cannot be divided" in refused(*words, "train.accumulate=4")
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_weights_survive_a_kill_before_the_first_checkpoint(medvid, trained, tmp_path, monkeypatch):

@@ -16,6 +16,7 @@ from medvid.own.specs import shorten_name
 from medvid.own.stored_fingerprints import list_differing_metrics
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.parsing import quoted_setting
+from medvid.system.abandoned import LOCK, is_empty
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.tasks import task_of
 
@@ -51,7 +52,7 @@ def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str
     if not runs:
         raise ConfigError("There is nothing to compare. Name finished runs, or models with --models.")
     named = runs if isinstance(runs, Mapping) else {"": runs}
-    groups = {name: list(map(read_run_or_folds, paths)) for name, paths in named.items()}
+    groups = {name: list(map(read_run_or_folds, _drop_empty_folders(paths))) for name, paths in named.items()}
     check_comparable([run for group in groups.values() for run in group])
     rows: dict[str, list[FinishedRun]] = {}
     for name, group in groups.items():
@@ -63,6 +64,17 @@ def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str
                 raise ConfigError(f"Two rows would be called {name or label}. Name each, as in NAME=RUN.")
             rows[name or label] = repetitions
     return rows
+
+
+def _drop_empty_folders(paths: Sequence[Path]) -> Sequence[Path]:
+    """Leave out the folders of refused commands, which ``runs/*`` also matches, unless there is nothing else."""
+    return [path for path in paths if not _is_of_refused_command(path)] or paths
+
+
+def _is_of_refused_command(path: Path) -> bool:
+    """Whether a folder holds only a lock that names no process, unlike that of a run that is starting."""
+    lock = path / LOCK
+    return lock.is_file() and is_empty(path) and not lock.stat().st_size
 
 
 def check_metrics_unchanged(runs: Sequence[FinishedRun]) -> None:

@@ -274,14 +274,14 @@ def test_normal_only_refuses_what_it_cannot_learn_from(clips, refused, tmp_path)
     assert refused(*words, "--data", abnormal, "model.anomaly=forecast").startswith(
         "Only one answer occurs for anomaly in the training cases, 'abnormal'. Add videos with another class"
     )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
     weak = manifest(clips, "weak.csv", lambda n: n % 2)
     assert refused(*words, "--data", weak) == (
         "The loss 'normal-only' is for networks whose anomaly score is an error, small where all is normal; that of "
         "this one is not. Set model.anomaly=forecast where the model has it, or learn from the labels with "
         "loss=by-task."
     )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_a_forecast_does_not_learn_from_labels(clips, refused, tmp_path):
@@ -292,7 +292,7 @@ def test_a_forecast_does_not_learn_from_labels(clips, refused, tmp_path):
         "The loss 'by-task' learns 'anomaly' from labels, and the score of this network is an error, which it learns "
         "to make small on normal videos. Set loss=normal-only, or model.anomaly=head where the model has it."
     )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_no_anomaly_among_the_test_cases_leaves_the_metrics_undefined(clips, tmp_path):

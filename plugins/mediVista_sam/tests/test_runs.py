@@ -130,7 +130,7 @@ def test_nothing_is_left_out_that_cannot_be_had_again(sam, tmp_path, capsys, wor
             tmp_path / "r",
         )
     assert text in capsys.readouterr().err
-    assert not (tmp_path / "r").exists()
+    assert not any(tmp_path.glob("r/[!.]*"))
 
 
 @pytest.mark.slow

@@ -59,7 +59,7 @@ def test_a_class_of_which_nothing_is_left(tmp_path, capsys):
     text = capsys.readouterr().err
     assert "No training case is left that holds" in text
     assert "autism, as 2 cannot be used" in text
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 @pytest.mark.slow

@@ -436,7 +436,7 @@ def test_masks_that_do_not_match_the_frames(refused, vtus, tmp_path):
         f"{folder}: 1 of 5 frames have no mask, first 003.jpg. Add the masks, or remove the frames, or set "
         "dataset.mask_sparse=true if only some frames are annotated."
     )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_a_truncated_jpeg(refused, vtus, tmp_path):
@@ -462,7 +462,7 @@ def test_mask_values_outside_the_classes(refused, vtus, tmp_path):
         "each class in order, or dataset.mask_nonzero=true if every non-zero pixel is the one class. Repair or "
         "replace some, or divide the cases differently."
     )
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 def test_no_usable_clip(refused, tmp_path):
@@ -520,7 +520,7 @@ def test_a_scan_backend_that_cannot_be_used_is_refused_before_training(refused, 
     )
     text = refused(*SCANS, "model.scan_backend=torhc", "--out", tmp_path / "run")
     assert text.startswith("No scan backend 'torhc'; known: auto, reference, torch, ")
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 @pytest.mark.slow

@@ -98,7 +98,7 @@ def test_an_ill_sized_fan_mask_is_refused_before_training(refused, vtus, tmp_pat
     Image.new("L", (40, 30), 255).save(mask)
     words = ("--model", "unet", "--data", data, "preset=tiny", "clip.fan_crop=auto", "--out", tmp_path / "run")
     assert f"The fan mask {mask} is 40x30 pixels while the frames are 40x36." in refused(*words)
-    assert not (tmp_path / "run").exists()
+    assert not any(tmp_path.glob("run/[!.]*"))
 
 
 @pytest.mark.slow

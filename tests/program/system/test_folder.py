@@ -11,8 +11,9 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid.system.abandoned import LOCK
 from medvid.system.devices import create_accelerator
-from medvid.system.folder import LOCK, reserved
+from medvid.system.folder import reserved
 from medvid_core.errors import DataError
 
 QUICK = ("--model", "unet", "preset=tiny", "dataset.cases=4", "dataset.frames=5", "dataset.size=[40,40]")
@@ -47,13 +48,37 @@ def test_new_folders_are_taken_once(tmp_path):
     assert len({(tmp_path / "runs" / name / "mine").read_text("utf-8") for name in found}) == 8
 
 
-def test_a_folder_in_which_nothing_was_written_is_freed(tmp_path):
-    for there in (False, True):
-        if there:
-            (tmp_path / "a").mkdir()
-        with pytest.raises(FileNotFoundError), reserved(create_accelerator(), tmp_path / "a") as folder:
-            (folder / "absent").read_text("utf-8")
-        assert [path.name for path in tmp_path.rglob("*")] == ["a", LOCK] * there
+@pytest.mark.posix
+def test_whoever_opened_the_lock_of_a_refused_command_keeps_later_ones_out(tmp_path):
+    fcntl = pytest.importorskip("fcntl")
+    with reserved(create_accelerator(), tmp_path / "a") as folder:
+        waiting = (folder / LOCK).open("a")
+    with waiting:
+        fcntl.flock(waiting, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        with pytest.raises(DataError, match="is in use"):
+            reserved(create_accelerator(), folder).__enter__()
+
+
+def test_an_unused_folder_whose_name_nobody_gave_is_removed(tmp_path):
+    (tmp_path / "a").mkdir()
+    with pytest.raises(FileNotFoundError), reserved(create_accelerator(), tmp_path / "a", new=True) as folder:
+        (folder / "absent").read_text("utf-8")
+    assert [path.name for path in tmp_path.rglob("*")] == ["a"]
+
+
+@pytest.mark.slow
+def test_the_folder_of_a_refused_command_is_in_nobodys_way(medvid, refused, tiny_run, vtus, tmp_path):
+    def leave_folder(name):
+        refused(*SHORT, "train.accumulate=64", "--out", tmp_path / name)
+        assert os.listdir(tmp_path / name) == [LOCK]
+        return tmp_path / name
+
+    medvid("evaluate", tiny_run, "--out", leave_folder("evaluation"))
+    medvid("data", "check", vtus(), "--out", leave_folder("check"))
+    medvid("compare", tiny_run, leave_folder("run"), "--no-cost", "--out", leave_folder("comparison"))
+    medvid(*SHORT, "--out", tmp_path / "run")
+    for written in ("evaluation/cases.csv", "check/check.html", "comparison/*.html", "run/run.json"):
+        assert any(tmp_path.glob(written))
 
 
 def test_a_refused_folder_gets_no_lock(tmp_path):

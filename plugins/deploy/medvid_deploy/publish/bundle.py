@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from medvid.system.abandoned import remove_abandoned
+from medvid.system.abandoned import is_empty, remove_abandoned
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.io import checkpoint
 from medvid_core.io.files import scratch, sha256
@@ -113,7 +113,7 @@ def new_folder(path: Path, advice: str) -> Iterator[Path]:
     """
     remove_abandoned(path.parent)
     in_use = ConfigError(f"{path} exists already, and is not an empty folder. {advice}")
-    if path.exists() and (not path.is_dir() or any(path.iterdir())):
+    if path.exists() and (not path.is_dir() or not is_empty(path)):
         raise in_use
     path.parent.mkdir(parents=True, exist_ok=True)
     with scratch(path.parent, path) as outer:

@@ -93,7 +93,7 @@ def test_a_column_that_no_case_has_is_refused_before_anything_is_scored(refused,
         "--by vendr: no case has it. Did you mean 'vendor'? The cases can be divided by: abnormal_wall, ed_frame, "
         "edv_ml, es_frame, esv_ml, group, heart_rate_bpm, split, stratum, vendor, view."
     )
-    assert not (tmp_path / "e").exists()
+    assert not any(tmp_path.glob("e/[!.]*"))
 
 
 # --- columns ------------------------------------------------------------------------------------------------------

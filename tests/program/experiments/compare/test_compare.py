@@ -456,7 +456,7 @@ def test_runs_that_cannot_be_compared_are_refused(tmp_path, change, message):
     two = finish(tmp_path / "two", **{"scored": cases(0.6, seed=1), "model": "lab/gru", **change})
     with pytest.raises(MedvidError, match=message):
         compare([one, two], tmp_path / "out", resamples=RESAMPLES)
-    assert not (tmp_path / "out").exists()
+    assert not any(tmp_path.glob("out/[!.]*"))
 
 
 def test_runs_from_other_weights_are_not_averaged_as_seeds(tmp_path):

@@ -22,7 +22,7 @@ def run(arguments: argparse.Namespace) -> None:
     """Carry out ``data check``."""
     from medvid.cohort.pseudonyms import write_paths
     from medvid.settings.datasets import check_words
-    from medvid.system.abandoned import remove_abandoned
+    from medvid.system.abandoned import is_empty, remove_abandoned
     from medvid.system.file_names import safe_names
     from medvid.system.progress import Progress
     from medvid_core.errors import DataError
@@ -35,7 +35,7 @@ def run(arguments: argparse.Namespace) -> None:
     if data in out.resolve().parents:
         raise DataError(f"{out} would lie among the data. Choose a folder elsewhere with --out.")
     remove_abandoned(out)
-    if out.exists() and not (out / "check.html").exists() and (out.is_file() or any(out.iterdir())):
+    if out.exists() and not (out / "check.html").exists() and (out.is_file() or not is_empty(out)):
         raise DataError(f"{out} holds something else. Choose another --out.")  # such as the cases.csv of a run
     progress = Progress()
     found = check_data(arguments.data, arguments.settings, arguments.quick, progress)

@@ -22,6 +22,7 @@ from medvid.reports.render.draw import as_webp, data_uri, fitted_size
 from medvid.reports.render.pages import render
 from medvid.reports.render.tables import Table, as_plain_text
 from medvid.reports.render.timeline import render_legend, render_timeline
+from medvid.system.abandoned import is_empty
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
@@ -139,7 +140,7 @@ def _verdict(found: Findings) -> str:
 def is_of_other_data(folder: Path, found: Findings) -> bool:
     """Whether a folder holds anything but an earlier check of the same data."""
     if not (page := folder / "check.html").is_file():
-        return folder.is_file() or (folder.is_dir() and any(folder.iterdir()))
+        return folder.is_file() or (folder.is_dir() and not is_empty(folder))
     text = html.unescape(page.read_text("utf-8", "replace"))
     return found.root is not None and f">{printable(found.root)} · " not in text
 
