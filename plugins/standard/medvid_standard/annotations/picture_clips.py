@@ -7,7 +7,6 @@ from dataclasses import replace
 from pathlib import Path
 
 from medvid.media.formats import stem
-from medvid.media.whole_folders import are_folders_kept
 from medvid.system.file_names import natural_key
 from medvid_core.data.cases import Case
 from medvid_standard.annotations import cvat
@@ -41,26 +40,19 @@ def divide_folder(media: Media) -> list[Media]:
     if 2 * parsed.count(None) > len(parsed):
         return [media]
     tasks = _list_cvat_tasks(folder)
-    stems = {}
+    video_of = {}
     order = {}
     for path, name, video_and_number in zip(media.paths, names, parsed, strict=True):
         video, number = video_and_number or (re.sub(ADDED_BY_ROBOFLOW, "", name), 0)
         video = video or next((task for task, frames in tasks.items() if number in frames), "")
-        stems[path] = _restore_name(name, video, number)
+        video_of[path] = video
         order[path] = (natural_key(video), number, path)
-    videos = group_series(sorted(media.paths, key=order.__getitem__), stems)
+    videos = group_series(sorted(media.paths, key=order.__getitem__), video_of)
     if not (tasks or _is_dealt(folder) or are_named_videos(videos)) or list(videos) == [""]:
         return [media]
     index_of = {path: index for index, path in enumerate(media.paths)}
     clips = [replace(media, paths=tuple(paths), label=video) for video, paths in videos.items()]
     return sorted(clips, key=lambda clip: min(map(index_of.__getitem__, clip.paths)))
-
-
-def _restore_name(name: str, video: str, number: int) -> str:
-    """Return the name of a picture as ``VIDEO_NUMBER``, without what a tool has added. A time stays as it is."""
-    plain = re.sub(ADDED_BY_ROBOFLOW, "", name)
-    is_plain = re.fullmatch(f"{re.escape(video)}[-_. ]+[0-9]+", plain)
-    return plain if is_plain and not are_folders_kept() else f"{video}_{number}"
 
 
 def _is_dealt(folder: Path) -> bool:

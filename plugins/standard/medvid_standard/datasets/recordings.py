@@ -24,6 +24,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from medvid.audience import for_commands
 from medvid.media.whole_folders import are_folders_kept
 from medvid_standard.datasets.frame_content import are_deep, are_grey, are_mid_grey, show_colour_flow
 from medvid_standard.datasets.frame_order import CLOCK
@@ -121,24 +122,25 @@ def find_recordings(paths: Sequence[Path], is_collection: bool = False) -> dict[
     except UnclearTimesError as error:
         if is_collection:
             raise
-        raise UnclearTimesError(f"{error} To train on each folder as one video, set split.keep_folders=true.") from None
+        advice = for_commands(" To train on each folder as one video, set split.keep_folders=true.")
+        raise UnclearTimesError(f"{error}{advice}") from None
     groups = {one.name: one.paths for one in series}
     return groups if _have_several_frames(groups) and _are_recordings(series, is_collection) else {"": list(paths)}
 
 
-def group_series(paths: Sequence[Path], stems: Mapping[Path, str] | None = None) -> dict[str, list[Path]]:
+def group_series(paths: Sequence[Path], parsed_names: Mapping[Path, str] | None = None) -> dict[str, list[Path]]:
     """Group the ordered images of a folder by their names without the last number, or without the time at their end.
 
     Args:
         paths: the images.
-        stems: their names without ending, if a tool has renamed the files.
+        parsed_names: the series of each, if an annotation tool has added to the names of the files.
 
     Raises:
         UnclearTimesError: see `find_timed_videos`.
     """
-    stems = {path: stems[path] if stems else path.stem for path in paths}
-    timed = find_timed_videos(stems)
-    name_of = {path: _LAST_NUMBER.sub("", stem) for path, stem in stems.items()}
+    name_of = {path: parsed_names[path] if parsed_names else _LAST_NUMBER.sub("", path.stem) for path in paths}
+    ignores_times = parsed_names and are_folders_kept()  # stored runs know each second of an export as a case
+    timed = {} if ignores_times else find_timed_videos(paths)
     name_of |= {path: name for name, frames in timed.items() for path in frames}
     groups: dict[str, list[Path]] = {}
     for path, name in name_of.items():
@@ -177,7 +179,7 @@ def _list_series(paths: Sequence[Path]) -> list[_Series]:
 
 
 def _are_all_timed(paths: Sequence[Path]) -> bool:
-    videos = find_timed_videos({path: path.stem for path in paths})
+    videos = find_timed_videos(paths)
     return sum(map(len, videos.values())) == len(paths)
 
 

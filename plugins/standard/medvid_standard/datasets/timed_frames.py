@@ -13,6 +13,7 @@ from medvid_standard.datasets.frame_content import find_cuts
 from medvid_standard.datasets.frame_order import in_frame_order
 
 _SECONDS = re.compile(r"(.*?)[-_ ]*([0-9]+)[.,]([0-9]+)s?")
+_TIME_ENDING = re.compile(r"([.,][0-9]+|(?<![0-9])[0-5][0-9])(s|sec)?$", re.IGNORECASE)
 _SIXTIETHS = r"(?P<seconds>[0-5][0-9])"
 _NAME = r"(?P<name>.*?)[-_. ]*"
 _CERTAIN_CLOCKS = (
@@ -30,15 +31,18 @@ class UnclearTimesError(DataError):
     """The names of frames may be the times of one video, or the numbers of several."""
 
 
-def find_timed_videos(stems: Mapping[Path, str]) -> dict[str, list[Path]]:
+def find_timed_videos(paths: Sequence[Path]) -> dict[str, list[Path]]:
     """Return the frames whose names end in a time, in their order, by what stands before the time.
 
     Args:
-        stems: the images of one folder, in their order, each with its name without ending.
+        paths: the images of one folder, in their order.
 
     Raises:
         UnclearTimesError: neither names nor images show whether they are minutes and seconds.
     """
+    stems = {path: path.stem for path in paths}
+    if not any(map(_TIME_ENDING.search, stems.values())):
+        return {}
     videos = {}
     for name, matches in _group_matches(_SECONDS, stems).items():
         if _are_seconds(matches):

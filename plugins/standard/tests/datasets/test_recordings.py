@@ -17,6 +17,8 @@ from medvid.system.file_names import natural_key
 from medvid_core.data.readers import read_masks
 from medvid_core.errors import DataError
 from medvid_standard.annotated import AnnotatedFolder, KnownVideo
+from medvid_standard.annotations.picture_clips import divide_folder
+from medvid_standard.datasets.clips import Media
 from medvid_standard.datasets.recordings import drop_other_streams, find_recordings, group_series
 from medvid_standard.tools.stream.live import live_frames
 
@@ -397,6 +399,21 @@ def test_annotate_divides_an_export_as_training_does_unless_it_was_annotated_who
     assert list_drawn_frames() == trained == {"exam/1": [0], "exam/2": [1]}
     folder.videos["exam"] = KnownVideo(case_id="exam", recording="")
     assert list_drawn_frames() == {"exam": [0, 4]}
+
+
+@pytest.mark.parametrize(
+    ("stems", "expected", "of_stored_runs"),
+    [
+        (name_times(range(56, 64)), ["echo"], ["echo_00", "echo_01"]),
+        ([f"echo_{frame / 25:.2f}" for frame in range(20, 30)], ["echo"], ["echo_0", "echo_1"]),
+        ([f"{video}_mp4-{n}_jpg.rf.ab{n}" for video in ("v-1-", "v") for n in range(3)], ["v-1-", "v"], ["v-1-", "v"]),
+    ],
+)
+def test_the_videos_in_the_split_of_an_export(stems, expected, of_stored_runs):
+    media = Media("frames", tuple(Path(f"train/{stem}.png") for stem in stems))
+    assert [clip.label for clip in divide_folder(media)] == expected
+    with keep_folders():
+        assert [clip.label for clip in divide_folder(media)] == of_stored_runs
 
 
 @pytest.mark.slow
