@@ -9,6 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 
 from medvid.cohort.identifiers import (
@@ -24,7 +25,14 @@ from medvid.cohort.identifiers import (
     split_words,
 )
 from medvid.cohort.identity import names_nobody
-from medvid.cohort.private_paths import find_paths, hide_paths, mark_private, mark_public, replace_phrases
+from medvid.cohort.private_paths import (
+    find_paths,
+    hide_paths,
+    list_last_words,
+    mark_private,
+    mark_public,
+    replace_phrases,
+)
 from medvid.cohort.pseudonyms import is_pseudonym, pseudonym, pseudonyms
 from medvid_core.data.cases import Case, Index, replace_fields
 from medvid_core.remarks import Note, Remark, has_code
@@ -282,6 +290,10 @@ class _Concealer:
     cells: Mapping[str, str]
     case_ids: set[str]
 
+    @cached_property
+    def _last_words(self) -> set[str]:
+        return list_last_words([*self.ids, *self.cells])
+
     def conceal_case(self, case: Case) -> Case:
         """Replace a case's ids and cells, and note if the name of one of its images identifies a patient."""
         return replace_fields(
@@ -301,7 +313,7 @@ class _Concealer:
 
     def conceal_text(self, text: str) -> str:
         """Replace the paths, ids and cells in a message, and keep its ordinary words and its counts."""
-        text = replace_phrases(hide_paths(text), self._conceal_phrase)
+        text = replace_phrases(hide_paths(text), self._conceal_phrase, self._last_words)
         return _FILE_NAME.sub(self._conceal_file_name, text)
 
     def _conceal_phrase(self, phrase: str, is_quoted: bool) -> str | None:
