@@ -123,20 +123,27 @@ def _link_by_files(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
     yield from _link_near_copies(memory, cases)
     if memory.is_locked:
         return
-    studies = defaultdict(list)
+    yield from _link_by_studies(memory, cases)
+    yield from _link_by_headers(memory, cases)
+
+
+def _link_by_studies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
+    """Yield one link between each two patients who share a DICOM study, however many cases it has."""
+    patients_by_study: dict[str, dict[str, Remembered]] = defaultdict(dict)
     for known in memory.cases.values():
         if known.study:
-            studies[known.study].append(known)
-    for case, study in zip(cases, memory.hash_ids("study", [case.study_uid for case in cases]), strict=True):
-        yield from ((case, known) for known in studies.get(study, ()))
-    yield from _link_by_headers(memory, cases)
+            patients_by_study[known.study][known.patient] = known
+    examples = list({(case.group_id, case.study_uid): case for case in cases if case.study_uid}.values())
+    for case, study in zip(examples, memory.hash_ids("study", [case.study_uid for case in examples]), strict=True):
+        yield from ((case, known) for known in patients_by_study.get(study, {}).values())
 
 
 def _link_near_copies(memory: Memory, cases: Sequence[Case]) -> Iterator[_Link]:
     theirs = [known for known in memory.cases.values() if known.sketch]
     ours = [case for case in cases if case.sketch]
     if theirs and ours:
-        for one, other in find_copied_sketches([known.sketch for known in theirs], [case.sketch for case in ours]):
+        is_named = list(map(names_its_patient, ours))
+        for one, other in find_copied_sketches([known.sketch for known in theirs], ours, is_named):
             yield ours[other], theirs[one]
 
 

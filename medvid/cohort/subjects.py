@@ -8,6 +8,10 @@ Marks on a copy do so too, but they stand still, and their strokes are thin. So 
 
 Only those are checked that are given as different patients, or that share their scene with much of the data set.
 Other look-alikes, such as neighbouring frames of one examination, stay together.
+
+Of a run's videos, only thumbnails are kept, in which a stroke cannot be told from a spot. There, a resting subject
+shows by leaving one spot and covering another, whereas marks only cover. And thumbnails of a fixed camera overrule a
+given patient only if they are much closer to each other than to the empty scene.
 """
 
 import functools
@@ -34,6 +38,11 @@ _NEIGHBOURS = 2
 _MOST_REFUTATIONS = 4
 """Once so many look-alikes of a case are other subjects, less similar ones are taken to be, to bound the time."""
 
+_SCENE_SAMPLE = 32
+_SCENE_NEIGHBOURS = 5
+"""The empty scene is the median of so many of the most similar thumbnails, among a sample of those of fixed cameras."""
+_CLOSER_THAN_SCENE = 2
+
 _NOISE_QUANTILE = 0.95
 _ABOVE_NOISE = 5
 _EDGE_TOLERANCE = 0.5
@@ -52,6 +61,20 @@ class _Scale(NamedTuple):
 
 _FRAMES = _Scale(blur=1.5, edge_width=7, least_contrast=12)
 _THUMBNAILS = _Scale(blur=0, edge_width=1, least_contrast=4)
+
+
+class _Spots(NamedTuple):
+    """Where some probes differ from the frames nearest to them.
+
+    Attributes:
+        moves: whether something moves in only one of the two.
+        brighter: where all probes are brighter, bool [H,W]; nowhere if the same thing moves in both.
+        darker: likewise.
+    """
+
+    moves: bool
+    brighter: Array
+    darker: Array
 
 
 class Copies(NamedTuple):
@@ -88,31 +111,71 @@ def find_copied_cases(cases: Sequence[Case], is_named: Sequence[bool]) -> Copies
     return Copies([pair for pair in alike if pair not in refuted], misleading)
 
 
-def find_copied_sketches(earlier: Sequence[str], later: Sequence[str]) -> list[tuple[int, int]]:
-    """Return the index of an earlier and of a later sketch for each copy, if the earlier files are not at hand."""
-    sketches = [*earlier, *later]
+def find_copied_sketches(
+    earlier: Sequence[str], later: Sequence[Case], is_named: Sequence[bool]
+) -> list[tuple[int, int]]:
+    """Return the index of an earlier sketch and of a later case for each copy, if the earlier files are not at hand.
+
+    ``is_named`` says which groups of the later cases are patients' ids.
+    """
+    sketches = [*earlier, *(case.sketch for case in later)]
     alike = [(one, other) for one, other in find_copies(sketches) if one < len(earlier) <= other]
     common = find_common_scenes(sketches) if alike else {}
-    return [
-        (one, other - len(earlier))
-        for one, other in alike
-        if common.keys().isdisjoint((one, other)) or not _sketches_show_two_subjects(sketches[one], sketches[other])
-    ]
+    fixed = [index for index, fraction in common.items() if fraction >= _FIXED_CAMERA]
+    sample = {index: _get_probes(sketches[index]) for index in sorted(fixed)[:: 1 + len(fixed) // _SCENE_SAMPLE]}
+
+    def is_copy(one: int, other: int) -> bool:
+        is_common_scene = one in common or other in common
+        has_given_id = is_named[other - len(earlier)]
+        if not is_common_scene and not has_given_id:
+            return True
+        if _sketches_show_two_subjects(sketches[one], sketches[other], may_have_marks=not is_common_scene):
+            return False
+        scenes = [probes[0] for index, probes in sample.items() if index not in (one, other)]
+        if has_given_id and common.get(one, 0) >= _FIXED_CAMERA and scenes:
+            return _share_a_subject(sketches[one], sketches[other], np.stack(scenes))
+        return True
+
+    return [(one, other - len(earlier)) for one, other in alike if is_copy(one, other)]
+
+
+def _get_probes(sketch: str) -> Array:
+    clip = decode_sketch(sketch)
+    return clip[choose_probes(len(clip))]
 
 
 def _measure_distance(one: str, other: str) -> float:
     """Return how far the probes of one sketch are from the frames of the other."""
-    clips = decode_sketch(one), decode_sketch(other)
-    matches = (_match_probes(clip[choose_probes(len(clip))], rest) for clip, rest in (clips, clips[::-1]))
-    return min(float(np.abs(probes - nearest).max()) for probes, nearest in matches)
-
-
-def _sketches_show_two_subjects(one: str, other: str) -> bool:
-    clips = decode_sketch(one), decode_sketch(other)
-    return all(
-        _differ_in_a_spot(clip[choose_probes(len(clip))], rest, _THUMBNAILS, stroke=0)
-        for clip, rest in (clips, clips[::-1])
+    return min(
+        _measure_peak(_get_probes(first), decode_sketch(second)) for first, second in ((one, other), (other, one))
     )
+
+
+def _measure_peak(probes: Array, frames: Array) -> float:
+    """Return the largest difference between some probes and the frames nearest to them."""
+    probes, nearest = _match_probes(probes, frames)
+    return float(np.abs(probes - nearest).max())
+
+
+def _share_a_subject(one: str, other: str, scenes: Array) -> bool:
+    """Whether two sketches agree on something that is not in their scene, given thumbnails [N,H,W] of other cases."""
+    probes = _get_probes(one)
+    adapted = np.concatenate([_match_probes(probes[:1], scene[None])[1] for scene in scenes])
+    nearest = np.argsort(np.square(adapted - probes[0]).sum((1, 2)))[:_SCENE_NEIGHBOURS]
+    empty_scene = np.median(adapted[nearest], axis=0, keepdims=True)
+    return _CLOSER_THAN_SCENE * _measure_distance(one, other) < _measure_peak(probes, empty_scene)
+
+
+def _sketches_show_two_subjects(one: str, other: str, may_have_marks: bool = False) -> bool:
+    """Compare the thumbnails of two look-alikes."""
+
+    def differ(probes: Array, frames: Array) -> bool:
+        spots = _find_spots(probes, frames, _THUMBNAILS)
+        if may_have_marks:
+            return spots.moves or bool(spots.brighter.any() and spots.darker.any())
+        return spots.moves or bool(spots.brighter.any() or spots.darker.any())
+
+    return differ(_get_probes(one), decode_sketch(other)) and differ(_get_probes(other), decode_sketch(one))
 
 
 def _files_show_two_subjects(one: Case, other: Case, is_common_scene: bool) -> bool:
@@ -123,7 +186,7 @@ def _files_show_two_subjects(one: Case, other: Case, is_common_scene: bool) -> b
         height, width = np.min([*sizes, (_MOST_SIDE, _MOST_SIDE)], axis=0).tolist()
         stroke = 0 if is_common_scene else round(_STROKE * max(height, width))
         (probes, frames), (other_probes, other_frames) = (_read_grey(case, height, width) for case in (one, other))
-        differ = functools.partial(_differ_in_a_spot, scale=_FRAMES, stroke=stroke)
+        differ = functools.partial(_differ_in_a_spot, stroke=stroke)
         return differ(probes, other_frames) and differ(other_probes, frames)  # either may be a part of the other
 
     question = f"two subjects {one.recording} {other.recording} {len(one.sketch)} {len(other.sketch)} {is_common_scene}"
@@ -157,8 +220,16 @@ def _match_probes(probes: Array, frames: Array) -> tuple[Array, Array]:
     return probes, np.stack(nearest)
 
 
-def _differ_in_a_spot(probes: Array, frames: Array, scale: _Scale, stroke: int) -> bool:
+def _differ_in_a_spot(probes: Array, frames: Array, stroke: int) -> bool:
     """Whether probes [T,H,W] show a subject that the nearest frames lack. Marks of ``stroke`` pixels may differ."""
+    from scipy import ndimage
+
+    spots = _find_spots(probes, frames, _FRAMES)
+    return spots.moves or bool(ndimage.minimum_filter(spots.brighter | spots.darker, stroke + 1, mode="constant").any())
+
+
+def _find_spots(probes: Array, frames: Array, scale: _Scale) -> _Spots:
+    """Return where probes [T,H,W] differ from the nearest frames by more than noise and compression explain."""
     from scipy import ndimage  # it loads slowly, and most data have no look-alikes
 
     pair = ndimage.gaussian_filter(np.stack(_match_probes(probes, frames)), scale.blur, axes=(2, 3))
@@ -166,9 +237,6 @@ def _differ_in_a_spot(probes: Array, frames: Array, scale: _Scale, stroke: int) 
     noise = max(scale.least_contrast, _ABOVE_NOISE * np.quantile(np.abs(difference), _NOISE_QUANTILE))
     shared_edges = ndimage.morphological_gradient(pair, (1, 1, scale.edge_width, scale.edge_width)).min(0)
     allowed = noise + _EDGE_TOLERANCE * shared_edges
-    if (np.abs(difference - np.median(difference, axis=0)) > allowed).any():
-        return True
-    if np.ptp(pair, axis=1).min(0).max() > 2 * noise:  # the same thing moves in both
-        return False
-    is_different = (np.abs(difference) > allowed).all(0)
-    return bool(ndimage.minimum_filter(is_different, stroke + 1, mode="constant").any())
+    moves = bool((np.abs(difference - np.median(difference, axis=0)) > allowed).any())
+    is_still = np.ptp(pair, axis=1).min(0).max() <= 2 * noise
+    return _Spots(moves, is_still & (difference > allowed).all(0), is_still & (difference < -allowed).all(0))

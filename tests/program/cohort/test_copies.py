@@ -185,6 +185,37 @@ def test_a_run_takes_no_new_subject_before_its_camera_for_a_copy(tmp_path, radiu
     assert not recognise_patients(memory, join(cases[8:]).cases, memory.cases, False, None).suspected
 
 
+def recognise(learnt, new):
+    memory = Memory.of(join(learnt).cases)
+    return recognise_patients(memory, join(new).cases, memory.cases, False, None).suspected
+
+
+@pytest.mark.parametrize("count", [1, 2, 8])
+@pytest.mark.parametrize("frames", [1, 4])
+def test_a_run_tells_a_new_resting_subject_from_a_copy(tmp_path, others, count, frames):
+    films = [film_animal(seed, frames, walks=False, radius=2) for seed in range(count + 1)]
+    *learnt, new = (save_animal(tmp_path / f"a{seed}", film) for seed, film in enumerate(films))
+    copy = save_animal(tmp_path / "copy", [np.uint8(0.8 * frame) for frame in films[0]], size=96)
+    assert recognise([*learnt, *others], [new]) == set()
+    assert recognise([*learnt, *others], [copy]) == {"copy"}
+
+
+def test_thumbnails_that_show_only_the_scene_overrule_no_patient(tmp_path, others):
+    visible = [save_animal(tmp_path / f"a{seed}", film_animal(seed, 1, radius=3)) for seed in range(8)]
+    learnt, new = (save_animal(tmp_path / f"a{seed}", film_animal(seed, 1, radius=0.7)) for seed in (8, 9))
+    memory = Memory.of([*join([*visible, *others]).cases, *join([learnt]).cases])
+    assert not recognise_patients(memory, join([new]).cases, memory.cases, False, None).suspected
+
+
+def test_a_run_knows_a_copy_with_or_without_calipers_under_another_patient(tmp_path, others):
+    pixels = draw_tissue(0, 256)
+    pixels[100, 80:89] = pixels[96:105, 84] = 255
+    plain = save_animal(tmp_path / "plain", [draw_tissue(0, 256)])
+    measured = save_animal(tmp_path / "measured", [pixels])
+    assert recognise([plain, *others], [measured]) == {"measured"}
+    assert recognise([measured, *others], [plain]) == {"plain"}
+
+
 def test_copies_are_found_across_blocks(tmp_path, monkeypatch):
     monkeypatch.setattr(copies, "_BLOCK", 8)
     cases = [save_still(tmp_path / f"{n}.jpg", draw_tissue(n % 30, 48 + n // 30 * 20)) for n in range(60)]
