@@ -16,8 +16,9 @@ from typing import Any
 import numpy as np
 
 from medvid.cohort.contents import MOST_MASKS, Content
-from medvid.cohort.identity import is_keyed, restore_listed_groups
+from medvid.cohort.identity import restore_listed_groups
 from medvid.cohort.parts import Data
+from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recordings import CaseFiles, hash_files
 from medvid.media.fan import fan_mask
 from medvid.media.files import FileVersion
@@ -43,7 +44,8 @@ def fingerprint(index: Index) -> str:
     data remain the same. Of files beside the videos, the sizes count.
     """
     cases = restore_listed_groups(index.cases)
-    first = {case.group_id: case.case_id for case in reversed(cases) if is_keyed(case)}  # whatever the key
+    keyed = (case for case in reversed(cases) if case.study_uid and is_pseudonym(case.group_id))
+    first = {case.group_id: case.case_id for case in keyed}  # whatever the key
     blocks = (cases[start : start + _AT_ONCE] for start in range(0, len(cases), _AT_ONCE))
     return hash_of_texts(text for block in blocks for text in _known(block, first))
 

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from medvid.cohort.copies import sketch_cases
 from medvid.cohort.header_aliases import TRAIT, list_ids, pair_across_issuers
+from medvid.cohort.identifiers import has_dicom_header, list_identifying_cells
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.recordings import is_blank, video_fingerprint
 from medvid.cohort.subjects import find_copied_cases
@@ -107,21 +108,35 @@ def restore_listed_groups(cases: Iterable[Case]) -> tuple[Case, ...]:
     return tuple(replace_fields(case, group_id=case.listed_group) if case.listed_group else case for case in cases)
 
 
-def is_keyed(case: Case) -> bool:
-    """Whether the patient of a case is named by a pseudonym, which another key would change."""
-    return bool(case.study_uid) and is_pseudonym(case.group_id)
+def may_depend_on_key(cases: Sequence[Case]) -> bool:
+    """Whether ids that look like pseudonyms may be some. In data without identifiers, they are the user's own codes."""
+    videos = (video for case in cases for video in (case, *case.clips))
+    return any(is_pseudonym(case.case_id) or is_pseudonym(case.group_id) for case in cases) and any(
+        video.study_uid or has_dicom_header(video) or list_identifying_cells(video) for video in videos
+    )
 
 
-def stable_groups(cases: Sequence[Case]) -> list[str]:
-    """Return a name for the patient of each case that is the same with every key, as splits must be.
+def name_cases_stably(cases: Sequence[Case]) -> list[str]:
+    """Return a name for each case that is the same with every key, as splits must be. It reaches no output.
 
-    A pseudonym is replaced by the least of the patient's case ids or, if these are pseudonyms too, recordings.
+    A pseudonym is replaced by the case's recording, which shards keep too, or by its index if that is unknown.
     """
-    names: dict[str, str] = {}
-    for case in filter(is_keyed, cases):
-        name = "~" + (case.recording if case.recording and is_pseudonym(case.case_id) else case.case_id)
-        names[case.group_id] = min(name, names.get(case.group_id, name))
-    return [names.get(case.group_id, case.group_id) for case in cases]
+    if not may_depend_on_key(cases):
+        return [case.case_id for case in cases]
+    return [
+        (case.recording or f"~{index:012d}") if is_pseudonym(case.case_id) else case.case_id
+        for index, case in enumerate(cases)
+    ]
+
+
+def name_groups_stably(cases: Sequence[Case]) -> list[str]:
+    """Return each case's group. A pseudonym is replaced by the least stable name of the patient's cases."""
+    if not may_depend_on_key(cases):
+        return [case.group_id for case in cases]
+    least: dict[str, str] = {}
+    for case, name in zip(cases, name_cases_stably(cases), strict=True):
+        least[case.group_id] = min(name, least.get(case.group_id, name))
+    return ["~" + least[case.group_id] if is_pseudonym(case.group_id) else case.group_id for case in cases]
 
 
 def _without_false_studies(index: Index) -> Index:

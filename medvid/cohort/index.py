@@ -19,7 +19,7 @@ from medvid.cohort.drawn import SCORE_THEM, mask_notes, scores_drawn_only
 from medvid.cohort.earlier_ids import find_shown_ids
 from medvid.cohort.fields import convert_fields
 from medvid.cohort.identifiers import holds_dicom
-from medvid.cohort.identity import identify, is_keyed
+from medvid.cohort.identity import identify, may_depend_on_key
 from medvid.cohort.known_files import load_facts, remembering_files, store_facts
 from medvid.cohort.new_data import NewData
 from medvid.cohort.notes import case_notes, refuse_guesses
@@ -188,7 +188,7 @@ def check_processes_have_same_data(accelerator: Accelerator, cases: Sequence[Cas
     processes = accelerator.num_processes
     if processes == 1:
         return
-    key = key_fingerprint() if any(map(is_keyed, cases)) else ""
+    key = key_fingerprint() if may_depend_on_key(cases) else ""
     data = hash_of_texts(
         f"{case.case_id!a} {case.frames} {case.recording} {sorted(case.targets.items())!a}" for case in cases
     )

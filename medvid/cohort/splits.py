@@ -14,6 +14,7 @@ import numpy as np
 from medvid.cohort.contents import MOST_MASKS, Content
 from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
+from medvid.cohort.identity import name_cases_stably
 from medvid.cohort.lineage import Lineage, find_earlier_test
 from medvid.cohort.parts import Splits, find_classes, list_classes
 from medvid.cohort.strata import PatientPool, groups_of, separate_patients
@@ -71,7 +72,7 @@ def split_cases(
         given = separate_patients({part: [case for case in cases if case.split == part] for part in PARTS}, config)
         staying_ids = {case.case_id for members in given.values() for case in members}
         cases = [case for case in cases if case.case_id in staying_ids]
-    order = sorted(range(len(cases)), key=[case.case_id for case in cases].__getitem__)
+    order = sorted(range(len(cases)), key=name_cases_stably(cases).__getitem__)
     ordered = [cases[number] for number in order]
     known = [contents[case.case_id] if contents else Content(find_classes(case, outputs)) for case in ordered]
     parts = np.array([PARTS.index(case.split or "train") for case in ordered] if fixed else [0] * len(ordered), np.int8)

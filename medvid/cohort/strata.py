@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from medvid.cohort.contents import Content
-from medvid.cohort.identity import stable_groups
+from medvid.cohort.identity import name_cases_stably, name_groups_stably
 from medvid.cohort.parts import Splits
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
@@ -52,7 +52,10 @@ class PatientPool:
         words = strata(cases, outputs, contents, config.stratify)
         kinds, kind_of = _numbered([content.classes for content in contents], key=sorted)
         names = sorted(frozenset[str]().union(*kinds))
-        groups = groups_of(cases, config) if config.group == "none" else stable_groups(cases)
+        if config.group == "none":
+            groups = [case.recording or name for case, name in zip(cases, name_cases_stably(cases), strict=True)]
+        else:
+            groups = name_groups_stably(cases)
         return cls(
             groups=_numbered(groups)[1],
             labels=list(map("_".join, words)),

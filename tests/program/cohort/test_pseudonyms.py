@@ -6,14 +6,20 @@ import os
 import re
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
-from medvid.cohort import pseudonyms
+from medvid.cohort import pseudonyms, recognition
+from medvid.cohort.concealing import conceal_ids
+from medvid.cohort.contents import Content
 from medvid.cohort.memory import Memory
 from medvid.cohort.pseudonyms import key_file, key_fingerprint, pseudonym
 from medvid.cohort.recognition import recognise_patients
-from medvid_core.data.cases import Case, Source
+from medvid.cohort.splits import split_cases
+from medvid.experiments.cv.make_folds import make_folds
+from medvid.settings.split import SplitConfig
+from medvid_core.data.cases import Case, Index, Source
 from medvid_core.errors import ConfigError
 
 
@@ -112,6 +118,61 @@ def test_a_run_alone_does_not_confirm_a_guessed_id(change_key):
     change_key()
     for claimed in (memory["key"], key_fingerprint(), None):
         assert not find_namesakes(Memory.from_dict(memory | {"key": claimed}), guess)
+
+
+def list_patients(named):
+    """Return 12 patients with two videos each, of which every fifth has no fingerprint."""
+    return tuple(
+        Case(
+            case_id=f"Doe{'abcdefghijkl'[n // 2]}x_{n}" if named == "case_id" else f"clip{n}",
+            group_id=f"Doe{'abcdefghijkl'[n // 2]}x",
+            frames=1,
+            streams={"video": Source(reader="video", paths=(f"{n}.mp4",))},
+            metadata={"surname": f"Doe{'abcdefghijkl'[n // 2]}x", "row": str(n)},
+            recording=hashlib.sha256(bytes([n])).hexdigest() if n % 5 and n > 5 else "",
+        )
+        for n in range(24)
+    )
+
+
+def list_divisions(cases, group="patient"):
+    """Return the rows in each split and in each fold, for several seeds."""
+    rows = {case.case_id: case.metadata["row"] for case in cases}
+    divisions = []
+    for seed in range(3):
+        config = SplitConfig(seed=seed, group=group)
+        divisions += [[rows[case.case_id] for case in split] for split in split_cases(cases, config).values()]
+        folds = make_folds(cases, (), [Content(frozenset())] * len(cases), 3, config)
+        divisions += [[rows[case_id] for case_id in fold] for fold in (*folds.test, *folds.val)]
+    return divisions
+
+
+@pytest.mark.parametrize("group", ["patient", "none"])
+@pytest.mark.parametrize("named", ["case_id", "group_id"])
+def test_splits_and_folds_of_concealed_videos_do_not_depend_on_the_key(change_key, tmp_path, named, group):
+    index = Index(cases=list_patients(named), outputs=())
+    mine = conceal_ids(index, tmp_path).cases
+    change_key()
+    theirs = conceal_ids(index, tmp_path).cases
+    assert {getattr(case, named) for case in mine}.isdisjoint(getattr(case, named) for case in theirs)
+    assert list_divisions(mine, group) == list_divisions(theirs, group)
+
+
+def test_own_codes_that_look_like_pseudonyms_are_split_as_other_codes():
+    def rename(pattern):
+        return [
+            replace(case, case_id=pattern.format(n), group_id=pattern.format(n // 2), metadata={"row": str(n)})
+            for n, case in enumerate(list_patients("case_id"))
+        ]
+
+    assert list_divisions(rename("{:016x}")) == list_divisions(rename("P{:02}"))
+
+
+def test_the_links_of_one_study_grow_with_its_patients_and_not_with_its_cases():
+    study = [replace(case, study_uid="1.2") for case in cases(*["ann", "bob"] * 50)]
+    memory = Memory.of(study)
+    assert len(list(recognition._link_by_studies(memory, study))) == 4
+    assert len(recognise_patients(memory, study, ["c0"], False, False).known) == 100
 
 
 def test_a_run_from_before_keys_still_knows_its_patients():
