@@ -50,15 +50,14 @@ class Layers:
         if self.labels.issubset(labels):
             return self
         kept = self.labels.intersection(labels)
-        table = _keep_labels([*kept, UNLABELLED])
-        return Layers.of(kept, (table[layer] for layer in self.stack))
+        return Layers.of(kept, (layer * _find_labels(layer, [*kept, UNLABELLED]) for layer in self.stack))
 
     def select_in_order(self, labels: Collection[int]) -> Layers:
         """Return only these classes. Where another class covers one of them, it stays as a placeholder."""
         covers_kept = np.zeros(self.picture.shape, bool)
         stack: list[Array] = []
         for layer in reversed(self.stack):
-            covers_kept |= _keep_labels(labels)[layer] > 0
+            covers_kept |= _find_labels(layer, labels)
             stack.insert(0, np.where(covers_kept | (layer == UNLABELLED), layer, 0))
         return Layers.of(labels, stack)
 
@@ -66,10 +65,10 @@ class Layers:
         """Return these classes on top of others, which also take the places that are held for them."""
         stack = []
         for layer in self.stack:
-            is_kept = _keep_labels([*self.labels, UNLABELLED])[layer] > 0
+            is_kept = _find_labels(layer, [*self.labels, UNLABELLED])
             for lower_layer in lower.stack:
                 is_kept |= layer == lower_layer
-            stack.append(np.where(is_kept, layer, 0))
+            stack.append(layer * is_kept)
         return Layers.of(self.labels | lower.labels, [*stack, *lower.stack])
 
     def replace_classes(self, upper: Layers) -> Layers:
@@ -100,11 +99,9 @@ def list_labels(mask: Array) -> list[int]:
     return labels
 
 
-def _keep_labels(labels: Collection[int]) -> Array:
-    """Return a table that maps these labels to themselves, and all others to 0."""
-    table = np.zeros(UNLABELLED + 1, np.uint8)
-    table[list(labels)] = list(labels)
-    return table
+def _find_labels(layer: Array, labels: Collection[int]) -> Array:
+    """Return the pixels that have one of these labels, bool [H,W]."""
+    return np.isin(layer, np.fromiter(labels, np.uint8), kind="sort")  # for few labels, far faster than a table
 
 
 def pack_stack(stack: Iterable[Array]) -> list[Array]:
