@@ -5,7 +5,7 @@ import re
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy import ndimage
@@ -45,6 +45,8 @@ FEWEST_FRAMES = 5
 """No systole is shorter, and no cine has fewer frames."""
 FEWEST_STEPS = 3
 """In a cine, end systole is at least so many frames away from end diastole."""
+_COARSE_S, _COARSE_STEPS = 0.035, 5
+"""With frames this far apart, a fast heart contracts in at most so many steps, and its curve can pass for noise."""
 _STEEPEST = 0.75
 """A mask that loses this share of the stroke volume from one frame to the next has collapsed."""
 _NOISE = 0.1
@@ -74,6 +76,7 @@ class Beat:
         fractions: the ejection fraction of each beat, in percent.
         each: the frames and the discs of each beat.
         left_out: how many further beats could not be measured.
+        interruptions: frames in which a beat was left out, or may be hidden. No interval between beats may span one.
     """
 
     frames: tuple[int, ...]
@@ -82,6 +85,15 @@ class Beat:
     fractions: tuple[float, ...] = ()
     each: Sequence[tuple[Sequence[int], Floats]] = ()
     left_out: int = 0
+    interruptions: tuple[int, ...] = ()
+
+
+class _Stretch(NamedTuple):
+    """The usable beats of some frames, or else the obstacle; and the end systoles of those that are left out."""
+
+    beats: Sequence[_Ends] = ()
+    obstacle: str = ""
+    left_out: Sequence[int] = ()
 
 
 def outline(mask: Bools, pixel: tuple[float, float], around: Surroundings = UNKNOWN) -> tuple[Floats, str]:
@@ -135,25 +147,39 @@ def find_beat(
     measured = np.array([each for each, _ in outlines])
     volumes = np.array([summed_discs(each, each) for each in measured])
     faults = [fault for _, fault in outlines]
-    interval, found = (seconds or 0) / max(1, len(volumes) - 1), []
-    for start, stop in itertools.pairwise([0, *cuts, len(volumes)]):
-        beats, seen, obstacle = _list_beats(volumes[start:stop], faults[start:stop], interval)
-        found.append((len(beats), stop - start, np.add(beats, start), seen, obstacle))
-    *_, ends, _, obstacle = max(found, key=lambda stretch: stretch[:2])
-    if obstacle:
-        return Beat((), measured[:0], obstacle)
+    interval = (seconds or 0) / max(1, len(volumes) - 1)
+    stretches = {
+        range(start, stop): _list_beats(volumes[start:stop], faults[start:stop], interval)
+        for start, stop in itertools.pairwise([0, *cuts, len(volumes)])
+    }
+    span = max(stretches, key=lambda frames: (len(stretches[frames].beats), len(frames)))
+    chosen = stretches[span]
+    if chosen.obstacle:
+        return Beat((), measured[:0], chosen.obstacle)
+    ends = np.add(chosen.beats, span.start)
     reasons = [faults[large] or faults[small] or judge_areas(measured[[large, small]]) for large, small in ends]
     if all(reasons):
         return Beat((), measured[:0], statistics.mode(reasons))
-    ends = ends[[not reason for reason in reasons]]
+    is_measured = np.array([not reason for reason in reasons])
+    interruptions = [span.start + frame for frame in chosen.left_out]
+    interruptions += [*ends[~is_measured, 1].tolist(), *_list_gaps(faults, interval)]
+    ends = ends[is_measured]
     fractions = ejected(*volumes[ends].T)
     return Beat(
         frames=tuple(ends[abs(fractions - fractions.mean()).argmin()].tolist()),
         discs=average_discs(measured[ends]),
         fractions=tuple(fractions.tolist()),
         each=list(zip(ends.tolist(), measured[ends], strict=True)),
-        left_out=max(0, sum(stretch[3] for stretch in found) - len(ends)),
+        left_out=sum(len(stretch.beats) + len(stretch.left_out) for stretch in stretches.values()) - len(ends),
+        interruptions=tuple(sorted(interruptions)),
     )
+
+
+def _list_gaps(faults: Sequence[str], interval: float) -> list[int]:
+    """Return the middle of each run of failed frames that is long enough to hide an end of a beat."""
+    runs, _ = ndimage.label([fault not in ("", Reason.CUT) for fault in faults])
+    gaps = [gap for (gap,) in ndimage.find_objects(runs) if not _is_short_gap(gap.stop - gap.start, interval)]
+    return [(gap.start + gap.stop) // 2 for gap in gaps]
 
 
 def judge_areas(ends: Floats) -> str:
@@ -167,34 +193,44 @@ def judge_areas(ends: Floats) -> str:
     return Reason.AREAS if fraction < least - _AREA_SLACK or fraction > most + _AREA_SLACK else ""
 
 
-def _list_beats(volumes: Floats, faults: Sequence[str], interval: float) -> tuple[list[_Ends], int, str]:
-    """Return both ends of each usable beat in a stretch, how many beats it shows, and why none is usable.
+def _list_beats(volumes: Floats, faults: Sequence[str], interval: float) -> _Stretch:
+    """Return both ends of each usable beat in a stretch, or why none is usable.
 
     At the ends of the stretch, and beside a gap, an extreme may be hidden.
     """
     reasons = [fault for fault in faults if fault not in ("", Reason.CUT)]
     failed, reason = np.isin(faults, reasons), statistics.mode(reasons or [Reason.JUMPS])
     if failed.mean() > _MOST_FAILED:
-        return [], 0, reason
+        return _Stretch(obstacle=reason)
     failed |= _spikes(_bridged(volumes, failed), interval)
     sound, has_gaps = np.flatnonzero(~failed), not _can_be_left_out(failed, interval)
     curve = _bridged(volumes, failed)[sound[0] : sound[-1] + 1]
     obstacle = beat_obstacle(curve, interval * np.ptp(sound) or None)
     if obstacle not in ("", Reason.PARTIAL):
-        return [], 0, reason if has_gaps else obstacle
+        return _Stretch(obstacle=reason if has_gaps else obstacle)
     beats = [(int(sound[large]), int(sound[small])) for large, small in _find_contractions(volumes[sound], interval)]
     beats = [(large, small) for large, small in beats if not obstacle or large > sound[1]]
-    seen = len(beats)
+    hidden = []
     if has_gaps:
         is_hidden = np.pad(failed, _MARGIN)
-        beats = [(large, small) for large, small in beats if not is_hidden[large : small + 2 * _MARGIN + 1].any()]
+        hidden = [(large, small) for large, small in beats if is_hidden[large : small + 2 * _MARGIN + 1].any()]
+        beats = [ends for ends in beats if ends not in hidden]
     elif len(beats) < 2 and not obstacle:
         beats = [(int(sound[volumes[sound].argmax()]), int(sound[volumes[sound].argmin()]))]
     if not beats:
-        return [], 0, reason if has_gaps else Reason.PARTIAL
+        return _Stretch(obstacle=reason if has_gaps else Reason.PARTIAL)
     possible = [ends for ends in beats if _is_heartbeat(curve, ends[0] - sound[0], ends[1] - sound[0], interval)]
     is_regular = 4 * len(possible) >= 3 * len(beats) and (len(possible) + 1) * _LONGEST_BEAT_S > interval * len(sound)
-    return (possible, seen, "") if is_regular else ([], 0, Reason.NO_BEAT)
+    rejected = [ends for ends in beats if ends not in possible]
+    if not is_regular:
+        return _Stretch(obstacle=Reason.COARSE if _are_undersampled(rejected, interval) else Reason.NO_BEAT)
+    return _Stretch(possible, left_out=[small for _, small in (*hidden, *rejected)])
+
+
+def _are_undersampled(contractions: Sequence[_Ends], interval: float) -> bool:
+    """Whether most of these span few frames, at a frame rate at which a true systole can be as short."""
+    short = [(large, small) for large, small in contractions if abs(small - large) <= _COARSE_STEPS]
+    return interval >= _COARSE_S and 2 * len(short) > len(contractions)
 
 
 def _is_heartbeat(curve: Floats, large: int, small: int, interval: float) -> bool:
@@ -222,7 +258,11 @@ def _can_be_left_out(failed: Bools, interval: float) -> bool:
     if failed.mean() > _FAILED:
         return False
     longest = int(np.diff(np.flatnonzero(~failed)).max(initial=1)) - 1
-    return longest <= 1 or 0 < longest * interval <= _GAP_S
+    return _is_short_gap(longest, interval)
+
+
+def _is_short_gap(frames: int, interval: float) -> bool:
+    return frames <= 1 or 0 < frames * interval <= _GAP_S
 
 
 def _bridged(volumes: Floats, failed: Bools) -> Floats:

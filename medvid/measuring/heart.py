@@ -151,16 +151,20 @@ def _list_beats(masks: PredictedMasks, cavity: int, measured: gate.Ventricle) ->
 
 
 def _measure_rate(beats: Sequence[Heartbeat], found: Beat) -> Value:
-    """Return the heart rate. If beats were left out, some intervals span them, and the median counts."""
+    """Return the heart rate. Only the intervals count in which no beat is left out, or may be hidden."""
     if len(beats) < 2:
         return replace(_RATE, title="", withheld="it needs two beats")
     intervals_s = np.diff([beat.end_s for beat in beats if beat.end_s is not None])
     if not len(intervals_s):
         return replace(_RATE, withheld="the frame rate of the recording is unknown")
-    rate = 60 / float(np.quantile(intervals_s, 0.5, method="lower") if found.left_out else intervals_s.mean())
+    interruptions_before = np.searchsorted(found.interruptions, [beat.end_frame for beat in beats])
+    intervals_s = intervals_s[np.diff(interruptions_before) == 0]
+    if not len(intervals_s):
+        return replace(_RATE, withheld="it needs two beats in a row")
+    rate = 60 / float(intervals_s.mean())
     cautions = {
         _TOO_SLOW: rate < 30,
-        _UNEVEN: intervals_s.max() > 1.7 * intervals_s.min() and not found.left_out,
+        _UNEVEN: intervals_s.max() > 1.7 * intervals_s.min(),
         _WEAK: min(found.fractions) < max(found.fractions) / 4,
         _SLOW: rate < 50,
     }

@@ -40,6 +40,7 @@ class Reason(StrEnum):
     CUT = "the ventricle is cut off by the border of the picture or of the sector"
     JUMPS = "the ventricle's size jumps between frames"
     NO_BEAT = "the ventricle's size does not change as it does in a heartbeat"
+    COARSE = "the ventricle shrinks within too few frames to tell a heartbeat from noise: the frame rate may be too low"
     BRIEF = "end systole follows end diastole within two frames, which is too soon for a heartbeat"
     AREAS = "the ventricle's areas contradict its volumes, so an outline or its axis is wrong"
     STILL = "the mask does not move"
