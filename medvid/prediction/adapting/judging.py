@@ -4,6 +4,7 @@ Arrays have the axes T for frames and K for classes. A penalty lowers the logari
 """
 
 import itertools
+import math
 import statistics
 from dataclasses import dataclass
 
@@ -24,6 +25,7 @@ from medvid_core.models.training_videos import Span
 from medvid_core.tasks import masks_of
 
 _UNSURE = "the model is unsure of the outlines"
+_POOR = "the model's masks are poor even in videos like those of its training"
 _BROKEN = "a structure is missing or falls into pieces"
 _JUMPING = "the outlines jump from frame to frame"
 _TOO_LARGE = "far more of the picture is marked than in any training frame"
@@ -85,6 +87,8 @@ class MaskJudge:
         self._form = read_form(info)
         self._fit = self._form.quality
         self._limit = self._fit.limit if self._fit.patients else min(self._fit.limit, _UNFITTED_LIMIT)
+        # A poor model's usual errors alone raise a doubt. A symptom is then named only if it weighs more than they do.
+        self._least_penalty = -math.log(max(self._fit.dice, 0.1)) if self._fit.dice < _FAILED_DICE else -math.inf
         self._symptoms = Symptoms()
         self._names = output.mask_classes[1:] if (output := masks_of(info.outputs)) else ()
         self._labels = np.arange(len(self._names)) + 1
@@ -141,6 +145,7 @@ class MaskJudge:
         penalties = np.where(is_judged | is_marked, by_uncertainty + by_fragments, 0.0)
         is_broken = (is_expected & (areas == 0)) | (by_fragments > by_uncertainty)
         reasons = np.where(is_broken, _BROKEN, _UNSURE).astype(object)
+        reasons[(penalties < self._least_penalty) & ~(is_expected & (areas == 0))] = _POOR
 
         largest_areas = [self._form.spans.get(f"area/{label}", _UNKNOWN_AREA).high for label in self._labels]
         is_too_large = areas > np.sqrt(largest_areas).clip(min=1 / 3)
@@ -157,8 +162,9 @@ class MaskJudge:
             return 0.0, fault
         _, _, flicker_penalty = weigh_symptoms(np.array([np.nan, np.nan, self._symptoms.flicker.share]), self._fit)
         dice = float(apply_penalties(flicker_penalty + mask_penalty, self._fit))
-        is_jumping = dice < self._limit and flicker_penalty > mask_penalty
-        return dice, fault or (_JUMPING if is_jumping else "")
+        if not fault and dice < self._limit and flicker_penalty > mask_penalty:
+            return dice, _POOR if flicker_penalty < self._least_penalty else _JUMPING
+        return dice, fault
 
     def _find_fault(self, timeline: Timeline) -> str:
         """Say if the whole video is blank or frozen: a network can be sure of its masks for both."""

@@ -79,11 +79,11 @@ class StreamingNetwork(Network):
         return self(batch), state + batch["video"].shape[1]
 
 
-def build(output=LESION, network=Network, **spans):
+def build(output=LESION, network=Network, usual_dice=0.95, **spans):
     network, info = network(), api.create_model("unet", outputs=[LESION], preset="tiny").medvid
     with as_case(draw()[0]) as case:
         form = summarise_form([(case, measure_frames(draw(seed=n)[0][::8])) for n in range(3)], [output])
-    fit = QualityFit(dice=0.95, usual=(0, 0, 0), unsure=0.9, always=[1, 2])
+    fit = QualityFit(dice=usual_dice, usual=(0, 0, 0), unsure=0.9, always=[1, 2])
     form = replace(form, quality=fit, turns=(), spans=form.spans | spans)
     clip = replace(info.clip, mean=(0.0,) * 3, std=(1.0,) * 3)
     network.medvid = replace(
@@ -274,6 +274,16 @@ def test_three_uncertain_frames_are_named_and_cautioned():
     found = build()(frames)
     assert found.doubtful_frames == [20, 21, 22]
     assert (found.quality.doubt, found.row["doubtful_frames"]) == (f"{UNSURE} in some frames", 3)
+
+
+@pytest.mark.parametrize(
+    ("usual_dice", "grey", "words"), [(0.95, 220, ""), (0.8, 220, ""), (0.5, 220, "are poor"), (0.6, 155, UNSURE)]
+)
+def test_a_poor_model_is_called_unsure_only_if_it_is(usual_dice, grey, words):
+    frames, masks = draw()
+    frames[masks] = grey
+    doubt = build(usual_dice=usual_dice)(frames).quality.doubt
+    assert words in doubt if words else not doubt
 
 
 def test_an_uncertain_atrium_does_not_withhold_the_ejection_fraction():
