@@ -64,6 +64,7 @@ class Explanation:
         attributed: sum of all maps, the mean over windows; None if it has no meaning.
         difference: what that sum should be; None if it has no meaning.
         gap: the largest difference between the two in any window.
+        largest_difference: the largest size of what the sum should be in any window. In the mean, signs may cancel.
         map_sizes: by stream, frames, height and width of a window's maps before they were enlarged to the size of the
             clip; empty if they were not.
         adaptation: what was done to the video for the network; ``affine`` includes it.
@@ -81,6 +82,7 @@ class Explanation:
     difference: float | None = None
     gap: float | None = None
     map_sizes: Mapping[str, tuple[int, int, int]] = field(default_factory=dict)
+    largest_difference: float = field(default=0.0, kw_only=True)
     adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
     withheld: str = field(default="", kw_only=True)
 
@@ -254,6 +256,7 @@ def explain_case(
         attributed=fmean(total for total, _ in sums) if sums else None,
         difference=fmean(expected for _, expected in sums) if sums else None,
         gap=max((abs(total - expected) for total, expected in sums), default=None),
+        largest_difference=max((abs(expected) for _, expected in sums), default=0.0),
     )
 
 
@@ -320,7 +323,7 @@ def doubts(found: Explanation) -> list[str]:
         opposite = replace(found.question, negated=not found.question.negated)
         other = quoted(f"--class={opposite.words}")  # a class such as -ve must not become an option
         lines.append(f"nothing speaks for {found.question.words}; ask what speaks against it with {other}")
-    elif found.gap is not None and found.gap > CLOSED * abs(found.difference or 0.0):
+    elif found.gap is not None and found.gap > CLOSED * found.largest_difference:
         lines.append(
             f"the maps of a window add up to {found.gap:.3g} more or less than they should (the mean is "
             f"{found.difference:.3g}): gradients vary too much between baseline and clip to be reliable"

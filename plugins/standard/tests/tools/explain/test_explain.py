@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import replace
+from types import SimpleNamespace
 
 import av
 import numpy as np
@@ -225,6 +226,24 @@ def test_what_should_be_known_before_maps_are_believed(numbered):
     ]
     empty = replace(found, maps={"video": torch.zeros(7, 8, 8)}, gap=None)
     assert doubts(empty) == ['nothing speaks for psax; ask what speaks against it with "--class=not psax"']
+
+
+@pytest.mark.parametrize(("error", "is_doubted"), [(0.04, False), (0.2, True)])
+def test_windows_of_opposite_signs_are_doubted_only_if_one_does_not_add_up(numbered, error, is_doubted):
+    case, _ = numbered
+    windows = Windows(ClipPlan(ClipConfig(frames=4, size=(8, 8), overlap=2), ClipSpec()), 1, torch.device("cpu"))
+    asked = Asked(nn.Identity())
+    asked.question = Question(VIEW, 1)
+    for seed in range(10):
+        differences = iter(np.random.default_rng(seed).normal(size=3).tolist())
+
+        def attribute(batch, differences=differences):
+            difference = next(differences)
+            return Attribution({"video": torch.ones(4, 8, 8)}, (1 + error) * difference, difference)
+
+        method = SimpleNamespace(attribute=attribute)
+        explanation = explain_case(asked, method, case, windows, torch.tensor([0.25, 0.75]), True, Progress(False))
+        assert bool(doubts(explanation)) == is_doubted
 
 
 def test_a_video_for_each_stream(numbered, tmp_path):
