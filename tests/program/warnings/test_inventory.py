@@ -1,14 +1,22 @@
 """Every function that warns about results names a test that holds it to data where it should, and should not, warn."""
 
-import ast
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-PACKAGES = ("evaluation", "experiments", "prediction", "reports", "runs", "statistics")
-WARNS = re.compile(r"^_?(warn_|doubt_|judge$)|_warnings$|list_\w*(cautions|doubts|breaks)$")
+PACKAGES = ("evaluation", "experiments", "measuring", "prediction", "reports", "runs", "statistics")
+FILES = (
+    *(file for package in PACKAGES for file in (ROOT / "medvid" / package).rglob("*.py")),
+    *(ROOT / "medvid/fitting" / name for name in ("form.py", "thresholds.py")),
+    *ROOT.glob("plugins/*/medvid_*/**/*.py"),
+)
+WARNS = re.compile(
+    r"^_?(warn_|doubt_)|^_judge$|^[a-z]\w+_(warnings|obstacle)$|^caution$|list_\w*(cautions|caveats|doubts|breaks)$"
+)
 
 HERE = "tests/program/warnings"
+ADAPTING = "tests/program/prediction/adapting"
+MEASURING = "tests/program/measuring"
 TESTS = {
     f"{HERE}/test_slopes.py::test_the_examples_support_the_claim": ["measurement_warnings"],
     f"{HERE}/test_changes.py::test_harmless_changes_rarely_break_a_model": ["_list_breaks"],
@@ -35,27 +43,62 @@ TESTS = {
         "_doubt_width",
     ],
     "tests/program/prediction/test_decisions.py": ["list_model_cautions"],
-    "tests/program/prediction/adapting/test_reading.py::test_black_frames_are_named": ["unusable.list_cautions"],
-    "tests/program/prediction/pooling/test_pooling.py": ["warn_of_pooling_choice", "warn_of_other_views"],
-    "tests/integration/test_scores_of_phases.py::test_a_number_for_a_much_longer_video_gets_a_caution": [
-        "warn_of_unused",
-        "warn_of_length",
-    ],
+    f"{HERE}/test_inputs.py::test_dark_frames_are_not_called_black": ["unusable.list_cautions"],
+    f"{HERE}/test_inputs.py::test_the_time_axis_may_be_the_last": ["_check_axes"],
+    f"{HERE}/test_inputs.py::test_a_frame_rate_is_far_from_those_of_training": ["on_rates"],
+    f"{HERE}/test_inputs.py::test_a_video_is_long_by_its_seconds": ["warn_of_length"],
+    f"{HERE}/test_inputs.py::test_numbers_without_a_unit_are_doubted_if_their_size_is_another": ["units._doubts"],
+    f"{HERE}/test_inputs.py::test_videos_of_other_views_are_counted": ["warn_of_other_views"],
+    f"{HERE}/test_inputs.py::test_the_videos_of_a_study_differ_in_their_label": ["warn_of_pooling_choice"],
+    f"{ADAPTING}/test_reading.py::test_a_long_video_is_cautioned_until_all_of_it_is_seen": ["warn_of_unused"],
+    f"{HERE}/test_masks.py": ["fit_form"],
+    f"{ADAPTING}/test_stretches.py::test_a_poor_model_is_called_unsure_only_if_it_is": ["_assess_masks"],
+    f"{ADAPTING}/test_seam.py::test_doubtful_masks_give_no_ejection_fraction": ["mask_quality.caution", "_find_fault"],
+    f"{ADAPTING}/test_flicker.py": ["_judge_video"],
+    f"{HERE}/test_heart.py::test_the_caution_of_a_heart_rate_fits_the_rhythm": ["heart._measure_rate"],
+    f"{HERE}/test_heart.py::test_the_reason_names_the_flaw_of_the_masks": ["find_beat"],
+    f"{HERE}/test_heart.py::test_a_low_frame_rate_is_not_blamed_on_the_heart": ["_are_undersampled"],
+    f"{MEASURING}/test_gate.py::test_views": ["view_obstacle"],
+    f"{MEASURING}/test_gate.py::test_a_round_ventricle_needs_a_stated_view": ["shape_obstacle"],
+    f"{MEASURING}/test_gate.py::test_noise_neither_makes_nor_hides_a_partial_beat": ["beat_obstacle"],
+    f"{MEASURING}/test_gate.py::test_several_beats_are_counted_with_their_spread": ["gate.list_caveats"],
+    f"{MEASURING}/test_ill_hearts.py::test_an_unusual_ejection_fraction_is_kept_with_a_caution": ["gate.caution"],
+    f"{MEASURING}/test_ill_hearts.py::test_long_axes_that_disagree_are_said": ["join_views"],
+    f"{HERE}/test_chance.py::test_only_other_videos_are_unlike_the_training_videos": ["cautions.caution"],
+    "tests/integration/test_label_positions.py": ["depends_on_position"],
+    "tests/integration/test_alarms.py::test_the_stated_rate_holds_for_other_patients_who_differ": ["fit_alarm_curve"],
+    "tests/integration/test_task_data.py": ["own_alarms"],
+    "tests/program/experiments/cv/test_pooled.py::test_what_was_left_out_and_noted_is_told": ["notes.list_notes"],
+    "plugins/standard/tests/tools/explain/test_explain.py": ["explain.doubts"],
+    "plugins/standard/tests/annotations/test_meaning.py": ["_warn_of_hidden_shapes"],
+    "plugins/clinic/tests/test_results.py": ["code_obstacle"],
+    "plugins/two_stream/tests/test_cautions.py": ["_warn_of_others", "measure_walk"],
+    "plugins/two_stream/tests/test_walk.py::test_what_is_no_walk_gets_its_reason_and_no_cadence": ["explain_no_walk"],
     "plugins/cnn_mamba/tests/test_phases.py": ["_warn_of_analysed_rates"],
     "plugins/two_stream/tests/test_assessing.py::test_a_model_without_a_rate_cautions_another_one": ["_warn_of_pace"],
 }
-"""The functions that each test holds. A name that is not unique has its module before it."""
+"""The functions that each test holds. A name that is not unique has its module before it.
+
+Those whose names match `WARNS` must be listed, and others may be.
+"""
+
+RANKINGS = {"fusion._list_doubts"}
+"""These only order frames for a review. `benchmarks/review.py` measures them on real clips."""
 
 
 def list_functions(file):
-    return [node.name for node in ast.walk(ast.parse(file.read_text("utf-8"))) if isinstance(node, ast.FunctionDef)]
+    return re.findall(r"^ *def (\w+)", file.read_text("utf-8"), re.MULTILINE)
 
 
 def test_every_warning_has_a_test():
-    listed = {name for names in TESTS.values() for name in names}
-    files = [file for package in PACKAGES for file in (ROOT / "medvid" / package).rglob("*.py")]
-    warning = [(file.stem, name) for file in files for name in list_functions(file) if WARNS.search(name)]
-    names = [name if name in listed else f"{module}.{name}" for module, name in warning]
+    listed = {name for names in TESTS.values() for name in names} | RANKINGS
+    names = []
+    for file in FILES:
+        for name in list_functions(file):
+            if name in listed:
+                names.append(name)
+            elif WARNS.search(name) or f"{file.stem}.{name}" in listed:
+                names.append(f"{file.stem}.{name}")
     assert sorted(names) == sorted(listed), "Test a new warning with `simulated.rate`, and list it in TESTS."
 
 
