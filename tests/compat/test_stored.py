@@ -3,6 +3,7 @@
 import csv
 import json
 import math
+import re
 import sys
 from pathlib import Path
 
@@ -30,6 +31,8 @@ TRAINED = (
 """Answers that come from further training, which magnifies rounding."""
 ESTIMATED = ("estimated_dice", "doubtful", "lesion_confidence")
 """Columns that must be there, but whose values a later release may correct. They also order ``predictions.csv``."""
+CAUSE_OF_DOUBT = re.compile(r"(?<=masks cannot be trusted), because [^.]+")
+"""A caution about masks must stay, but a later release may correct the cause that it names."""
 
 
 def slow(name):
@@ -49,6 +52,10 @@ def agree(then, now, column, table):
         tolerance = {"abs_tol": 2.5}  # heel strikes lie on a grid of 0.01 s
     elif table.name == "times.csv" and column.endswith("_frame"):
         tolerance = {"abs_tol": 1}
+    elif column == "cautions":
+        return CAUSE_OF_DOUBT.sub("", then[column]) == CAUSE_OF_DOUBT.sub("", now[column])
+    elif table.name == "frames.csv" and column == "doubt":
+        return bool(then[column]) == bool(now[column])
     elif column == "findings" and "steps" in then:
         return bool(now[column]) or not then[column]  # the reasons for withheld values are prose
     else:
