@@ -26,3 +26,8 @@ def for_commands(text: str, for_visitors: str = "") -> str:
     Call it when the message arises: a constant of a module is written only once, for whoever comes first.
     """
     return for_visitors if _is_visitor.get() else text
+
+
+def name_file(noun: str, path: object) -> str:
+    """Return a noun such as ``video`` with the file's path. A visitor has never seen that, and gets only the noun."""
+    return for_commands(f"{noun} {path}", noun)

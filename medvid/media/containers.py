@@ -24,7 +24,7 @@ from av.stream import Disposition
 from av.video.frame import VideoFrame
 from av.video.stream import VideoStream
 
-from medvid.audience import for_commands
+from medvid.audience import for_commands, name_file
 from medvid.media import mp4
 from medvid.media.damage import State, state_of
 from medvid.media.files import FileVersion, check_limits
@@ -93,10 +93,10 @@ def stream_of(container: InputContainer, path: str) -> VideoStream:
     stream = main_stream(container)
     if stream is None:
         advice = for_commands("Remove it from the data, or convert it.", "Convert it.")
-        raise DataError(f"{path} has no video stream that FFmpeg can decode. {advice}")
-    require_white(stream, f"The video {path}")
+        raise DataError(f"{for_commands(path, 'The file')} has no video stream that FFmpeg can decode. {advice}")
+    require_white(stream, f"The {name_file('video', path)}")
     height, width = _frame_size(stream) if stream.codec_context.width else _stated_size(path, stream.index)
-    check_limits(f"The video {path}", height, width, len(stream.index_entries))
+    check_limits(f"The {name_file('video', path)}", height, width, len(stream.index_entries))
     stream.codec_context.options = decoder_limits()
     stream.codec_context.thread_type = "SLICE" if height * width > _LARGE else "AUTO"
     stream.codec_context.thread_count = decoding_threads()
@@ -175,9 +175,9 @@ def named(path: str) -> Iterator[None]:
     except (av.error.FFmpegError, OSError) as error:
         of_damage_too = (errno.EPERM, errno.EIO, errno.ENOMEM)  # the last, if a header states an absurd size
         is_ambiguous = isinstance(error, av.error.FFmpegError) and error.errno in of_damage_too
-        raise_if_unavailable(DataError() if is_ambiguous else error, f"The video {path}")
+        raise_if_unavailable(DataError() if is_ambiguous else error, f"The {name_file('video', path)}")
         cause = getattr(error, "strerror", "") or str(error)
-        what = f"The video {path} cannot be decoded ({cause})."
+        what = f"The {name_file('video', path)} cannot be decoded ({cause})."
         if error.errno == errno.EIO:
             raise TransientError(f"{what} {find_remedy(error)}, as the file may be intact. {remedy(path)}") from error
         raise DataError(f"{what} {remedy(path)}") from error
@@ -204,7 +204,7 @@ def decode(
             packet.pts = packet.dts = number
         frames = stream.decode(packet)
         if any(frame.is_corrupt for frame in frames) or (zeros and _has_hole(packet, zeros)):
-            raise DataError(f"The video {path} contains damaged frames. {remedy(path)}")
+            raise DataError(f"The {name_file('video', path)} contains damaged frames. {remedy(path)}")
         yield from frames
 
 
@@ -234,11 +234,11 @@ def state(container: InputContainer, path: str) -> State:
 
 def _refuse(found: State, path: str) -> None:
     if found is State.TRUNCATED:
-        raise DataError(f"The video {path} has no end: it is truncated. {remedy(path)}")
+        raise DataError(f"The {name_file('video', path)} has no end: it is truncated. {remedy(path)}")
     if found is State.HOLE:
         raise DataError(
-            f"The video {path} is damaged: a part of it is missing or overwritten, so that frames would be lost and "
-            f"later ones get wrong numbers. {remedy(path)}"
+            f"The {name_file('video', path)} is damaged: a part of it is missing or overwritten, so that frames would "
+            f"be lost and later ones get wrong numbers. {remedy(path)}"
         )
 
 
@@ -452,7 +452,7 @@ def _limited(container: InputContainer, stream: VideoStream, path: str) -> Itera
     """Yield the packets of a stream; raise `DataError` once they are too many."""
     for number, packet in enumerate(container.demux(stream)):
         if number > limits.FRAMES:  # the last packet is empty
-            check_limits(f"The video {path}", 0, 0, number)
+            check_limits(f"The {name_file('video', path)}", 0, 0, number)
         yield packet
 
 
@@ -495,5 +495,6 @@ def _is_whole(path: str) -> bool:
 def too_short(path: str, declared: int, found: int) -> DataError:
     """The error for a file that has lost frames."""
     return DataError(
-        f"The video {path} declares {declared} frames but holds {found}: it is truncated or damaged. {remedy(path)}"
+        f"The {name_file('video', path)} declares {declared} frames but holds {found}: it is truncated or damaged. "
+        f"{remedy(path)}"
     )

@@ -20,7 +20,7 @@ from av.sidedata.sidedata import SideData, SideDataContainer
 from av.video.frame import VideoFrame
 from av.video.reformatter import Colorspace, VideoReformatter
 
-from medvid.audience import for_commands
+from medvid.audience import for_commands, name_file
 from medvid.media.containers import (
     BARE,
     check_whole,
@@ -165,7 +165,7 @@ def frame_times(path: str) -> tuple[float, ...]:
 
 def _empty(path: str) -> DataError:
     """The error for a file without a frame."""
-    return DataError(f"The video {path} holds no frames. {remedy(path)}")
+    return DataError(f"The {name_file('video', path)} holds no frames. {remedy(path)}")
 
 
 def recording(path: str) -> bytes:
@@ -213,7 +213,7 @@ def read_each(path: str, frames: Sequence[int]) -> Iterator[tuple[list[int], Arr
                 frame = cursor.frame(number)
                 held.offer(file, number, frame)
             with held.converting:
-                picture = upright(frame, reformatter, f"The video {path}")
+                picture = upright(frame, reformatter, f"The {name_file('video', path)}")
             stored = (frame.height, frame.width)
             shape = shape or picture.shape
             if picture.shape != shape or (stored != stated and stored != _first_frame(file)[0]):
@@ -277,7 +277,7 @@ def iterate(path: str) -> Iterator[tuple[Array, float | None]]:
             times = info.times_s or (number / info.fps if info.fps else None for number in range(info.frames))
             least, timed = info.frames, zip(frames, times, strict=False)
         for frame, time_s in timed:
-            picture = upright(frame, reformatter, f"The video {path}")
+            picture = upright(frame, reformatter, f"The {name_file('video', path)}")
             shape = shape or picture.shape
             if picture.shape != shape:
                 raise _resized(path, count)
@@ -342,4 +342,6 @@ def _orientation(frame: VideoFrame) -> tuple[bool, int, int]:
 def _resized(path: str, number: int) -> DataError:
     """The error for a frame whose size differs from the first."""
     how = for_commands(" with 'ffmpeg -i IN -vf scale=WIDTH:HEIGHT OUT.mp4'")
-    return DataError(f"The video {path} changes its image size at frame {number}. Rescale all frames to one size{how}.")
+    return DataError(
+        f"The {name_file('video', path)} changes its image size at frame {number}. Rescale all frames to one size{how}."
+    )

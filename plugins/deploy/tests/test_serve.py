@@ -275,7 +275,7 @@ def test_what_cannot_be_used_gets_a_sentence(answer, tmp_path, tmp_path_factory)
         ("clip.mkv", as_video(), {"side": 127}, "Scale it down"),
         ("clip.mkv", as_video(), {"frames": 3}, "Shorten it"),
         ("clip.nii.gz", gzip.compress(volume), {"frames": 8}, "more than 8 frames"),
-        ("clip.nii", volume[:400], {}, "clip.nii"),
+        ("clip.nii", volume[:400], {}, "The NIfTI file "),
         ("clip.nii", as_nifti(np.zeros((4, 3, 8, 8), np.uint8)), {}, "holds 3 slices"),
         ("clip.dcm", as_dicom(tmp_path, SliceVector=[1, 2] * (len(WIDTHS) // 2)), {}, "holds 2 slices"),
     ]:
@@ -313,6 +313,7 @@ def test_reasons_are_in_words_for_one_clip(answer, tmp_path):
         with pytest.raises(DataError) as refusal:
             answer(model, Clip(name, content), **limits)
         assert str(refusal.value).endswith(ending)
+        assert "clip." not in str(refusal.value)
 
 
 def test_a_program_gets_the_advice_that_a_visitor_does_not(tmp_path):

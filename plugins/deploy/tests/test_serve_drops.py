@@ -212,7 +212,7 @@ def test_each_file_of_a_drop_gets_its_result_or_its_reason(visitor, tmp_path):
     text = visitor.page.locator("#clips").inner_text()
     assert [word for word in ("--", "ffmpeg", "case", "the data", "clip.mkv", "connection") if word in text] == []
     visitor.page.locator(".choose", has_text="cut.mkv").click()
-    visitor.expect(".problem").to_contain_text("has no end: it is truncated. Copy it again from its source.")
+    visitor.expect(".problem").to_have_text("The video has no end: it is truncated. Copy it again from its source.")
     visitor.expect("video").to_have_count(0)
     assert visitor.server.uploads == 6
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from medvid.audience import for_commands
+from medvid.audience import for_commands, name_file
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError, raise_if_unavailable
 
@@ -17,17 +17,18 @@ REMEDY = "Copy it again from its source, or leave it out."
 @contextmanager
 def report_damage(kind: str, path: str) -> Iterator[None]:
     """Turn any error raised inside into a `DataError` that names the file, which is of a kind such as ``NIfTI``."""
+    subject = f"The {name_file(f'{kind} file', path)}"
     try:
         yield
     except DataError:
         raise
     except Exception as error:  # the libraries, gzip and zlib raise nearly anything on damaged data
-        raise_if_unavailable(error, f"The {kind} file {path}")
+        raise_if_unavailable(error, subject)
         said = str(error).replace(str(path), Path(path).name)  # a server could not hide a path that is cut off
         cause = " ".join(f"{type(error).__name__}: {said}".split())[:120]
         details = for_commands(f" ({cause})")
         raise DataError(
-            f"The {kind} file {path} cannot be read{details}: it is truncated, damaged or not a {kind} file. {REMEDY}"
+            f"{subject} cannot be read{details}: it is truncated, damaged or not a {kind} file. {REMEDY}"
         ) from error
 
 

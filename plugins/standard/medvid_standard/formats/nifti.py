@@ -28,7 +28,7 @@ from typing import Any
 
 import numpy as np
 
-from medvid.audience import for_commands
+from medvid.audience import for_commands, name_file
 from medvid.media.files import MOST_DEFLATED, FileVersion, check_limits, check_range, spread
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Source
@@ -124,7 +124,9 @@ def _probe(file: FileVersion, stack: bool) -> CineInfo:
         axes = _axes(header, path)
         shape = (axes[0], axes[1], axes[3]) if stack else _shape(header, path)
         if file.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(header):
-            raise DataError(f"The NIfTI file {path} ends before its {shape[2]} frames do: it is truncated. {REMEDY}")
+            raise DataError(
+                f"The {name_file('NIfTI file', path)} ends before its {shape[2]} frames do: it is truncated. {REMEDY}"
+            )
         space, time = header.get_xyzt_units()
         zooms = [float(zoom) for zoom in header.get_zooms()]
         step = _known(zooms[3], _SECONDS[time], time) if len(zooms) > 3 and time in _SECONDS else None
@@ -241,7 +243,9 @@ def _pick_frames(volume: _Volume, path: str, frames: Sequence[int], plane: int |
     grey = _pick(volume.frames if plane is None else volume.stored[:, :, plane], frames)
     for frame, picture in zip(frames, grey, strict=True):
         if grey.dtype.kind == "f" and not np.isfinite(picture).any():
-            raise DataError(f"The NIfTI file {path} shows nothing: frame {frame} holds only NaN. {REMEDY}")
+            raise DataError(
+                f"The {name_file('NIfTI file', path)} shows nothing: frame {frame} holds only NaN. {REMEDY}"
+            )
     return grey
 
 
@@ -372,7 +376,7 @@ def _volume(version: FileVersion) -> _Volume:
     header = _load_version(version)
     shape = _axes(header, path)
     if version.size * (MOST_DEFLATED if path.lower().endswith(".gz") else 1) < _end(header):
-        raise DataError(f"The NIfTI file {path} cannot be read: it is truncated. {REMEDY}")
+        raise DataError(f"The {name_file('NIfTI file', path)} cannot be read: it is truncated. {REMEDY}")
     if not path.lower().endswith(".gz"):
         return _values(path, header, shape)
     advice = "Unpack it: a .nii file has no such limit."
@@ -396,7 +400,7 @@ def _extremes(key: FileVersion) -> tuple[float, float]:
     """The smallest and the largest number in a file, as stored."""
     stored = _volume(key).stored
     pictures = (stored[:, :, plane, time] for time, plane in np.ndindex(stored.shape[3], stored.shape[2]))
-    return find_extremes(pictures, f"The NIfTI file {key.path}")
+    return find_extremes(pictures, f"The {name_file('NIfTI file', key.path)}")
 
 
 class _HeaderFile(gzip.GzipFile):
@@ -466,8 +470,8 @@ def _shape(header: Any, path: str) -> tuple[int, int, int]:
             f"{_LONGEST_FRAME} s between volumes."
         )
         raise DataError(
-            f"The NIfTI file {path} holds {shape[2]} slices in each of {shape[3]} volumes (axes {shape}): it "
-            f"is not a video of one plane. Save each slice as a file of axes (x, y, time).{alternative}"
+            f"The {name_file('NIfTI file', path)} holds {shape[2]} slices in each of {shape[3]} volumes (axes "
+            f"{shape}): it is not a video of one plane. Save each slice as a file of axes (x, y, time).{alternative}"
         )
     return shape[0], shape[1], shape[2] * shape[3]
 
@@ -482,11 +486,13 @@ def _axes(header: Any, path: str) -> tuple[int, ...]:
     while len(shape) > 4 and shape[-1] == 1:
         shape = shape[:-1]
     if not 2 <= len(shape) <= 4 or min(shape) < 1:
-        raise DataError(f"The NIfTI file {path} has the axes {shape}; a video has (x, y, time) or (x, y, 1, time).")
+        raise DataError(
+            f"The {name_file('NIfTI file', path)} has the axes {shape}; a video has (x, y, time) or (x, y, 1, time)."
+        )
     if header.get_data_dtype().kind not in "iuf":
         raise DataError(
-            f"The NIfTI file {path} holds {header.get_data_dtype()} values; only grey values are supported. "
-            "Convert it to uint8."
+            f"The {name_file('NIfTI file', path)} holds {header.get_data_dtype()} values; only grey values are "
+            "supported. Convert it to uint8."
         )
-    check_limits(f"The NIfTI file {path}", shape[1], shape[0], math.prod(shape[2:]))
+    check_limits(f"The {name_file('NIfTI file', path)}", shape[1], shape[0], math.prod(shape[2:]))
     return (*shape, 1, 1)[:4]

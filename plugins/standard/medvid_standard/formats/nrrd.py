@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from medvid.audience import for_commands
+from medvid.audience import for_commands, name_file
 from medvid.media.files import check_limits, check_range, spread
 from medvid_core.arrays import Array
 from medvid_core.data.readers.info import CineInfo
@@ -51,11 +51,11 @@ def axes_of(found: Header) -> Axes:
         kept.remove(flat[-1])
     if len(kept) < 2 or len(kept) + len(lists) > 3:
         raise DataError(
-            f"The NRRD file {path} has the axes {sizes}: it is not a video of one plane. Save each slice as a file of "
-            "the axes (x, y, time)."
+            f"The {name_file('NRRD file', path)} has the axes {sizes}: it is not a video of one plane. Save each slice "
+            "as a file of the axes (x, y, time)."
         )
     x, y, *time = (*kept, *lists)
-    check_limits(f"The NRRD file {path}", sizes[y], sizes[x], sizes[time[0]] if time else 1)
+    check_limits(f"The {name_file('NRRD file', path)}", sizes[y], sizes[x], sizes[time[0]] if time else 1)
     return Axes(x, y, time[0] if time else None)
 
 
@@ -114,7 +114,7 @@ def read(path: str, frames: Sequence[int]) -> Array:
     found = header(path)
     if is_segmentation(path):
         advice = for_commands("Give --data its folder, with the clip.", "Give the clip itself.")
-        raise DataError(f"{path} holds the masks of 3D Slicer, and is no clip. {advice}")
+        raise DataError(f"{for_commands(path, 'The file')} holds the masks of 3D Slicer, and is no clip. {advice}")
     images = np.empty((len(frames), *size(path), 3), np.uint8)
     for image, picture in zip(images, _pictures(found, frames), strict=True):
         image[:] = picture if found.dtype == np.uint8 else scale_to_bytes(picture, *_extremes(found))
@@ -142,4 +142,4 @@ def read_raw(path: str, frames: Sequence[int]) -> Array:
 def _extremes(found: Header) -> tuple[float, float]:
     """The smallest and the largest number in a file. DataError: it shows nothing."""
     path = found.file.path
-    return find_extremes(_pictures(found, range(probe(path).frames)), f"The NRRD file {path}")
+    return find_extremes(_pictures(found, range(probe(path).frames)), f"The {name_file('NRRD file', path)}")

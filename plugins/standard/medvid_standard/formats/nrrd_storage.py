@@ -15,6 +15,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from medvid.audience import name_file
 from medvid.media.files import MOST_DEFLATED, FileVersion
 from medvid_core.arrays import Array
 from medvid_core.errors import DataError
@@ -88,7 +89,9 @@ def _header(file: FileVersion) -> Header:
         # pynrrd drops all but ASCII from bytes, and Slicer writes names in UTF-8
         fields = reader.read_header(line.decode(errors="replace") for line in iter(opened.readline, b""))
         if "data file" in fields or "datafile" in fields:
-            raise DataError(f"The NRRD file {path} keeps its values in another file. Save it as one .nrrd file.")
+            raise DataError(
+                f"The {name_file('NRRD file', path)} keeps its values in another file. Save it as one .nrrd file."
+            )
         if missing := [name for name in _REQUIRED if name not in fields]:
             raise ValueError(f"its header lacks the field {missing[0]}")
         sizes, dtype = tuple(map(int, fields["sizes"])), reader._determine_datatype(fields)
@@ -99,8 +102,8 @@ def _header(file: FileVersion) -> Header:
         packing = {"raw": 1, "gzip": MOST_DEFLATED, "gz": MOST_DEFLATED}.get(fields["encoding"])
         if packing is None or any(fields.get(name) for name in _SKIPS):
             raise DataError(
-                f"The NRRD file {path} has the encoding {fields['encoding']}, or skips bytes; only plain raw and gzip "
-                "are read. Open it in 3D Slicer and save it again."
+                f"The {name_file('NRRD file', path)} has the encoding {fields['encoding']}, or skips bytes; only plain "
+                "raw and gzip are read. Open it in 3D Slicer and save it again."
             )
         if (size - opened.tell()) * packing < math.prod(sizes) * dtype.itemsize:
             raise ValueError("it ends before its values do")
