@@ -1,5 +1,6 @@
 """Why PyTorch cannot use an NVIDIA card that is present, and what to install."""
 
+import importlib.util
 import os
 import re
 import shutil
@@ -96,7 +97,8 @@ def _diagnose(card: Card) -> str:
     if build is None:
         return f"{reason} First install driver {max(builds.values())} or later."
     again = "--reinstall-package torch --reinstall-package torchvision"
-    command = f'{uv_command()} --no-config --torch-backend {build} {again} "{TORCH_FOR_MONAI}" torchvision'
+    requirement = f'"{TORCH_FOR_MONAI}"' if importlib.util.find_spec("monai") else "torch"
+    command = f"{uv_command()} --no-config --torch-backend {build} {again} {requirement} torchvision"
     keep = ", and from then on add --no-sync to uv run" if "UV" in os.environ else ""
     return f"{reason} Install one that fits{keep}: {command}"
 

@@ -66,6 +66,14 @@ PACKAGES = {
             "metric": "reconstruction-error",
         },
     ),
+    "medvid-monai": Package(
+        "monai",
+        {
+            "model": "monai-dynunet, monai-segresnet, monai-swinunetr",
+            "loss": "monai-dice, monai-dice-ce, monai-dice-focal, monai-focal, monai-generalized-dice, monai-tversky",
+            "metric": "monai-dice, monai-iou, monai-surface-dice, monai-hausdorff, monai-hd95, monai-assd",
+        },
+    ),
     "medvid-clinic": Package(
         "clinic",
         {

@@ -75,6 +75,7 @@ OURS = (
     "medvid-medivista-sam",
     "medvid-two-stream",
     "medvid-encoders",
+    "medvid-monai",
     "medvid-annotate",
     "medvid-clinic",
     "medvid-deploy",

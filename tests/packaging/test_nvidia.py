@@ -63,6 +63,12 @@ def test_the_remedy_takes_a_pytorch_with_which_monai_works(machine):
     assert nvidia.unusable_card().endswith('"torch<2.16" torchvision')
 
 
+def test_without_monai_the_remedy_takes_the_newest_pytorch(machine, monkeypatch):
+    machine("RTX 4070, 581.57, 8.9", cuda=None)
+    monkeypatch.setitem(sys.modules, "monai", None)
+    assert nvidia.unusable_card().endswith("torchvision torch torchvision")
+
+
 def test_the_newest_of_several_cards_counts(machine):
     machine("GTX 1080, 581.57, 6.1", "RTX 4070, 581.57, 8.9", cuda=None)
     assert nvidia.unusable_card().startswith("RTX 4070 is not used")

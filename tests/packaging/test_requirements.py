@@ -11,7 +11,7 @@ from packaging.requirements import Requirement
 from packaging.tags import compatible_tags, cpython_tags, mac_platforms
 from packaging.utils import canonicalize_name, parse_wheel_filename
 
-from medvid.system.packages import PACKAGES, STANDARD
+from medvid.system.packages import PACKAGES
 from medvid_core.installer import CORE, TORCH_FOR_MONAI
 
 ROOT = Path(__file__).parents[2]
@@ -71,15 +71,16 @@ def test_only_a_mac_refuses_the_pytorch_whose_batch_normalisation_is_wrong_there
     assert all("2.13.0" in each.specifier for each in needed if each.name == "torch") == (system != "darwin")
 
 
-def test_the_pytorch_that_monai_cannot_import_is_excluded():
-    """``.ci/newest`` shows whether such a bound can be lifted."""
-    (needed,) = [each for each in requirements(STANDARD) if each.name == "torch"]
-    assert "2.16.0" not in needed.specifier
+@pytest.mark.parametrize("name", PROJECTS)
+def test_only_the_plugin_for_monai_needs_it_and_holds_pytorch_back(name):
+    """``.ci/newest`` shows whether the bound can be lifted."""
+    is_bound = any("2.16.0" not in each.specifier for each in requirements(name) if each.name == "torch")
+    assert is_bound == ("monai" in declared(name)) == (name == "medvid-monai")
 
 
 def test_commands_that_replace_pytorch_keep_its_bound():
     """An installer does not consider the requirements of packages that the command does not name."""
-    (needed,) = [each for each in requirements(STANDARD) if each.name == "torch"]
+    (needed,) = [each for each in requirements("medvid-monai") if each.name == "torch"]
     assert {*Requirement(TORCH_FOR_MONAI).specifier} == {each for each in needed.specifier if each.operator == "<"}
     assert f'"{TORCH_FOR_MONAI}" torchvision' in (ROOT / "docs/install.md").read_text("utf-8")
 

@@ -9,7 +9,6 @@ import torch
 from medvid_core import OutputSpec
 from medvid_core.errors import PluginError
 from medvid_core.specs import resolve
-from medvid_standard.tools.explain.attribution import _grad_cam
 from medvid_standard.unet import unet
 from medvid_standard.unet.config import UNetConfig
 
@@ -31,11 +30,6 @@ def broken_monai(tmp_path, monkeypatch):
 def test_the_u_nets_need_no_monai(config):
     network = runpy.run_path(unet.__file__)["build"](config, OUTPUTS)  # this runs the module's imports again
     assert network({"video": torch.zeros(1, 2, 3, 64, 64)})["mask"].shape == (1, 2, 1, 64, 64)
-
-
-def test_grad_cam_says_what_to_type():
-    with pytest.raises(PluginError, match=ADVICE):
-        _grad_cam(torch.nn.Identity(), "")
 
 
 def test_the_network_of_a_plugin_says_what_to_type(tmp_path):

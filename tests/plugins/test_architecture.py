@@ -27,6 +27,7 @@ PLUGINS = {name: folder for name, folder in SHIPPED.items() if name not in SHARE
 
 EXAMPLES = (
     "medvid/template",
+    "plugins/monai/medvid_monai",
     "tests/docs/medvid_methods",
     "tests/integration/ninth/medvid_level",
     "tests/plugins/acme_hooks.py",
@@ -191,6 +192,14 @@ def test_the_whole_core_loads_without_the_program():
     assert done.returncode == 0, done.stderr
 
 
+def test_only_its_plugin_imports_monai():
+    packages = {package.name: files(package) for package in (CORE, PROGRAM, *SHIPPED.values())}
+    importing = {
+        name for name in packages for path in packages[name] for module, _ in imports(path) if under(module, "monai")
+    }
+    assert importing == {"medvid_monai"}
+
+
 def test_core_and_program_name_no_other_package():
     for path in (*files(CORE), *files(PROGRAM)):
         named = {name for name in SHIPPED if name in path.read_text("utf-8")}
@@ -245,7 +254,7 @@ def test_plugin_module_declares_and_does_nothing_else(plugin):
     assert modules - set(LIGHT) <= {"__future__", "collections.abc", "dataclasses", "typing"}
 
 
-@pytest.mark.parametrize("plugin", PLUGINS)
+@pytest.mark.parametrize("plugin", [name for name in PLUGINS if name != "medvid_monai"])  # it has no weights to import
 def test_plugin_holds_the_files_that_all_hold(plugin):
     names = {path.stem for path in PLUGINS[plugin].iterdir()}
     assert {"__init__", "plugin", "config", "network", "importer", "py"} <= names  # py: py.typed

@@ -8,28 +8,24 @@ Conventions. Class 0 is the background and is not scored; predictions at unlabel
 one of prediction and annotation is empty, the distance is the picture's diagonal, as in BraTS. If both are, the value
 is NaN and counted in the part ``undefined``.
 
-A value is in mm if the spacing of the case is known, else in pixels of the scored size, and the part
-``mm`` or ``pixels`` repeats it under its unit. The two are never averaged: if both occur, the metric and its classes
-cover only the cases in mm.
+A value is in mm if the spacing of the case is known, else in pixels of the scored size.
 """
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import numpy as np
 import torch
 from scipy import spatial
 from torch import Tensor
 
-from medvid.evaluation.best_threshold import with_classes
 from medvid.evaluation.gather import remembered
 from medvid.measuring.shapes import list_rim
 from medvid_core.arrays import Bools, Floats
-from medvid_core.data.cases import Case
-from medvid_core.metrics import Metric, ScoredFrames
+from medvid_core.metrics import ScoredFrames
 from medvid_core.specs import OutputSpec
+from medvid_standard.metrics.by_class import ClassDistance
 
 Distances = tuple[Floats, Floats]
 """Distances from every pixel of the predicted outline to the annotated one [P], and vice versa [A]."""
@@ -70,32 +66,20 @@ def _of_frames(frames: ScoredFrames) -> list[list[Distances | None]]:
     return found
 
 
-class SurfaceDistance(Metric):
+class SurfaceDistance(ClassDistance):
     """A metric that reduces the `Distances` between two outlines to one ``distance``."""
 
     def __init__(self, distance: Callable[[Floats, Floats], float], outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(outputs)
         self.distance = distance
 
-    def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the value of each frame: the mean over classes with a value; ``undefined``: share of the others."""
+    def measure(self, frames: ScoredFrames) -> Tensor:
+        """Return the distance for each frame and foreground class; NaN if both masks are empty."""
         distances = remembered(frames, "surface distances", lambda: _of_frames(frames))
-        values = torch.tensor(
+        return torch.tensor(
             [[math.nan if each is None else self.distance(*each) for each in row] for row in distances],
             dtype=torch.float64,
         )
-        named = with_classes(self.name, values, self.outputs, frames.case)
-        unit = "mm" if frames.spacing else "pixels"
-        undefined = with_classes(self.name, values.isnan().double(), self.outputs, frames.case)[self.name]
-        return {**named, f"{self.name}/{unit}": named[self.name], f"{self.name}/undefined": undefined}
-
-    def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
-        """If some cases are in mm and some in pixels, keep only the part ``pixels`` for the latter."""
-        mm, pixels, undefined = (f"{self.name}/{part}" for part in ("mm", "pixels", "undefined"))
-        if any(mm in row for row in rows):
-            for row in (row for row in rows if pixels in row):
-                own = [name for name in row if name.split("/")[0] == self.name and name not in (pixels, undefined)]
-                row |= dict.fromkeys(own, math.nan)
 
 
 def _hausdorff(to_annotated: Floats, to_predicted: Floats) -> float:

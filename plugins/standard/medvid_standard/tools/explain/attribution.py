@@ -12,15 +12,15 @@ from typing import Any, cast
 
 import torch
 import torch.nn.functional as F
+from captum import attr
 from torch import Tensor, nn
 
 from medvid.measuring.names import respell
 from medvid.prediction.abilities import find_abilities
-from medvid.system.packages import install_command
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.models.info import ModelInfo
-from medvid_core.specs import OutputSpec, load_module
+from medvid_core.specs import OutputSpec
 
 EXPLAINED_TASKS = ("classification", "multilabel", "ordinal", "regression")
 """Tasks with one answer for a clip."""
@@ -154,7 +154,7 @@ class Asked(nn.Module):
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
-        self.eval()  # this module too: MONAI restores everything to the mode in which it finds this module
+        self.eval()
 
     def forward(self, batch: Batch) -> Tensor:
         """Return the log odds, or the number, asked for, [B,1]."""
@@ -193,7 +193,7 @@ def differentiable(model: nn.Module) -> Iterator[None]:
 
 
 class GradCam:
-    """Grad-CAM (Selvaraju et al., ICCV 2017, equations 1 and 2), by MONAI, for one layer per stream.
+    """Grad-CAM (Selvaraju et al., ICCV 2017, equations 1 and 2), by Captum, for one layer per stream.
 
     The features of the layer, weighted by the mean of their gradients, summed over channels; negative sums are 0. A
     layer may give maps over space and time, [1,C,T',h,w], weighted as one, or of each frame, [T',C,h,w], each with
@@ -212,6 +212,7 @@ class GradCam:
     signed = False
 
     def __init__(self, asked: Asked, info: ModelInfo) -> None:
+        self.asked = asked
         self.info = info
         self.layers = find_abilities(asked.model).attribution_layers
         if not self.layers:
@@ -223,7 +224,6 @@ class GradCam:
         for layer in self.layers.values():
             if layer not in modules:
                 raise self._useless(layer, "is not in the network")
-        self.maps = {stream: _grad_cam(asked, f"model.{layer}") for stream, layer in self.layers.items()}
 
     def settings(self) -> dict[str, Any]:
         """Return the layer of each stream."""
@@ -239,16 +239,32 @@ class GradCam:
         followed: Any = {**batch, **{name: value.clone().requires_grad_() for name, value in streams.items()}}
         frames, (height, width) = batch["frame_real"].shape[1], batch["video"].shape[-2:]
         found, sizes = {}, {}
-        for stream, compute in self.maps.items():
-            try:
-                maps = compute(followed)
-            except (KeyError, IndexError) as error:  # MONAI's word for it
-                raise self._useless(self.layers[stream], "does not contribute to the answer") from error
-            except ValueError as error:
-                raise self._useless(self.layers[stream], str(error)) from error
+        for stream, layer in self.layers.items():
+            maps = self._compute_maps(followed, layer)
             sizes[stream] = (maps.shape[0], maps.shape[1], maps.shape[2])
             found[stream] = at_frames(maps, (frames, height, width)).cpu()
         return Attribution(found, sizes=sizes)
+
+    def _compute_maps(self, batch: Batch, name: str) -> Tensor:
+        """Return the maps of a layer for one clip, [T',h,w], at the layer's own size."""
+        layer = self.asked.model.get_submodule(name)
+        recorded: list[Tensor] = []
+
+        def record(_layer: nn.Module, _inputs: object, features: object) -> None:
+            if not isinstance(features, Tensor) or features.dim() not in (4, 5):
+                given = list(features.shape) if isinstance(features, Tensor) else f"a {type(features).__name__}"
+                raise self._useless(name, f"gives {given}, which are not maps [B,C,T,H,W] or [B*T,C,H,W]")
+            recorded.append(features)
+
+        def score(_video: Tensor) -> Tensor:
+            value: Tensor = self.asked(batch)
+            if not recorded or not _depends_on(value, recorded[-1]):
+                raise self._useless(name, "does not contribute to the answer")
+            return value
+
+        with layer.register_forward_hook(record):
+            maps: Tensor = attr.LayerGradCam(score, layer).attribute(batch["video"], relu_attributions=True).detach()
+        return maps[0, 0] if maps.dim() == 5 else maps[:, 0]
 
     def _useless(self, layer: str, why: str) -> ConfigError:
         return ConfigError(
@@ -256,34 +272,11 @@ class GradCam:
         )
 
 
-def _grad_cam(asked: Asked, layer: str) -> Callable[[Batch], Tensor]:
-    """Return a function from a batch of one clip to the maps of a layer [T',h,w], at the layer's own size.
-
-    It raises ValueError if the layer gives no maps.
-    """
-    load_module("monai")  # if this fails, its error says what to install
-    from monai.visualize import GradCAM
-    from monai.visualize.class_activation_maps import ModelWithHooks
-
-    class Hooks(ModelWithHooks):  # type: ignore[misc]
-        """Keeps gradients in a form that MONAI can reshape: those of a mean are expanded without a copy."""
-
-        def backward_hook(self, name: str) -> Callable[..., None]:
-            def hook(_module: nn.Module, _inputs: Any, gradients: tuple[Tensor, ...]) -> None:
-                if gradients[0].dim() not in (4, 5):
-                    raise ValueError(f"gives {list(gradients[0].shape)}, which are not maps [B,C,T,H,W] or [B*T,C,H,W]")
-                self.gradients[name] = gradients[0].contiguous()
-
-            return hook
-
-    # MONAI's own last step would scale each map separately to [0, 1], inverted: neither windows nor signs would match
-    cam = GradCAM(Hooks(asked, layer, register_forward=True, register_backward=True), layer, postprocessing=lambda x: x)
-
-    def compute(batch: Batch) -> Tensor:
-        maps = cast(Tensor, cam.compute_map(batch, class_idx=0)).detach()
-        return maps[0, 0] if maps.dim() == 5 else maps[:, 0]
-
-    return compute
+def _depends_on(value: Tensor, features: Tensor) -> bool:
+    if not (value.requires_grad and features.requires_grad):
+        return False
+    (gradient,) = torch.autograd.grad(value.sum(), [features], retain_graph=True, allow_unused=True)
+    return gradient is not None
 
 
 def at_frames(maps: Tensor, size: tuple[int, int, int]) -> Tensor:
@@ -304,23 +297,14 @@ class IntegratedGradients:
     Args:
         asked: the model.
         info: its description.
-
-    Raises:
-        ConfigError: Captum is not installed.
     """
 
     title = "Integrated gradients"
     signed = True
 
     def __init__(self, asked: Asked, info: ModelInfo) -> None:
-        try:
-            from captum.attr import IntegratedGradients as Captum
-        except ImportError as error:
-            raise ConfigError(
-                "--method integrated-gradients needs Captum, which is not installed. Install it with: "
-                f"{install_command('medvid-standard[explain]')}"
-            ) from error
-        self.asked, self.info, self.captum = asked, info, Captum
+        self.asked = asked
+        self.info = info
 
     def settings(self) -> dict[str, Any]:
         """Return the steps and the baseline."""
@@ -342,7 +326,7 @@ class IntegratedGradients:
         with torch.no_grad():
             difference = float(value(*inputs) - value(*map(torch.zeros_like, inputs)))
         for steps in STEPS:
-            found = self.captum(value).attribute(inputs, n_steps=steps, internal_batch_size=1)
+            found = attr.IntegratedGradients(value).attribute(inputs, n_steps=steps, internal_batch_size=1)
             maps = {name: each.detach()[0].sum(1).float().cpu() for name, each in zip(streams, found, strict=True)}
             total = sum(float(each.double().sum()) for each in maps.values())
             if abs(total - difference) <= CLOSED * abs(difference):

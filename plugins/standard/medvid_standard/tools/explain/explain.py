@@ -127,7 +127,7 @@ def explain(
         The folder of each case.
 
     Raises:
-        ConfigError: the model, output, class or method do not fit; or Captum is required and not installed; or several
+        ConfigError: the model, output, class or method do not fit; or several
             data sets know the layout of ``path``, or a setting does not fit.
         CheckpointError: the model cannot be loaded. DataError: nothing to explain; or ``out`` holds explanations of
             some of the cases; or, raised after all others are written, some cases cannot be read.

@@ -1,14 +1,12 @@
 """Attribution: each method against what can be computed by hand, and what is asked of which output."""
 
 import math
-import sys
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
-from medvid.system.packages import install_command
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError
 from medvid_core.models.info import ModelInfo
@@ -16,8 +14,6 @@ from medvid_core.specs import ClipSpec, OutputSpec
 from medvid_standard.tools.explain.attribution import (
     METHODS,
     Asked,
-    GradCam,
-    IntegratedGradients,
     Question,
     ask,
     at_frames,
@@ -319,12 +315,8 @@ def test_layers_that_grad_cam_cannot_use(layer, message):
     assert str(error.value) == message + "Use --method integrated-gradients."
 
 
-def test_without_captum(monkeypatch):
-    monkeypatch.setitem(sys.modules, "captum.attr", None)
-    with pytest.raises(ConfigError) as error:
-        IntegratedGradients(Asked(Net()), info(VIEW))
-    assert str(error.value) == (
-        "--method integrated-gradients needs Captum, which is not installed. Install it with: "
-        f"{install_command('medvid-standard[explain]')}"
-    )
-    assert GradCam(Asked(Net()), info(VIEW)).settings() == {"layers": {"video": "maps"}}
+def test_a_layer_that_runs_beside_the_answer_is_refused():
+    net = with_layer("unused")
+    net.maps.register_forward_hook(lambda _layer, _inputs, features: (net.unused(2 * features), features)[1])
+    with pytest.raises(ConfigError, match="'unused': it does not contribute to the answer"):
+        attribute("grad-cam", net, Question(VIEW, 0), clip(), info(VIEW))

@@ -112,7 +112,6 @@ def test_grad_cam_from_the_command(medvid, refused, tmp_path, capsys):
 @pytest.mark.slow
 def test_integrated_gradients_of_a_number(medvid, tmp_path):
     """A network over clips, which names the number itself; the maps add up to what the video adds to it."""
-    pytest.importorskip("captum")
     file, video = model_file(tmp_path, "r2plus1d", EF), write_video(tmp_path / "v.mp4")
     words = ("--method", "integrated-gradients", "--overlap", "2")
     medvid("explain", file, video, *words, "--out", tmp_path / "out")

@@ -1,0 +1,71 @@
+"""MONAI's metrics of masks, for each frame and each foreground class. Undefined values are NaN, as in MONAI."""
+
+import math
+import warnings
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from monai import metrics
+from torch import Tensor
+
+from medvid_core import OutputSpec, ScoredFrames
+from medvid_standard.metrics.by_class import ClassDistance, ClassMetric
+
+TOLERANCE_PIXELS = 2.0
+"""For the surface Dice, outlines agree if they are at most this far apart."""
+
+
+class Overlap(ClassMetric):
+    """A function of MONAI that compares two sets of masks [T,classes,H,W], and returns a score [T,classes]."""
+
+    def __init__(self, function: Callable[..., Tensor], outputs: tuple[OutputSpec, ...]) -> None:
+        super().__init__(outputs)
+        self.function = function
+
+    def measure(self, frames: ScoredFrames) -> Tensor:
+        """Return the score of each frame and foreground class."""
+        return _call(self.function, frames)
+
+
+class Distance(ClassDistance):
+    """A function of MONAI that measures how far two sets of outlines lie apart."""
+
+    def __init__(self, function: Callable[..., Tensor], outputs: tuple[OutputSpec, ...]) -> None:
+        super().__init__(outputs)
+        self.function = function
+
+    def measure(self, frames: ScoredFrames) -> Tensor:
+        """Return the distance for each frame and foreground class.
+
+        If only one of the masks is empty, MONAI's is infinite. It becomes the frame's diagonal, so that means remain
+        finite and a missed structure still counts as the worst result.
+        """
+        spacing = frames.spacing or (1.0, 1.0)
+        distances = _call(self.function, frames, spacing=spacing)
+        height, width = frames.mask.shape[1:]
+        return distances.clamp(max=math.hypot(height * spacing[0], width * spacing[1]))
+
+
+def _call(function: Callable[..., Tensor], frames: ScoredFrames, **options: object) -> Tensor:
+    """Give a function prediction and annotation as bool [T,classes,H,W], without background and unlabelled pixels."""
+    classes = torch.tensor(frames.foreground).view(-1, 1, 1)
+    predicted = (frames.predicted * frames.valid).cpu()[:, None] == classes
+    annotated = frames.mask.cpu()[:, None] == classes
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", r"the .+ of class \w+ is all 0")  # empty masks are ordinary in a video
+        return function(predicted, annotated, include_background=True, **options)
+
+
+def _compute_surface_dice(predicted: Tensor, annotated: Tensor, include_background: bool) -> Tensor:
+    tolerances = [TOLERANCE_PIXELS] * predicted.shape[1]
+    scores: Tensor = metrics.compute_surface_dice(predicted, annotated, tolerances, include_background)
+    return scores
+
+
+build_dice = partial(Overlap, metrics.compute_dice)
+build_iou = partial(Overlap, metrics.compute_iou)
+build_surface_dice = partial(Overlap, _compute_surface_dice)
+build_hausdorff = partial(Distance, metrics.compute_hausdorff_distance)
+build_hd95 = partial(Distance, partial(metrics.compute_hausdorff_distance, percentile=95))
+build_assd = partial(Distance, partial(metrics.compute_average_surface_distance, symmetric=True))
