@@ -184,36 +184,3 @@ def medvid_predicted(predicted: Any) -> None:
 
     It is called for each case, in the process that predicted it.
     """
-
-
-# -- Removed -----------------------------------------------------------------------------------------------------------
-
-REMOVED_HOOKS = (
-    "medvid_adapt",
-    "medvid_around_command",
-    "medvid_assessed",
-    "medvid_augmentation",
-    "medvid_calibration",
-    "medvid_cautions",
-    "medvid_checkpoint_saved",
-    "medvid_completion",
-    "medvid_crop",
-    "medvid_form",
-    "medvid_frame_caches",
-    "medvid_harmonise",
-    "medvid_judge",
-    "medvid_listed",
-    "medvid_match",
-    "medvid_match_names",
-    "medvid_observer",
-    "medvid_pictures",
-    "medvid_plan",
-    "medvid_reading",
-    "medvid_shrinkage",
-    "medvid_strategy",
-    "medvid_unlike",
-)
-"""Hooks of medvid 0.8.0 that nothing calls. A plugin that answers one is not loaded."""
-
-REMOVED_ARGUMENTS = ("case", "output", "read_mask", "unlike")
-"""Those of ``medvid_measure``, for which the same holds."""

@@ -24,7 +24,7 @@ import pluggy
 from medvid_core import hookspecs, specs
 from medvid_core.errors import ConfigError, MedvidError, PluginError, ReportError, did_you_mean, find_remedy
 from medvid_core.remedies import MOST_NAMES
-from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, read_signature, resolve
+from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, resolve
 
 GROUP = "medvid.plugins"
 
@@ -47,6 +47,8 @@ KINDS: Mapping[str, tuple[str, type[Spec]]] = {
 REPORTS = ("medvid_scored", "medvid_predicted")
 """Hooks whose errors end the command."""
 
+_HOOKS = [name for name in vars(hookspecs) if name.startswith("medvid_")]
+
 _MARK = f"{hookspecs.PROJECT}_impl"
 """Where ``@hookimpl`` leaves its options on a function."""
 
@@ -54,10 +56,6 @@ UPGRADE = "Upgrade the plugin; its author finds what changed in medvid's changel
 
 is_loading = ContextVar("is_loading", default=False)
 """Whether plugins are being loaded, so that the registry cannot be asked yet."""
-
-
-class RemovedHookError(PluginError):
-    """A plugin relies on a part of the hooks that was removed."""
 
 
 @dataclass(frozen=True)
@@ -219,31 +217,21 @@ def _list_hooks(plugin: object) -> Iterator[tuple[str, Callable[..., Any], str]]
         yield name, function, getattr(function, _MARK)["specname"] or name
 
 
-def refuse_removed_hooks(plugin: object) -> None:
-    """Raise `RemovedHookError` for a plugin, tracker or callback that would wait in vain for a call."""
+def check_hook_names(plugin: object) -> None:
+    """Raise `PluginError` for a plugin, tracker or callback that would wait in vain for a call."""
     for _, function, hook in _list_hooks(plugin):
-        if hook in hookspecs.REMOVED_HOOKS:
-            raise RemovedHookError(f"The hook {hook!r} was removed. {UPGRADE}")
-        if hook == "medvid_measure" and {*read_signature(function).parameters} & {*hookspecs.REMOVED_ARGUMENTS}:
-            raise RemovedHookError(f"All arguments of the hook {hook!r} but 'masks' were removed. {UPGRADE}")
+        if hook not in _HOOKS and not getattr(function, _MARK)["optionalhook"]:
+            raise PluginError(f"there is no hook {hook!r}.{did_you_mean(hook, _HOOKS)}")
 
 
 def _check_hooks(module: ModuleType) -> None:
-    refuse_removed_hooks(module)
-    known = [name for name in vars(hookspecs) if name.startswith("medvid_")]
+    check_hook_names(module)
     for name, value in vars(module).items():
-        if not inspect.isroutine(value):
-            continue
-        options = getattr(value, _MARK, None)
-        if options is None:
-            if name in known:
+        if inspect.isroutine(value) and not hasattr(value, _MARK):
+            if name in _HOOKS:
                 raise PluginError(f"{name!r} is not called: write @hookimpl above it.")
-            if name.startswith("medvid_") and did_you_mean(name, known):
-                raise PluginError(f"{name!r} is no hook.{did_you_mean(name, known)} Write @hookimpl above it, too.")
-            continue
-        hook = options["specname"] or name
-        if hook not in known and not options["optionalhook"]:
-            raise PluginError(f"there is no hook {hook!r}.{did_you_mean(hook, known)}")
+            if name.startswith("medvid_") and did_you_mean(name, _HOOKS):
+                raise PluginError(f"{name!r} is no hook.{did_you_mean(name, _HOOKS)} Write @hookimpl above it, too.")
 
 
 def _listed(returned: Any, spec_type: type[Spec]) -> list[Any]:
@@ -309,8 +297,8 @@ def _load_one(registry: Registry, entry_point: importlib.metadata.EntryPoint) ->
         raise
     except BaseException as error:
         problem = registry.note_problem(distribution, stage, error)
-        # Results change without such a plugin, though no name goes missing. Workers need not repeat this.
-        if isinstance(error, RemovedHookError) and multiprocessing.parent_process() is None:
+        # Results may change without its hooks, though no name goes missing. Workers need not repeat this.
+        if stage in ("hooks", "register") and multiprocessing.parent_process() is None:
             warnings.warn(f"{problem} Until then, medvid works without this plugin.", stacklevel=2)
         return
     registry.distributions[distribution] = version
@@ -401,7 +389,7 @@ class Observers:
     def __init__(self, loaded: Registry | None, own: Mapping[str, object] | None = None, enabled: bool = True) -> None:
         self._manager = _create_manager()
         for observer in (own or {}).values():
-            refuse_removed_hooks(observer)
+            check_hook_names(observer)
         installed = loaded.manager.list_name_plugin() if loaded else ()
         for name, plugin in (*installed, *(own or {}).items()) if enabled else ():
             self._manager.register(_guarded(plugin, name), name)

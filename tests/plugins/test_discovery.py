@@ -7,7 +7,7 @@ import warnings
 import pytest
 
 from medvid.cli.main import require_healthy
-from medvid.own.components import register_callbacks
+from medvid.own.callbacks import register_callbacks
 from medvid_core import hookspecs, plugins
 from medvid_core.config.settings import ClipConfig
 from medvid_core.errors import DataError, MedvidError, PluginError
@@ -144,6 +144,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
+@pytest.mark.filterwarnings("ignore:.*works without this plugin")
 def test_fault_is_reported_and_the_rest_stays_usable(site, good, head, name):
     text, stage, cause = FAULTS[name]
     site.add(name, text.format(head=head))
@@ -156,12 +157,10 @@ def test_fault_is_reported_and_the_rest_stays_usable(site, good, head, name):
     assert registry.find("model", "first").full_name == "a-good-one/first"
 
 
-@pytest.mark.parametrize("marker", ["@hookimpl", "@hookimpl(optionalhook=True)"])
-@pytest.mark.parametrize("hook", hookspecs.REMOVED_HOOKS)
-def test_a_removed_hook_points_to_the_changelog(site, good, hook, marker):
-    site.add("old-one", good("old") + f"{marker}\ndef {hook}():\n    pass\n")
+def test_a_plugin_with_an_unknown_hook_is_not_left_out_silently(site, good):
+    site.add("old-one", good("old") + "@hookimpl\ndef medvid_crop():\n    pass\n")
     site.add("good-one", good("fine"))
-    told = f"Plugin old-one failed .* The hook '{hook}' was removed.* changelog"
+    told = "Plugin old-one failed .* there is no hook 'medvid_crop'"
     with pytest.warns(UserWarning, match=f"{told}.* works without this plugin"):
         registry = site.load()
     assert [spec.name for spec in registry.specs(ModelSpec)] == ["fine"]
@@ -171,26 +170,26 @@ def test_a_removed_hook_points_to_the_changelog(site, good, hook, marker):
         require_healthy(registry)
 
 
-@pytest.mark.parametrize("arguments", ["case, output, read_mask, unlike", "masks, unlike=False"])
-def test_a_removed_argument_points_to_the_changelog(site, head, arguments):
-    site.add("old-one", head + f"@hookimpl\ndef medvid_measure({arguments}):\n    pass\n")
-    with pytest.warns(UserWarning, match=r"Plugin old-one failed .* 'medvid_measure' but 'masks' .* changelog"):
+def test_nor_is_one_with_an_unknown_argument(site, head):
+    site.add("old-one", head + "@hookimpl\ndef medvid_measure(case, read_mask):\n    pass\n")
+    with pytest.warns(UserWarning, match=r"Plugin old-one failed .* 'medvid_measure'.* works without this plugin"):
         assert not site.load().manager.get_plugins()
 
 
-def test_a_tracker_or_callback_with_a_removed_hook_is_refused():
+def test_a_tracker_or_callback_with_an_unknown_hook_is_refused():
     class Copier:
         @hookspecs.hookimpl
         def medvid_checkpoint_saved(self, path):
             pass
 
-    told = r"'medvid_checkpoint_saved' was removed.* changelog"
+    told = "there is no hook 'medvid_checkpoint_saved'"
     with pytest.raises(PluginError, match=told):
         Observers(load_registry([]), {"copier": Copier()})
     with pytest.raises(PluginError, match=told), register_callbacks([Copier()]):
         pass
 
 
+@pytest.mark.filterwarnings("ignore:.*works without this plugin")
 def test_all_faults_at_once(site, good, head):
     for name, (text, _, _) in FAULTS.items():
         site.add(name, text.format(head=head))
@@ -215,6 +214,7 @@ def test_faulty_plugin_observes_nothing(site, head):
     Observers(registry).notify("medvid_run_started", run=None, cases=(), clip=ClipConfig())
 
 
+@pytest.mark.filterwarnings("ignore:.*works without this plugin")
 def test_a_plugin_that_fails_to_register_observes_nothing(site, head):
     """Its sound hooks go with the bad one, whichever comes first."""
     site.add(

@@ -9,7 +9,7 @@ import pytest
 import medvid
 from medvid.own import callback_fingerprints
 from medvid.own.callback_fingerprints import describe_changed_callbacks, fingerprint_callbacks
-from medvid.own.components import register_callbacks
+from medvid.own.callbacks import register_callbacks
 from medvid_core import hookimpl
 
 SCRIPT = """
