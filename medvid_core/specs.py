@@ -134,6 +134,7 @@ class Weights:
         repository: their model repository on the Hugging Face Hub, such as ``timm/resnet18.a1_in1k``.
         revision: the commit of that repository. If it is empty, the main branch is used, which may change.
         repository_file: their path in that repository.
+        aliases: further names that ``--weights`` takes for them.
     """
 
     name: str
@@ -152,6 +153,7 @@ class Weights:
     repository: str = ""
     revision: str = ""
     repository_file: str = "model.safetensors"
+    aliases: tuple[str, ...] = ()
 
     @property
     def address(self) -> str:

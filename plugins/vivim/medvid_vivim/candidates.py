@@ -10,7 +10,6 @@ from medvid_vivim.config import VARIANTS, VivimConfig
 from medvid_vivim.methods import NETWORK
 
 _SEGFORMER = "nvidia/segformer-b3-finetuned-ade-512-512"
-_CONVNEXT = "timm/convnext_tiny.fb_in22k_ft_in1k"
 
 WEIGHTS = (
     Weights(
@@ -29,20 +28,6 @@ WEIGHTS = (
             r".*(block\.2|stages\.2\.blocks)\.18\..*": None,
         },
         settings={"model.encoder": "", "model.variant": "mit_b3"},
-    ),
-    Weights(
-        name="convnext-tiny",
-        source="timm",
-        file="convnext_tiny.fb_in22k_ft_in1k.safetensors",
-        repository=_CONVNEXT,
-        revision="bc48a87f119bae1b06418f5340bfa97ef75d4609",
-        page=f"https://huggingface.co/{_CONVNEXT}",
-        megabytes=114,
-        sha256="77b619e187de71bce58721689da0c009e84cc20677293d7d43105307e34d868a",
-        terms="Apache-2.0",
-        trained_on="photographs (ImageNet-22k, ImageNet-1k)",
-        keys={r"stages\.2\.blocks\.8\.gamma": (384,), r"stages\.2\.blocks\.9\..*": None},
-        settings={"model.encoder": "convnext_tiny"},
     ),
     *TIMM_WEIGHTS,
 )

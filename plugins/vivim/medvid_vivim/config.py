@@ -26,9 +26,6 @@ _NEED_ENCODER = (
 TO_VARIANT = "set preset=auto, and leave out train.method and SegFormer's weights and settings"
 """The advice that leads from any Vivim on SegFormer to medvid's variant."""
 
-TO_SEGFORMER = "leave out model.encoder and its weights, and set train.method=paper in place of any preset"
-"""The advice that leads back."""
-
 VARIANTS: Mapping[str, tuple[tuple[int, ...], tuple[int, ...], int]] = MappingProxyType(
     {
         "mit_b0": ((2, 2, 2, 2), (32, 64, 160, 256), 256),
@@ -72,7 +69,8 @@ class VivimConfig:
             which equals 0.19.
         channel_dropout: probability that a whole channel of these features is dropped afterwards. The ovarian extension
             has 0.3.
-        edge: also predict object edges from the first level, as output ``edge`` [B,T,C,H,W].
+        edge: also predict object edges from the level at a quarter of the frame's size, as output ``edge``
+            [B,T,C,H,W].
         edge_head: ``released``: one 1x1 convolution with one output channel, as in the original code; ``paper``: three
             convolutions with two output channels, for "no edge" and "edge".
         details: channels of the detail branch, which the published network lacks; 0: no branch. The branch sharpens the
@@ -81,7 +79,7 @@ class VivimConfig:
         frames: number of chunks into which the spatial-first scan divides the tokens; null: the clip length, as in the
             paper. The original code always uses 5, which gives different results for clips of any other length.
         scan_backend: how the selective scan is computed; ``auto`` chooses.
-        encoder: a timm network with a feature pyramid, such as ``resnet18``, in place of SegFormer; empty: SegFormer.
+        encoder: any network of timm, such as ``resnet18`` or a ViT, in place of SegFormer; empty: SegFormer.
             The Mamba layers then follow its four coarsest levels, and the decoder is U-Net's, with ``decoder_width``
             channels (null: 32) at a quarter of the frame's size. SegFormer's sizes and dropouts have no effect.
         coarsest: the last level of ``encoder`` reduces the frame by this factor: 32; 16, which saves a third of the
@@ -161,10 +159,10 @@ class VivimConfig:
                     f"model.{name} needs a timm network, and the published Vivim is built on SegFormer. Leave "
                     f"model.{name} out. Or, for medvid's variant, {TO_VARIANT}."
                 )
-        if self.encoder and self.edge:
+        if self.encoder and self.temporal_stage and self.edge:
             raise ConfigError(
-                f"model.encoder={self.encoder} has no edge branch. Set model.edge=false loss=dice-ce. Or, for the "
-                f"published network, {TO_SEGFORMER}."
+                "A Vivim with a temporal stage has no edge branch. Set model.edge=false loss=dice-ce, or "
+                "model.temporal_stage=false."
             )
         if self.encoder and self.details:
             raise ConfigError(

@@ -45,7 +45,16 @@ _SMALL = {
     "loss": "dice-ce",
 }
 
-_HEADS = ("encoder.narrow.", "decoder.", "details.", "outlines.", "out.", "edgeocr_cls_head.", "temporal_stage.")
+_HEADS = (
+    "encoder.narrow.",
+    "encoder.details.",
+    "decoder.",
+    "details.",
+    "outlines.",
+    "out.",
+    "edgeocr_cls_head.",
+    "temporal_stage.",
+)
 
 # With its first two stages and its depthwise convolutions frozen, a ConvNeXt takes twice as many steps on a CPU.
 _OF_CONVNEXT = tuple(f"encoder.net.stages.[23].*{part}" for part in ("downsample.*", "norm.*", "mlp.*", "gamma"))
@@ -55,7 +64,7 @@ _NEW_LAYERS = ("stages.", "maxima.", "statistics.", "motion.", "encoder.finest."
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """Vivim."""
-    from medvid_standard.pretrained import TIMM
+    from medvid_standard.pretrained import FOR_PYRAMID, IMPORT_TIMM
     from medvid_vivim.candidates import CANDIDATES, WEIGHTS
     from medvid_vivim.methods import FULL, METHODS, RECIPE
     from medvid_vivim.tables import TABLES
@@ -74,9 +83,9 @@ def medvid_models() -> list[ModelSpec]:
             importers={
                 "upstream": "medvid_vivim.importer:import_upstream",
                 "segformer": "medvid_vivim.importer:import_segformer",
-                "timm": "medvid_standard.layers.pyramid:import_timm",
+                "timm": IMPORT_TIMM,
             },
-            recognises=TIMM,
+            recognises=FOR_PYRAMID,
             inherits_clips=False,
             upstream_config="medvid_vivim.config:from_upstream",
             trainable={
@@ -90,7 +99,15 @@ def medvid_models() -> list[ModelSpec]:
             streaming=True,
             tables=TABLES,
             variant="medvid_vivim.candidates:describe_variant",
-            shard_units=("SegformerLayer", "MambaLayer", "BasicBlock", "Bottleneck", "ConvNeXtBlock"),
+            shard_units=(
+                "SegformerLayer",
+                "MambaLayer",
+                "BasicBlock",
+                "Bottleneck",
+                "ConvNeXtBlock",
+                "Block",
+                "EvaBlock",
+            ),
             card=Card(
                 summary=(
                     "Masks of every frame, with Mamba layers over time. The published network has them in each level "

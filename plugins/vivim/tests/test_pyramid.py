@@ -6,7 +6,7 @@ import torch
 
 from medvid.training.optimizer import freeze
 from medvid_core import CheckpointError, ConfigError, OutputSpec
-from medvid_standard.layers.pyramid import import_timm
+from medvid_standard.layers.backbone_import import import_timm
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network import build
 from medvid_vivim.plugin import medvid_models
@@ -35,6 +35,16 @@ def test_the_encoder_computes_what_timm_does_and_all_of_it_learns(encoder, coars
     assert logits.shape == (1, 2, 3, 40, 52)
     logits.square().sum().backward()
     assert [name for name, parameter in ours.named_parameters() if parameter.grad is None] == []
+
+
+@pytest.mark.parametrize(("coarsest", "sides"), [(8, [25, 13, 7]), (32, [25, 13, 7, 4, 2])])
+def test_a_vit_gives_levels_at_any_size_and_all_of_it_learns(coarsest, sides):
+    model, video = vivim("test_vit", coarsest=coarsest, edge=True), torch.randn(1, 2, 3, 36, 50)
+    assert [level.shape[3] for level in model.encoder(video[0])] == sides
+    outputs = model({"video": video})
+    assert (outputs["mask"].shape, outputs["edge"].shape) == ((1, 2, 3, 36, 50), (1, 2, 1, 36, 50))
+    sum(logits.square().sum() for logits in outputs.values()).backward()
+    assert [name for name, parameter in model.named_parameters() if parameter.grad is None] == []
 
 
 @pytest.mark.parametrize(("depths", "seen"), [((0, 0, 1, 1), {0, 1, 2}), ((0, 0, 0, 0), {1})])
@@ -103,7 +113,7 @@ def test_standardised_frames_give_the_same_masks_at_any_exposure(standardise):
     ("settings", "message"),
     [
         ({"encoder": "resnet8"}, "timm has no such model. Did you mean"),
-        ({"encoder": "test_vit"}, "gives no feature pyramid"),
+        ({"encoder": "timm/resnet18.a1_in1k"}, "Replace it by --weights timm/resnet18.a1_in1k"),
         ({"encoder": "test_resnet", "details": 8}, "needs no details"),
         ({"encoder": "", "standardise": True}, "model.standardise needs a timm network"),
     ],

@@ -54,7 +54,9 @@ def test_a_causal_variant_gets_its_stage():
     assert build(*words, *added).initial_state(1) == {}
 
 
-def test_edges_lead_to_the_published_network():
+def test_edges_need_a_network_without_a_temporal_stage():
     words = ("loss=structure", "loss.edge=paper", "model.edge=true", "model.edge_head=paper")
-    assert "set train.method=paper in place of any preset" in refuse("preset=auto", *words)
+    staged = ("model.encoder=test_resnet", "model.temporal_stage=true", *words)
+    assert "model.temporal_stage=false" in refuse(*staged)
+    assert build(*staged, "model.temporal_stage=false").edge_channels == 2
     assert build("train.method=paper", *words).edge_channels == 2

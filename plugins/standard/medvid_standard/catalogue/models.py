@@ -34,8 +34,8 @@ def _ask_for_landmarks(settings: Settings) -> Settings:
 
 
 def _unet() -> ModelSpec:
-    from medvid_standard.pretrained import TIMM
-    from medvid_standard.unet.candidates import CANDIDATES, IMPORTER, WEIGHTS
+    from medvid_standard.pretrained import FOR_PYRAMID, IMPORT_TIMM
+    from medvid_standard.unet.candidates import CANDIDATES, WEIGHTS
 
     return ModelSpec(
         name="unet",
@@ -44,11 +44,11 @@ def _unet() -> ModelSpec:
         config="medvid_standard.unet.config:UNetConfig",
         clip=ClipSpec(frames=5, size=(256, 256), multiple=16),
         candidates=CANDIDATES,
-        importers={"timm": IMPORTER},
-        recognises=TIMM,
+        importers={"timm": IMPORT_TIMM},
+        recognises=FOR_PYRAMID,
         inherits_clips=False,
         streaming=True,
-        shard_units=("ResidualUnit", "BasicBlock", "Bottleneck"),
+        shard_units=("ResidualUnit", "BasicBlock", "Bottleneck", "Block", "EvaBlock"),
         capturable=True,
         presets={
             "tiny": {"model.channels": (4, 8), "clip.frames": 3, "clip.size": (32, 32), "train.batch_size": 2},

@@ -1,5 +1,12 @@
 """Names that are loaded when first used. docs/write-a-plugin.md says which of them a plugin may import."""
 
+from .backbone import compute_last_maps as compute_last_maps
+from .backbone import create_backbone as create_backbone
+from .backbone import explain_wrong_size as explain_wrong_size
+from .backbone import fit_frames as fit_frames
+from .backbone import try_backbone as try_backbone
+from .backbone_import import list_stems as list_stems
+from .backbone_import import match_backbone as match_backbone
 from .blocks import AliasedModule as AliasedModule
 from .blocks import Video as Video
 from .blocks import as_batch as as_batch
@@ -25,3 +32,4 @@ from .temporal import NoStack as NoStack
 from .temporal import Refinement as Refinement
 from .temporal import State as State
 from .temporal import TransformerStack as TransformerStack
+from .timm_weights import recognise_backbone as recognise_backbone

@@ -1,19 +1,22 @@
 """A timm image network as a feature pyramid, and U-Net's way from its levels back to pixels."""
 
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid.runs.weights import normalised_as
-from medvid_core.errors import CheckpointError, ConfigError, did_you_mean
-from medvid_core.weights import ImportReport, load_strictly
+from medvid_core.errors import ConfigError
+from medvid_standard.layers.backbone import create_backbone, explain_wrong_size, fit_frames, try_backbone
 
 LEAST_LEVELS = 3
-"""A network with maps of fewer sizes, such as a plain Vision Transformer, is no pyramid."""
+"""A network with maps of fewer sizes gets finer levels from convolutions of the frame, as a ViT does."""
+
+VIT_REDUCTIONS = (8, 16, 32)
+"""The levels that are made of a ViT's maps. Finer ones come from convolutions of the frame."""
 
 FLAT = 1e-3
 """Added to the variance of a normalised frame, so that the noise of a blank one is not amplified: two grey levels."""
@@ -25,8 +28,12 @@ SURROUNDINGS = 15
 class Pyramid(nn.Module):
     """The feature maps of a timm network, from fine to coarse, each narrowed for the `UpPath`.
 
+    A plain Vision Transformer has maps of one size. Those of evenly spaced blocks are resized to its coarse levels, as
+    in DPT (Ranftl et al., ICCV 2021). Two strided convolutions of the frame give the fine levels, which show the edges
+    within a patch.
+
     Args:
-        name: what timm calls the network, e.g. ``resnet18`` or ``convnext_tiny``.
+        name: what timm calls the network, e.g. ``resnet18`` or ``vit_small_patch14_dinov2``.
         channels: of the frames.
         width: channels of the level at a quarter of the frame's size. They double from level to level, up to four
             times as many.
@@ -38,9 +45,10 @@ class Pyramid(nn.Module):
     Attributes:
         net: timm's network, under timm's parameter names.
         widths: channels of each level.
+        reductions: the factor by which each level reduces the frame.
 
     Raises:
-        ConfigError: timm has no such network, or it gives no pyramid.
+        ConfigError: timm has no such network, or it gives no feature maps.
     """
 
     def __init__(
@@ -53,33 +61,42 @@ class Pyramid(nn.Module):
         full_resolution: bool = False,
         local_contrast: bool = False,
     ) -> None:
-        import timm  # takes seconds, and networks without such an encoder do not need it
-
         super().__init__()
-        if not timm.is_model(name):
-            raise ConfigError(
-                f"model.encoder={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}"
-            )
         self.standardise = nn.InstanceNorm2d(channels, eps=FLAT) if standardise else nn.Identity()
         self.local_contrast = LocalContrast() if local_contrast else nn.Identity()
-        options: dict[str, Any] = {"strict_img_size": False} if name.startswith("swin_") else {}
-        self.net = timm.create_model(name, pretrained=False, in_chans=channels, **options)
-        whole = set(self.net.state_dict())
-        levels = [level for level in _levels(self.net, channels) if level[2] <= coarsest]
-        if len(levels) < LEAST_LEVELS:
-            raise ConfigError(
-                f"model.encoder={name!r} gives no feature pyramid. Choose a network whose stages halve the frame, such "
-                "as resnet18 or convnext_tiny."
-            )
-        self.indices = [index for index, _, _ in levels]
-        self.net.prune_intermediate_layers(self.indices, prune_norm=True, prune_head=True)
-        self.pruned = whole - set(self.net.state_dict())
-        self.widths = [max(1, min(width * reduction // 4, 4 * width)) for _, _, reduction in levels]
+        self.net = create_backbone(name, channels)
+        all_keys = set(self.net.state_dict())
+        if not (hasattr(self.net, "forward_intermediates") and hasattr(self.net, "prune_intermediate_layers")):
+            self.net = _create_feature_net(name, channels)
+        maps = _list_maps(self.net, channels)
+        sizes = {level.reduction: level for level in maps}  # the last map of each size
+        levels = [level for reduction, level in sizes.items() if reduction <= coarsest]
+        self.is_vit = len(sizes) == 1 or not levels
+        if self.is_vit:
+            levels = _spread_blocks(maps, coarsest)
+        self.indices = [level.number for level in levels]
+        if hasattr(self.net, "prune_intermediate_layers"):
+            self.net.prune_intermediate_layers(self.indices, prune_norm=not self.is_vit, prune_head=True)
+        else:
+            self.net = _create_feature_net(name, channels, out_indices=self.indices)
+        self.net.pruned_keys = all_keys - set(self.net.state_dict())
+        self.reductions = [level.reduction for level in levels]
+        self.widths = [_choose_width(width, level.reduction) for level in levels]
         self.narrow = nn.ModuleList(
-            _convolution(inputs, outputs, 1) for (_, inputs, _), outputs in zip(levels, self.widths, strict=True)
+            _convolution(level.channels, outputs, 1) for level, outputs in zip(levels, self.widths, strict=True)
         )
+        self.details = nn.ModuleList()
+        if self.is_vit or len(levels) < LEAST_LEVELS:
+            finer = [reduction for reduction in (2, 4, 8, 16) if reduction < self.reductions[0]]
+            self.reductions = [*finer, *self.reductions]
+            self.widths = [_choose_width(width, reduction) for reduction in self.reductions]
+            for inputs, outputs in pairwise([channels, *self.widths[: len(finer)]]):
+                self.details.append(
+                    nn.Sequential(_convolution(inputs, outputs, 3, 2), _convolution(outputs, outputs, 3))
+                )
         self.finest = None
         if full_resolution:
+            self.reductions.insert(0, 1)
             self.widths.insert(0, fine := max(1, 3 * width // 8))
             self.finest = nn.Sequential(_convolution(channels, fine, 3), _convolution(fine, fine, 3))
         self.to(memory_format=torch.channels_last)  # a third less time on a CPU
@@ -87,20 +104,24 @@ class Pyramid(nn.Module):
     def forward(self, frames: Tensor) -> list[Tensor]:
         """[M,C,H,W] -> [M,C_i,h_i,w_i] of each level."""
         frames = self.local_contrast(self.standardise(frames)).contiguous(memory_format=torch.channels_last)
-        try:
-            maps = self.net.forward_intermediates(frames, indices=self.indices, intermediates_only=True)
-        except (AssertionError, RuntimeError) as error:
-            about = self.net.pretrained_cfg
-            height, width = about["input_size"][1:]
-            is_other_size = about.get("fixed_input_size") and frames.shape[2:] != (height, width)
-            if not is_other_size or "memory" in str(error):
-                raise
-            raise ConfigError(
-                f"model.encoder={about['architecture']} cannot take frames of {frames.shape[3]}x{frames.shape[2]} "
-                f'pixels. Set "clip.size=[{height},{width}]", or choose an encoder for any size, such as convnext_tiny.'
-            ) from error
+        with explain_wrong_size(self.net, frames):
+            maps = _compute_maps(self.net, fit_frames(self.net, frames), self.indices, norm=self.is_vit)
         levels = [narrow(level) for narrow, level in zip(self.narrow, maps, strict=True)]
+        if self.details:
+            levels = self._build_levels(frames, levels)
         return levels if self.finest is None else [self.finest(frames), *levels]
+
+    def _build_levels(self, frames: Tensor, maps: Sequence[Tensor]) -> list[Tensor]:
+        """Return the fine levels of the frames, and the maps, each at half the size of the level before."""
+        levels = []
+        for halve in self.details:
+            frames = halve(frames)
+            levels.append(frames)
+        for level in maps:
+            size = [(side + 1) // 2 for side in levels[-1].shape[2:]]
+            scaled = F.interpolate(level, size, mode="bilinear", align_corners=False)
+            levels.append(scaled.contiguous(memory_format=torch.channels_last))
+        return levels
 
 
 class LocalContrast(nn.Module):
@@ -115,17 +136,51 @@ class LocalContrast(nn.Module):
         return frames - F.avg_pool2d(rows, (1, SURROUNDINGS), 1, (0, SURROUNDINGS // 2), count_include_pad=False)
 
 
-def _levels(net: nn.Module, channels: int) -> list[tuple[int, int, int]]:
-    """Return number, channels and reduction of the last feature map of each size; nothing if timm offers no maps."""
-    if not hasattr(net, "forward_intermediates") or not hasattr(net, "prune_intermediate_layers"):
-        return []
-    about = getattr(net, "pretrained_cfg", {})
-    side = about["input_size"][-1] if about.get("fixed_input_size") else 64
-    with torch.no_grad():
-        maps = net.eval().forward_intermediates(torch.zeros(1, channels, side, side), intermediates_only=True)  # type: ignore[operator]
-    net.train()
-    last = {level.shape[-1]: (index, level.shape[1], round(side / level.shape[-1])) for index, level in enumerate(maps)}
-    return list(last.values())
+class _Level(NamedTuple):
+    """A feature map: its number in timm, its channels, and the factor by which it reduces the frame."""
+
+    number: int
+    channels: int
+    reduction: int
+
+
+def _create_feature_net(name: str, channels: int, **options: Any) -> Any:
+    """Build a network that returns its feature maps, for those that lack timm's ``forward_intermediates``."""
+    try:
+        return create_backbone(name, channels, features_only=True, **options)
+    except (RuntimeError, AttributeError, AssertionError) as error:
+        raise ConfigError(
+            f"model.encoder={name!r} gives no feature maps. Choose another network, such as resnet18, convnext_tiny or "
+            "vit_small_patch14_dinov2."
+        ) from error
+
+
+def _compute_maps(net: Any, frames: Tensor, indices: list[int] | None = None, norm: bool = False) -> list[Tensor]:
+    """Return the feature maps [M,C_i,h_i,w_i] with these numbers, or all."""
+    if hasattr(net, "prune_intermediate_layers"):
+        return list(net.forward_intermediates(frames, indices=indices, norm=norm, intermediates_only=True))
+    has_channels_last = str(getattr(net, "output_fmt", "")).endswith("NHWC")
+    return [maps.permute(0, 3, 1, 2) if has_channels_last else maps for maps in net(frames)]
+
+
+def _list_maps(net: Any, channels: int) -> list[_Level]:
+    """Describe all feature maps of a network."""
+    with try_backbone(net, channels) as frame:
+        shapes = [maps.shape for maps in _compute_maps(net, frame)]
+    ratios = (frame.shape[-1] / shape[-1] for shape in shapes)
+    reductions = [2 ** round(math.log2(ratio)) for ratio in ratios]  # convolutions without padding lose a few pixels
+    return [_Level(index, shape[1], reductions[index]) for index, shape in enumerate(shapes)]
+
+
+def _spread_blocks(maps: Sequence[_Level], coarsest: int) -> list[_Level]:
+    """Choose a block of a ViT for each coarse level, at even distances up to the last block."""
+    reductions = [reduction for reduction in VIT_REDUCTIONS if reduction <= coarsest][: len(maps)]
+    blocks = [maps[len(maps) * number // len(reductions) - 1] for number in range(1, len(reductions) + 1)]
+    return [block._replace(reduction=reduction) for block, reduction in zip(blocks, reductions, strict=True)]
+
+
+def _choose_width(width: int, reduction: int) -> int:
+    return max(1, min(width * reduction // 4, 4 * width))
 
 
 class UpPath(nn.Module):
@@ -156,31 +211,6 @@ def resized(maps: Tensor, like: Tensor) -> Tensor:
     return F.interpolate(maps, size=like.shape[-2:], mode="bilinear", align_corners=False)
 
 
-def _convolution(inputs: int, outputs: int, side: int) -> nn.Module:
-    convolution = nn.Conv2d(inputs, outputs, side, padding=side // 2, bias=False)
+def _convolution(inputs: int, outputs: int, side: int, stride: int = 1) -> nn.Module:
+    convolution = nn.Conv2d(inputs, outputs, side, stride, padding=side // 2, bias=False)
     return nn.Sequential(convolution, nn.BatchNorm2d(outputs), nn.ReLU(inplace=True))
-
-
-def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
-    """Load a timm checkpoint into the model's `Pyramid`; everything else stays as initialised.
-
-    Raises:
-        CheckpointError: the model has no such encoder, or the file holds another network; the model is unchanged.
-    """
-    found = [(name, module) for name, module in model.named_modules() if isinstance(module, Pyramid)]
-    hint = "Set model.encoder to timm's name for the network in the file, e.g. model.encoder=resnet18."
-    if not found:
-        raise CheckpointError(f"This model has no timm encoder to load. {hint}")
-    name, pyramid = found[0]
-    inside = f"{name}.net."
-    report = load_strictly(
-        model,
-        {inside + key: value for key, value in state.items()},
-        source="timm",
-        dead={inside + key: "beyond the encoder's last level" for key in pyramid.pruned},
-        fresh=[*(key for key in model.state_dict() if not key.startswith(inside)), "*.num_batches_tracked"],
-        hint=hint,
-    )
-    about = pyramid.net.pretrained_cfg
-    normalised_as(model, tuple(about["mean"]), tuple(about["std"]))
-    return report

@@ -4,6 +4,7 @@ Such a model declares ``ModelSpec(recognises=medvid_standard.pretrained.TIMM)``.
 """
 
 import math
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,26 +14,43 @@ import torch
 
 from medvid_core.errors import CheckpointError, did_you_mean
 from medvid_core.io.json import parse_json
-from medvid_core.specs import Weights
+from medvid_standard.layers.backbone import create_backbone, get_only_size
+from medvid_standard.pretrained import Backbone, adapt_to_pyramid
 
 _FREE = ("apache-2.0", "mit", "bsd-3-clause")
 
 
-def recognise(given: Path) -> Weights | None:
+def recognise_backbone(given: Path, adapt: Callable[[Backbone], Backbone]) -> Backbone | None:
     """Describe the repository ``timm/NAME`` or a file of timm; None for anything else. Nothing is downloaded.
 
     A file is known by the ``config.json`` beside it, or by its name, as in ``resnet34.a1_in1k.safetensors``. Its keys
     would not do: networks that differ in strides, padding or activation have the same.
 
+    Args:
+        given: what follows ``--weights``.
+        adapt: gives a backbone the importer and the settings of the calling model.
+
     Raises:
         CheckpointError: timm has no such pretrained network.
     """
     if given.is_file():
-        return _of_file(given)
-    return _of_repository(given.name) if given.parent == Path("timm") else None
+        backbone = _of_file(given)
+    else:
+        backbone = _of_repository(given.name) if given.parent == Path("timm") else None
+    return adapt(backbone) if backbone else None
 
 
-def _of_repository(name: str) -> Weights:
+def recognise(given: Path) -> Backbone | None:
+    """Describe a backbone for a model whose setting ``encoder`` names it; see `recognise_backbone`."""
+    return recognise_backbone(given, lambda backbone: backbone.with_settings({"model.encoder": backbone.architecture}))
+
+
+def recognise_for_pyramid(given: Path) -> Backbone | None:
+    """Describe a backbone for a model on a `Pyramid`; see `recognise_backbone`."""
+    return recognise_backbone(given, adapt_to_pyramid)
+
+
+def _of_repository(name: str) -> Backbone:
     known = timm.list_pretrained()
     tagged = [each for each in known if name in (each, each.partition(".")[0])]
     if not tagged:
@@ -44,21 +62,18 @@ def _of_repository(name: str) -> Weights:
     architecture = name.partition(".")[0]
     name = f"{architecture}.{about['tag']}" if about.get("tag") else architecture
     repository, licence = about.get("hf_hub_id") or f"timm/{name}", about.get("license") or ""
-    return Weights(
+    return replace(
+        _describe(architecture, about),
         name=f"timm/{name}",
-        source="timm",
         file=f"{name}.safetensors",
         repository=repository,
         page=f"https://huggingface.co/{repository}",
-        megabytes=_megabytes(architecture),
         terms=f"{licence}, according to timm" if licence else "unknown: see the model card",
         restricted=licence.lower() not in _FREE,
-        settings=_settings(architecture, about),
     )
 
 
-def _of_file(file: Path) -> Weights | None:
-    entry = Weights(name=file.name, source="timm", file="")
+def _of_file(file: Path) -> Backbone | None:
     try:
         config = parse_json(file.with_name("config.json").read_text("utf-8"))
     except OSError, ValueError:
@@ -67,9 +82,9 @@ def _of_file(file: Path) -> Weights | None:
     if file.stem in ("model", "pytorch_model") and isinstance(config, dict):
         architecture, about = config.get("architecture"), config.get("pretrained_cfg", config)
         if isinstance(architecture, str) and timm.is_model(architecture) and isinstance(about, dict):
-            return replace(entry, settings=_settings(architecture, about))
+            return replace(_describe(architecture, about), name=file.name)
     if "." in file.stem and file.stem in timm.list_pretrained():
-        return replace(entry, settings=_settings(file.stem.partition(".")[0], _about(file.stem)))
+        return replace(_describe(file.stem.partition(".")[0], _about(file.stem)), name=file.name)
     return None
 
 
@@ -78,19 +93,20 @@ def _about(name: str) -> dict[str, Any]:
     return dict(about.to_dict()) if about else {}
 
 
-def _settings(architecture: str, about: dict[str, Any]) -> dict[str, Any]:
-    """Return the encoder, and the normalisation that its weights were trained with."""
-    return {"model.encoder": architecture} | {
-        f"clip.{key}": tuple(about[key]) for key in ("mean", "std") if key in about
-    }
-
-
-def _megabytes(architecture: str) -> int:
-    """Return the size of a network's weights; 0 for the few that cannot be built without memory."""
+def _describe(architecture: str, about: dict[str, Any]) -> Backbone:
+    """Describe a network, with the normalisation that its weights were trained with."""
+    clip = {f"clip.{key}": tuple(about[key]) for key in ("mean", "std") if key in about}
+    backbone = Backbone(name=architecture, file="", terms="unknown", architecture=architecture, clip=clip)
     try:
         with torch.device("meta"):
-            network = timm.create_model(architecture)
-    except RuntimeError, NotImplementedError:
-        return 0
-    size: int = sum(tensor.nbytes for tensor in network.state_dict().values())
-    return math.ceil(size / 1e6)
+            net = create_backbone(architecture)
+    except RuntimeError, NotImplementedError:  # a few cannot be built without memory
+        return backbone
+    size = get_only_size(net)
+    stages = getattr(net, "feature_info", None)
+    return replace(
+        backbone,
+        megabytes=math.ceil(sum(tensor.nbytes for tensor in net.state_dict().values()) / 1e6),
+        is_vit=isinstance(stages, list) and len({stage["reduction"] for stage in stages}) == 1,
+        clip=clip | {"clip.size": size} if size else clip,
+    )

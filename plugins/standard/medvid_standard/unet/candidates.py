@@ -4,11 +4,9 @@ from dataclasses import replace
 
 from medvid.planning.authors import FEW_PATIENTS, SpecialCandidate
 from medvid_core.specs import Candidate, Settings
-from medvid_standard.pretrained import RESNET18, RESNET50
+from medvid_standard.pretrained import BACKBONES, adapt_to_pyramid
 
-IMPORTER = "medvid_standard.layers.pyramid:import_timm"
-
-WEIGHTS = tuple(replace(each, settings={"model.encoder": each.name}) for each in (RESNET18, RESNET50))
+WEIGHTS = tuple(map(adapt_to_pyramid, BACKBONES))
 
 _INSPECT = "medvid_standard.unet.choices:choose_common_exposure"
 

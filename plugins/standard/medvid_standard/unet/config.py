@@ -22,7 +22,7 @@ class UNetConfig:
             frames.
         neighbours: number of frames on either side for ``time=channels``; at the ends of a clip, the first or last
             frame is repeated.
-        encoder: a timm network with a feature pyramid, such as ``resnet18``, to use as the encoder; empty: residual
+        encoder: any network of timm, such as ``resnet18`` or a ViT, to use as the encoder; empty: residual
             units. With a timm network, the first value of ``channels`` is the decoder's width at a quarter of the
             image's size, and its other values, ``residual_units`` and ``dropout`` have no effect.
         coarsest: the last level of ``encoder`` reduces the frame by this factor: 32; 16, which saves a third of the

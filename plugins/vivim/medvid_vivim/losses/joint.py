@@ -12,7 +12,7 @@ from medvid_standard.losses.frames import FrameSelection
 from medvid_vivim.losses.edges import edges_by_distance, edges_by_sobel
 from medvid_vivim.losses.regressor import Regressor
 from medvid_vivim.losses.structure import StructureLoss, edge_channels
-from medvid_vivim.network.vivim import EDGE_OUTPUT
+from medvid_vivim.network.edge import EDGE_OUTPUT
 
 EDGE_WEIGHT, AFFINE_WEIGHT, ATTENTION_WEIGHT = 0.3, 0.3, 0.1
 ATTENTION_THRESHOLD = 0.8

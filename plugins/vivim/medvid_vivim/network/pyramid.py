@@ -11,6 +11,7 @@ from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Pyramid, StageState, UpPath, Video, as_batch, resized
 from medvid_vivim.config import VivimConfig
 from medvid_vivim.network.details import Motion, add_to_frames, over_time
+from medvid_vivim.network.edge import EDGE_OUTPUT, build_edge_head, count_edge_channels
 from medvid_vivim.network.mamba import MambaLayer, build_temporal_stage, mamba_stages, over_clips
 
 NOT_CAUSAL = (
@@ -81,18 +82,21 @@ class PyramidVivim(nn.Module):
         self.statistics = nn.ModuleList(map(ClipStatistics, self.encoder.widths[:-1] if config.clip_statistics else ()))
         self.motion = Motion(self.encoder.widths[0], self.encoder.widths[0]) if config.clip_statistics else None
         self.temporal_stage = build_temporal_stage(config) if config.temporal_stage else None
+        self.edge_channels = count_edge_channels(config)
+        self.edge_level = max(0, sum(reduction <= 4 for reduction in self.encoder.reductions) - 1)
+        self.edgeocr_cls_head = build_edge_head(config, self.widths[self.edge_level]) if config.edge else None
 
     def forward(self, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W]."""
+        """``video`` [B,T,C,H,W] -> logits [B,T,K,H,W] (and ``edge`` logits [B,T,C,H,W])."""
         if self.temporal_stage is not None:
             return {self.output_name: self._segment_and_follow(batch)}
         video: Tensor = batch["video"]
         real = batch.get("frame_real", torch.ones(video.shape[:2], dtype=torch.bool, device=video.device))
         if not (self.training and self.shuffle_frames):
-            return {self.output_name: self._segment(video, real)}
+            return self._segment(video, real)
         order = torch.rand(video.shape[1], device=video.device).argsort()
-        logits = self._segment(video.index_select(1, order), real.index_select(1, order))
-        return {self.output_name: logits.index_select(1, order.argsort())}
+        outputs = self._segment(video.index_select(1, order), real.index_select(1, order))
+        return {name: logits.index_select(1, order.argsort()) for name, logits in outputs.items()}
 
     def features(self, video: Video) -> Tensor:
         """Return the decoder's maps [B,T,C,h,w], which the classifier of pixels reads. A temporal stage comes later."""
@@ -100,9 +104,9 @@ class PyramidVivim(nn.Module):
         clips = batch["video"]
         real = batch.get("frame_real", clips.new_ones(clips.shape[:2], dtype=torch.bool))
         if self.temporal_stage is None:
-            maps = self._encode(clips, real)
+            maps = self._encode(clips, real)[0]
         else:
-            maps = self._encode(clips.flatten(0, 1)[:, None], real.new_ones(real.numel(), 1))
+            maps = self._encode(clips.flatten(0, 1)[:, None], real.new_ones(real.numel(), 1))[0]
         return torch.unflatten(maps, 0, clips.shape[:2])
 
     def initial_state(self, clips: int) -> StageState:
@@ -121,16 +125,22 @@ class PyramidVivim(nn.Module):
         assert self.temporal_stage is not None
         video, views = batch["video"], self.temporal_stage.choose_views(batch)
         frames = views.bend(video.flatten(0, 1))[:, None]
-        single = views.unbend(self._segment(frames, frames.new_ones(frames.shape[:2], dtype=torch.bool))[:, 0])
+        outputs = self._segment(frames, frames.new_ones(frames.shape[:2], dtype=torch.bool))
+        single = views.unbend(outputs[self.output_name][:, 0])
         logits: Tensor = self.temporal_stage(
             video, torch.unflatten(single, 0, video.shape[:2]), batch.get("frame_real"), state
         )
         return logits
 
-    def _segment(self, video: Tensor, real: Tensor) -> Tensor:
-        return resize_to_clips(self.out(self._encode(video, real)), video)
+    def _segment(self, video: Tensor, real: Tensor) -> dict[str, Tensor]:
+        features, levels = self._encode(video, real)
+        outputs = {self.output_name: resize_to_clips(self.out(features), video)}
+        if self.edgeocr_cls_head is not None:
+            outputs[EDGE_OUTPUT] = resize_to_clips(self.edgeocr_cls_head(levels[self.edge_level]), video)
+        return outputs
 
-    def _encode(self, video: Tensor, real: Tensor) -> Tensor:
+    def _encode(self, video: Tensor, real: Tensor) -> tuple[Tensor, list[Tensor]]:
+        """Return the maps [B*T,C,h,w] of the decoder, and those of the levels that it has read."""
         levels = self.encoder(video.flatten(0, 1))
         for level, maximum in enumerate(self.maxima):
             levels[level] = maximum(levels[level], video.shape[1])
@@ -141,7 +151,7 @@ class PyramidVivim(nn.Module):
         features: Tensor = self.decoder(levels)
         if self.motion is not None:
             features = add_to_frames(features, self.motion(torch.unflatten(features, 0, real.shape), real))
-        return features
+        return features, levels
 
 
 def resize_to_clips(logits: Tensor, video: Tensor) -> Tensor:

@@ -12,11 +12,10 @@ from medvid_standard.layers import Video, as_batch
 from medvid_vivim.config import TO_VARIANT, VivimConfig
 from medvid_vivim.network.decoder import Decoder
 from medvid_vivim.network.details import Details, Outlines
+from medvid_vivim.network.edge import EDGE_OUTPUT, build_edge_head, count_edge_channels
 from medvid_vivim.network.mamba import mamba_stages, over_clips
 from medvid_vivim.network.pyramid import PyramidVivim, resize_to_clips
 from medvid_vivim.network.segformer import MixTransformer
-
-EDGE_OUTPUT = "edge"
 
 _ENDS_OF_BRANCHES = ("attention.output.dense", "mlp.dense2", "mamba.out_proj", "mlp.fc2")
 
@@ -65,7 +64,7 @@ class Vivim(nn.Module):
             self.details = Details(config.in_channels, config.details, config.stage_widths[0])
             self.outlines = Outlines(config.fused_width, config.details, len(output.classes))
         if config.edge:
-            self.edgeocr_cls_head = _edge_head(config)
+            self.edgeocr_cls_head = build_edge_head(config, config.stage_widths[0])
         if config.start == "quick":
             self._start_quickly()
 
@@ -83,7 +82,7 @@ class Vivim(nn.Module):
     @property
     def edge_channels(self) -> int:
         """Channels of the edge output; 0 without one."""
-        return 0 if not self.config.edge else 2 if self.config.edge_head == "paper" else 1
+        return count_edge_channels(self.config)
 
     def initial_state(self, clips: int) -> NoReturn:
         """Refuse to stream, with a `ConfigError`."""
@@ -128,21 +127,6 @@ class Vivim(nn.Module):
         details, tokens = self.details(video) if self.config.details else (None, None)
         levels = self.encoder(video, tokens)
         return self.decoder(levels), levels[0], details
-
-
-def _edge_head(config: VivimConfig) -> nn.Module:
-    """Features of the first stage [M,C,h,w] -> edge logits [M,1,h,w], or [M,2,h,w] of no edge and edge."""
-    width = config.stage_widths[0]
-    if config.edge_head == "released":
-        return nn.Conv2d(width, 1, 1)
-    # the paper specifies only three convolutional layers; the sizes are ours
-    return nn.Sequential(
-        nn.Conv2d(width, width, 3, padding=1),
-        nn.ReLU(),
-        nn.Conv2d(width, width, 3, padding=1),
-        nn.ReLU(),
-        nn.Conv2d(width, 2, 1),
-    )
 
 
 def build(config: VivimConfig, outputs: tuple[OutputSpec, ...]) -> Vivim | PyramidVivim:

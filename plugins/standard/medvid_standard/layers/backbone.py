@@ -1,0 +1,121 @@
+"""Any network of timm as a backbone: how it is built, which frames it takes, and its last feature maps."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from medvid_core.errors import ConfigError, did_you_mean
+
+_TRIAL_SIDE = 128
+
+
+def create_backbone(name: str, channels: int = 3, setting: str = "model.encoder", **options: Any) -> Any:
+    """Build a network of timm with random weights; for frames of any size, if it can take them.
+
+    Args:
+        name: what timm calls the network, e.g. ``resnet18`` or ``vit_small_patch14_dinov2``.
+        channels: of the frames.
+        setting: the setting that has named it, for errors.
+        options: further arguments of ``timm.create_model``.
+
+    Raises:
+        ConfigError: timm has no such network, or it does not take these options.
+    """
+    import timm  # takes seconds, and networks without a backbone do not need it
+
+    if "/" in name:  # timm would download the configuration of a repository
+        raise ConfigError(f"{setting}={name} names weights, not a network. Replace it by --weights {name}")
+    if not timm.is_model(name):
+        raise ConfigError(f"{setting}={name!r}: timm has no such model.{did_you_mean(name, timm.list_models())}")
+    options |= {"pretrained": False, "in_chans": channels}
+    if name.startswith("swin_"):
+        options["strict_img_size"] = False
+    elif getattr(timm.models.get_pretrained_cfg(name), "fixed_input_size", False):
+        with suppress(TypeError):  # only some networks can resample their positions
+            return timm.create_model(name, dynamic_img_size=True, **options)
+    try:
+        return timm.create_model(name, **options)
+    except TypeError as error:
+        raise ConfigError(f"{setting}={name!r} cannot be made with these settings: {error}.") from error
+
+
+def get_only_size(net: Any) -> tuple[int, int] | None:
+    """Return the height and width of the frames that a network is built for; None if it takes any."""
+    embedding = getattr(net, "patch_embed", None)
+    is_flexible = getattr(net, "dynamic_img_size", False) or not getattr(embedding, "strict_img_size", True)
+    if is_flexible or not net.pretrained_cfg.get("fixed_input_size"):
+        return None
+    height, width = net.pretrained_cfg["input_size"][1:]
+    return height, width
+
+
+def fit_frames(net: Any, frames: Tensor) -> Tensor:
+    """Enlarge frames [M,C,H,W] to the next multiple of a ViT's patches. Other networks get them unchanged."""
+    if not (getattr(net, "dynamic_img_size", False) and hasattr(net.patch_embed, "feat_ratio")):
+        return frames
+    patch = net.patch_embed.feat_ratio(as_scalar=False)
+    size = tuple(side + -side % step for side, step in zip(frames.shape[2:], patch, strict=True))
+    if size == frames.shape[2:]:
+        return frames
+    return F.interpolate(frames, size, mode="bilinear", align_corners=False)
+
+
+@contextmanager
+def explain_wrong_size(net: Any, frames: Tensor) -> Iterator[None]:
+    """Raise a `ConfigError` if a network fails on frames [M,C,H,W] for which it is not built."""
+    try:
+        yield
+    except (AssertionError, RuntimeError) as error:
+        size = get_only_size(net)
+        if size is None or size == frames.shape[2:] or "memory" in str(error):
+            raise
+        raise ConfigError(
+            f"The backbone {net.pretrained_cfg['architecture']} cannot take frames of {frames.shape[3]}x"
+            f'{frames.shape[2]} pixels. Set "clip.size=[{size[0]},{size[1]}]", or choose a backbone for any size, '
+            "such as convnext_tiny."
+        ) from error
+
+
+def compute_last_maps(net: Any, frames: Tensor) -> tuple[Tensor, Tensor]:
+    """Run a backbone on frames [M,C,H,W].
+
+    Returns:
+        Its last feature maps [M,D,h,w], and the same features as its ``forward_head`` takes them.
+    """
+    frames = fit_frames(net, frames)
+    with explain_wrong_size(net, frames):
+        features = net.forward_features(frames)
+    if isinstance(features, Tensor) and features.ndim == 4:
+        has_channels_last = str(getattr(net, "output_fmt", "")).endswith("NHWC")
+        return features.permute(0, 3, 1, 2) if has_channels_last else features, features
+    grid = _find_grid(features.shape[1], frames) if isinstance(features, Tensor) and features.ndim == 3 else None
+    if grid is None:
+        raise ConfigError(
+            f"The backbone {net.pretrained_cfg['architecture']} does not end in a feature map. Choose another, such as "
+            "convnext_tiny or vit_small_patch14_dinov2."
+        )
+    patches = features[:, -grid[0] * grid[1] :]  # class tokens and registers come first
+    return torch.unflatten(patches.mT, 2, grid), features
+
+
+def _find_grid(tokens: int, frames: Tensor) -> tuple[int, int] | None:
+    """Return the rows and columns of the smallest square patches of which the frames have at most so many."""
+    height, width = frames.shape[2:]
+    for patch in range(1, min(height, width) + 1):
+        if height % patch == width % patch == 0 and (height // patch) * (width // patch) <= tokens:
+            return height // patch, width // patch
+    return None
+
+
+@contextmanager
+def try_backbone(net: Any, channels: int) -> Iterator[Tensor]:
+    """Give a blank frame [1,C,H,W] on which the shapes of a network's maps can be measured, without changing it."""
+    size = get_only_size(net) or (_TRIAL_SIDE, _TRIAL_SIDE)
+    net.eval()
+    with torch.no_grad():
+        yield fit_frames(net, torch.zeros(1, channels, *size))
+    net.train()
