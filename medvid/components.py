@@ -6,6 +6,7 @@ from typing import Any
 
 from medvid.cohort.index import index_dataset
 from medvid.plain_loss import PlainLoss
+from medvid.settings.compatibility import require_tasks
 from medvid.settings.datasets import detect_dataset, find_root, located
 from medvid.system.open_files import releasing_files
 from medvid_core import plugins
@@ -14,7 +15,7 @@ from medvid_core.contract import call, output_specs, require
 from medvid_core.data.cases import Index
 from medvid_core.losses.base import build_loss
 from medvid_core.metrics.base import CaseMetric, Metric
-from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, OutputSpec, check_tasks
+from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, OutputSpec
 
 
 def list_datasets() -> list[str]:
@@ -61,7 +62,7 @@ def create_loss(name: str, outputs: Sequence[OutputSpec], **config: Any) -> Plai
     """
     spec = plugins.registry().get(LossSpec, name)
     outputs = output_specs(outputs)
-    check_tasks(spec, outputs)
+    require_tasks(spec, outputs)
     return PlainLoss.of(build_loss(spec, build_section(spec.config, "loss", config), outputs), spec.name, outputs)
 
 
@@ -73,7 +74,7 @@ def create_metric(name: str, outputs: Sequence[OutputSpec]) -> Metric | CaseMetr
     """
     spec = plugins.registry().get(MetricSpec, name)
     outputs = output_specs(outputs)
-    check_tasks(spec, outputs)
+    require_tasks(spec, outputs)
     return build_metric(spec, outputs)
 
 

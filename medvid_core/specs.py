@@ -681,18 +681,18 @@ Spec = (
 )
 
 
-def check_tasks(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[OutputSpec]) -> None:
-    """Refuse outputs of a task that the model, loss or metric is not made for.
+def check_tasks(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[OutputSpec], advice: str = "") -> None:
+    """Refuse outputs of a task that the model, loss or metric is not made for; ``advice`` says what to choose instead.
 
     Raises:
         ConfigError: naming the component and the first such output.
     """
     kind = {ModelSpec: "model", LossSpec: "loss", MetricSpec: "metric"}[type(spec)]
     if output := next((output for output in outputs if output.task not in spec.tasks), None):
-        advice = ", or make masks with medvid-run annotate" * (kind == "model" and "segmentation" in spec.tasks)
+        masks = ", or make masks with medvid-run annotate" * (kind == "model" and "segmentation" in spec.tasks)
         raise ConfigError(
             f"{kind.capitalize()} {spec.name!r} does {', '.join(spec.tasks)}, but the data ask for {output.task} "
-            f"(output {output.name!r}). Choose another {kind} or data set{advice}."
+            f"(output {output.name!r}). {advice or f'Choose another {kind} or data set'}{masks}."
         )
 
 

@@ -5,12 +5,13 @@ from typing import Any
 
 from medvid.cohort.contents import Content
 from medvid.components import build_metric
+from medvid.settings.compatibility import require_tasks
 from medvid.settings.origins import COMMAND_LINE, Giver, read_origins
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.plugins import registry
-from medvid_core.specs import MetricSpec, OutputSpec, check_tasks
+from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
 TWO_MEANINGS = ("precision", "recall", "mae")
@@ -44,7 +45,7 @@ def build_metrics(names: Sequence[str], outputs: tuple[OutputSpec, ...]) -> tupl
         spec = registry().get(MetricSpec, name)
         fitting = tuple(output for output in outputs if output.task in spec.tasks)
         if not fitting:
-            check_tasks(spec, outputs)
+            require_tasks(spec, outputs)
         metrics.append(build_metric(spec, fitting))
     return tuple(metrics)
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from medvid.cohort.index import index_data, open_data
@@ -16,6 +17,7 @@ from medvid.settings.composition import compose
 from medvid.settings.origins import DEFAULT
 from medvid.settings.parsing import as_word, parse_overrides, quoted_setting
 from medvid.settings.resolved import ResolvedConfig
+from medvid.training.default_loss import compose_for_outputs
 from medvid.training.setup import check_data
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import ConfigError, StoppedError
@@ -155,7 +157,9 @@ def compose_row(row: Contender, first: ResolvedConfig, *further: str) -> Resolve
     settings = first.settings
     keys = [key for part in ("dataset", "split", "preset") for key in settings if key.partition(".")[0] == part]
     words = [*row.settings, *(as_word(key, settings[key]) for key in (*keys, "evaluate.at")), *further]
-    composed = compose(registry(), row.model, overrides=words, weights=row.settled.listed, plan=row.settled.plan)
+    composed = compose_for_outputs(
+        partial(compose, registry(), row.model, overrides=words, weights=row.settled.listed, plan=row.settled.plan)
+    )
     # The user has not typed these words, and an earlier release may have begun with other defaults.
     untyped = set(keys).difference(["preset"], parse_overrides(further))
     defaults = {key: DEFAULT for key in untyped if first.origins.get(key) == DEFAULT}

@@ -106,6 +106,7 @@ def compose(
     plan: Plan | None = None,
     command: str = "",
     is_resumed: bool = False,
+    default_loss: str = "",
 ) -> ResolvedConfig:
     """Merge all layers into one validated configuration.
 
@@ -119,6 +120,7 @@ def compose(
         plan: what was chosen from the data; with one, the preset is ``auto``.
         command: the command whose own defaults apply, see ``ModelSpec.implies``.
         is_resumed: whether the file's run goes on, so that the data are its own, wherever they lie.
+        default_loss: the name of a loss that replaces that of the recipe, which cannot train these data.
 
     Raises:
         ConfigError: an unknown key, a bad value, or a choice that does not exist.
@@ -155,9 +157,9 @@ def compose(
         layers.add({"clip.balance_positions": True}, DEFAULT)
     tasks = [task_named(name) for name in model_spec.tasks if name in original.tasks] or [Task()]
     usual_loss = next((task.loss for task in tasks if task.belongs_to == "pixel"), tasks[0].loss)
-    if plan is not None and layers.get("loss.name") is None:  # a loss without a name would lose its class weights
-        layers.drop("loss")
-        layers.add({"loss.name": usual_loss}, DEFAULT)
+    if default_loss or (plan is not None and layers.get("loss.name") is None):
+        layers.drop("loss")  # a loss without a name would lose the class weights of a plan
+        layers.add({"loss.name": default_loss or usual_loss}, DEFAULT)
 
     # 3. Add what follows from the model's settings, from the initial weights and from the plan.
     of_weights = weights.settings if weights else {}

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.measuring.names import match_names
+from medvid.settings.compatibility import require_tasks
 from medvid.settings.origins import Origin
 from medvid.settings.plan import Plan
 from medvid.settings.run import RunConfig
@@ -20,7 +21,6 @@ from medvid_core.specs import (
     OutputSpec,
     PublishedMethod,
     Weights,
-    check_tasks,
 )
 
 
@@ -94,9 +94,9 @@ def usable_outputs(
             )
     if wanted:
         outputs = [output for output in outputs if output.name in wanted]
-        check_tasks(spec, outputs)
+        require_tasks(spec, outputs)
     usable = tuple(output for output in outputs if output.task in spec.tasks)
     if not usable:
-        check_tasks(spec, outputs)
+        require_tasks(spec, outputs)
         raise ConfigError("The data name nothing to predict.")
     return usable

@@ -3,7 +3,7 @@
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
@@ -17,6 +17,7 @@ from medvid.settings.parsing import as_word, read_config_file
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
 from medvid.settings.run import AUTO_PRESET
+from medvid.training.default_loss import compose_for_outputs
 from medvid.training.weights import PlanAndWeights, add_clips
 from medvid_core import plugins
 from medvid_core.config.model import convert_model_settings
@@ -155,7 +156,8 @@ class TrainingRequest:
 
     def compose(self, weights: Weights | None, plan: Plan | None, command: str = "") -> ResolvedConfig:
         """Return all settings of a run that has these weights and this plan; see `medvid.settings.composition`."""
-        return compose(plugins.registry(), self.model, self.data, self.settings, self.config, weights, plan, command)
+        asked = (self.model, self.data, self.settings, self.config)
+        return compose_for_outputs(partial(compose, plugins.registry(), *asked, weights, plan, command))
 
     def compose_resumed(self, run: Path) -> ResolvedConfig:
         """Return the settings of a stopped run, with the few that may change."""

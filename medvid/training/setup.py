@@ -19,6 +19,7 @@ from medvid.own.copying import copy_module
 from medvid.own.functions import FunctionLoss
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.adapting.reading import harmonise_all
+from medvid.settings.compatibility import require_tasks
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system import devices
 from medvid.training.cohort import Cohort
@@ -36,7 +37,6 @@ from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import check_tasks
 from medvid_core.weights import ImportReport
 
 
@@ -85,7 +85,7 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
     if find_abilities(model).revises_answers and config.clip.blend != "mean":
         raise ConfigError("This network follows whole recordings, and has no windows to centre. Set clip.blend=mean.")
     freeze(model, composed.model, config.train.trainable)
-    check_tasks(composed.loss, info.outputs)
+    require_tasks(composed.loss, info.outputs)
     spec = dataclasses.replace(info.clip, streams=clips.spec.streams)
     learnt = dataclasses.replace(clips, spec=spec, feature_precision=config.train.feature_precision)
     learnt = dataclasses.replace(learnt, config=limit_windows(learnt.config, config.train))

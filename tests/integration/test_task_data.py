@@ -400,7 +400,7 @@ def test_outputs_that_no_one_can_give(refused, clips, tmp_path):
     )
     assert refused("--model", "r2plus1d", *words, "outputs=[anomaly]") == (
         "Model 'r2plus1d' does classification, multilabel, regression, ordinal, but the data ask for anomaly (output "
-        "'anomaly'). Choose another model or data set."
+        "'anomaly'). Choose another model, such as --model cnn-mamba."
     )
     assert refused("--model", "unet", *words).startswith("Model 'unet' does segmentation, but the data ask for ")
     assert refused("--model", "cnn", *words, "metrics=mae").startswith(

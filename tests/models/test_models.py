@@ -151,13 +151,15 @@ LABEL = OutputSpec(name="label", task="classification", classes=("benign", "mali
 
 
 def test_losses_and_metrics_refuse_tasks_they_do_not_do():
-    for call, kind, name in ((create_loss, "Loss", "dice"), (create_metric, "Metric", "jaccard")):
+    for call, kind, name, advice in (
+        (create_loss, "Loss", "dice", 'Set loss=auto, or leave the rest out with "outputs=[mask]".'),
+        (create_metric, "Metric", "jaccard", "Leave it out, or set metrics=auto."),
+    ):
         assert call(name, [BINARY])
         with pytest.raises(ConfigError) as info:
             call(name, [BINARY, LABEL])
         assert str(info.value) == (
-            f"{kind} {name!r} does segmentation, but the data ask for classification (output 'label'). "
-            f"Choose another {kind.lower()} or data set."
+            f"{kind} {name!r} does segmentation, but the data ask for classification (output 'label'). {advice}"
         )
 
 

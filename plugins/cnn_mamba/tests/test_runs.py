@@ -289,7 +289,7 @@ def test_a_forecast_does_not_learn_from_labels(clips, refused, tmp_path):
     weak = manifest(clips, "weak.csv", lambda n: n % 2)
     words = ("--model", "cnn-mamba", "--data", weak, *TINY, "model.anomaly=forecast", "--out", tmp_path / "run")
     assert refused(*words) == (
-        "The loss 'by-task' learns 'anomaly' from labels, and the score of this network is an error, which it learns "
+        "This loss learns 'anomaly' from labels, and the score of this network is an error, which it learns "
         "to make small on normal videos. Set loss=normal-only, or model.anomaly=head where the model has it."
     )
     assert not any(tmp_path.glob("run/[!.]*"))

@@ -4,6 +4,8 @@ from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import LossSpec
 from medvid_standard.catalogue.common import DENSE_TASKS, TASKS, make_card
 
+CLASS_TASKS = tuple(task for task in TASKS if task not in ("regression", "points"))
+
 
 @hookimpl
 def medvid_losses() -> list[LossSpec]:
@@ -12,11 +14,11 @@ def medvid_losses() -> list[LossSpec]:
     return [
         LossSpec(
             name="cross-entropy",
-            tasks=DENSE_TASKS,
-            build=f"{module}:build_cross_entropy",
+            tasks=CLASS_TASKS,
+            build="medvid_standard.losses.outputs:build_cross_entropy",
             config="medvid_standard.losses.config:CrossEntropyConfig",
             capturable=True,
-            card=make_card(summary="Pixel-wise cross-entropy."),
+            card=make_card(summary="Cross-entropy of the classes of pixels, frames or clips."),
         ),
         LossSpec(
             name="dice",
@@ -39,13 +41,13 @@ def medvid_losses() -> list[LossSpec]:
         ),
         LossSpec(
             name="focal",
-            tasks=DENSE_TASKS,
-            build="medvid_standard.losses.imbalanced:build_focal",
+            tasks=CLASS_TASKS,
+            build="medvid_standard.losses.outputs:build_focal",
             config="medvid_standard.losses.config:FocalConfig",
             capturable=True,
             card=make_card(
-                summary="Class-balanced focal loss: pixels that are already nearly right hardly count.",
-                paper="Lin et al., ICCV 2017; in the form of Vivim's ovarian extension",
+                summary="Focal loss: pixels, frames or clips that are already nearly right hardly count.",
+                paper="Lin et al., ICCV 2017; for masks, in the form of Vivim's ovarian extension",
             ),
         ),
         LossSpec(
@@ -105,7 +107,7 @@ def medvid_losses() -> list[LossSpec]:
         LossSpec(
             name="auto",
             tasks=tuple(TASKS),
-            build="medvid_standard.losses.tasks:build_auto",
+            build="medvid_standard.losses.outputs:build_auto",
             capturable=True,
             card=make_card(summary="dice-ce for masks, and by-task for everything else."),
         ),

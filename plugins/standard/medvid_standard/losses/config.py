@@ -8,11 +8,11 @@ from medvid_core.errors import ConfigError
 
 @dataclass
 class CrossEntropyConfig:
-    """Pixel-wise cross-entropy.
+    """Cross-entropy.
 
     Attributes:
-        class_weights: one weight per class, empty for equal weights; with a single class, the weight of its pixels
-            against the background's.
+        class_weights: one weight per class, empty for equal weights. With a single class, or with several labels, each
+            is the weight of the positives against the negatives.
     """
 
     class_weights: tuple[float, ...] = ()
@@ -48,14 +48,14 @@ class DiceCEConfig:
 
 @dataclass
 class FocalConfig:
-    """Class-balanced focal loss.
+    """Focal loss.
 
     Attributes:
-        gamma: exponent, 0 or at least 1. A higher value gives less weight to pixels that are nearly correct.
-        alpha: one weight per class, the background first (two for a single class); empty: 0.05 for the background, the
-            rest shared evenly.
-        balance: how classes are weighted. ``alpha``: by the setting ``alpha``. ``frequency``: in each clip, by one over
-            the number of pixels of each class, scaled to add up to 1.
+        gamma: exponent, 0 or at least 1. A higher value gives less weight to predictions that are nearly correct.
+        alpha: one weight per class. For masks, the background comes first (two for a single class), and empty means
+            0.05 for the background, the rest shared evenly. For other outputs, as ``class_weights`` of cross-entropy.
+        balance: how classes are weighted. ``alpha``: by the setting ``alpha``. ``frequency``, only for masks: in each
+            clip, by one over the number of pixels of each class, scaled to add up to 1.
     """
 
     gamma: float = 2.0

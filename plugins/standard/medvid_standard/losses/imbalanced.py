@@ -225,7 +225,6 @@ def build_focal_tversky(config: FocalTverskyConfig, outputs: tuple[OutputSpec, .
     return Weighted((config.focal_weight, Focal(config, output)), (config.tversky_weight, Tversky(config, output)))
 
 
-build_focal = partial(build_for_masks, Focal)
 build_tversky = partial(build_for_masks, Tversky)
 build_recall = partial(build_for_masks, Recall)
 build_boundary_ce = partial(build_for_masks, BoundaryCE)

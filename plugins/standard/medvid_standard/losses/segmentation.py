@@ -119,7 +119,6 @@ def build_for_masks[C](loss: Callable[[C, OutputSpec], Loss], config: C, outputs
     return loss(config, segmentation_output(outputs))
 
 
-build_cross_entropy = partial(build_for_masks, CrossEntropy)
 build_dice = partial(build_for_masks, Dice)
 
 

@@ -3,7 +3,6 @@
 Only known targets count: a missing one is left out, never treated as zero.
 """
 
-import sys
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -13,35 +12,23 @@ from torch import Tensor, nn
 from medvid.prediction.abilities import find_abilities
 from medvid_core.data.cases import Batch, Case
 from medvid_core.errors import ConfigError, DataError
-from medvid_core.losses import Loss
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers.constants import send_constant
-from medvid_standard.losses.config import ByTaskConfig, DiceCEConfig
-from medvid_standard.losses.segmentation import at_least_float32, build_dice_ce
+from medvid_standard.losses.classes import (
+    Criterion,
+    check_anomaly_labels,
+    check_class_weights,
+    list_stages,
+    sum_class_losses,
+    sum_video_losses,
+)
+from medvid_standard.losses.config import ByTaskConfig
+from medvid_standard.losses.segmentation import at_least_float32
+from medvid_standard.losses.targets import clip_target, frame_target, mean_of_known, split_known, weak_target
 from medvid_standard.tasks.maps import map_errors
 
 TRUNCATION = 4.0
 """Jumps of a log-probability from frame to frame are penalised up to this size (Farha & Gall, CVPR 2019)."""
-
-Known = tuple[Tensor, Tensor]
-"""A target and a mask of where it is known."""
-
-
-def clip_target(batch: Batch, name: str) -> Known:
-    """Return a target of whole clips [B,...] and where it is known [B]; nowhere if no clip of the batch has it."""
-    if name in batch["targets"]:
-        return batch["targets"][name], batch["targets_present"][name]
-    nothing = batch["frame_real"].new_zeros(len(batch["frame_real"]))
-    return nothing.float(), nothing
-
-
-def frame_target(batch: Batch, name: str) -> Known:
-    """Return a target of frames [B,T], or of points [B,T,K,2], and where it is known, of the same shape."""
-    real: Tensor = batch["frame_real"]
-    if name in batch["frame_targets"]:
-        known = batch["frame_targets_present"][name]
-        return batch["frame_targets"][name], known & real.view(*real.shape, *[1] * (known.ndim - 2))
-    return torch.zeros_like(real, dtype=torch.float32), torch.zeros_like(real)
 
 
 def standardised(values: Tensor, output: OutputSpec) -> Tensor:
@@ -50,19 +37,6 @@ def standardised(values: Tensor, output: OutputSpec) -> Tensor:
         return values
     center, scale = (send_constant(numbers, values) for numbers in (output.center, output.scale))
     return (values - center) / scale
-
-
-def top_k_mean(scores: Tensor, real: Tensor) -> Tensor:
-    """Return the mean [B] of the highest sixteenth (at least one) of the scores [B,T] of real frames.
-
-    The video score of multiple-instance learning (Sultani et al., CVPR 2018; k = max(1, ceil(T/16)) as in Tian et al.,
-    RTFM, ICCV 2021).
-    """
-    count = real.sum(1)
-    k = ((count + 15) // 16).clamp(min=1)
-    falling = scores.masked_fill(~real, -torch.inf).sort(1, descending=True).values
-    chosen = torch.arange(scores.shape[1], device=scores.device) < k[:, None]
-    return torch.where(chosen & falling.isfinite(), falling, 0).sum(1) / k
 
 
 class ByTask:
@@ -89,38 +63,11 @@ class ByTask:
         self.config = config
         self.outputs = outputs
         for output in outputs:
-            if config.class_weights and len(config.class_weights) != len(output.classes):
-                raise ConfigError(
-                    f"loss.class_weights has {len(config.class_weights)} values for the {len(output.classes)} classes "
-                    f"of {output.name!r}."
-                )
+            check_class_weights("loss.class_weights", config.class_weights, output)
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
-        """Refuse a network whose anomaly score is an error: labels would pull it to values that it cannot reach.
-
-        Returns:
-            A note if videos are labelled abnormal as a whole and are longer than a clip: the label is then used for
-            each clip, and many clips show nothing abnormal.
-
-        Raises:
-            ConfigError: the network's anomaly score is an error.
-        """
-        notes = []
-        for output in self.outputs:
-            if output.task == "anomaly" and find_abilities(model).scores_error:
-                raise ConfigError(
-                    f"The loss 'by-task' learns {output.name!r} from labels, and the score of this network is an "
-                    "error, which it learns to make small on normal videos. Set loss=normal-only, or "
-                    "model.anomaly=head where the model has it."
-                )
-            longest = max((case.frames for case in cases if _only_as_a_whole(case, output)), default=0)
-            if output.task == "anomaly" and longest > (length := _clip_frames(model)):
-                notes.append(
-                    f"{output.name}: videos of up to {longest} frames are labelled as a whole, and each clip of "
-                    f"{length} is taught their label, whatever it shows. "
-                    "Let clip.frames times clip.stride cover a video."
-                )
-        return notes
+        """See `check_anomaly_labels`."""
+        return [note for output in self.outputs for note in check_anomaly_labels(output, model, cases)]
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of clips, or of frames, over which each part is averaged."""
@@ -134,7 +81,7 @@ class ByTask:
             elif output.task == "anomaly":
                 _, labelled = frame_target(batch, output.name)
                 found[output.name] = labelled.sum()
-                found |= {f"{output.name}/{term}": self._weak(output, batch)[1].sum() for term in _WEAK_TERMS}
+                found |= {f"{output.name}/{term}": weak_target(batch, output.name)[1].sum() for term in _WEAK_TERMS}
             else:
                 found[output.name] = clip_target(batch, output.name)[1].sum()
                 if output.name in batch.get("history", {}):
@@ -145,9 +92,8 @@ class ByTask:
         """Return the summed loss of every part."""
         found: dict[str, Tensor] = {}
         for output in self.outputs:
-            stages = [value for name, value in outputs.items() if name.startswith(f"{output.name}/stage")]
-            for value in (outputs[output.name], *stages):
-                for part, loss in self._parts(output, at_least_float32(value), batch).items():
+            for predicted in list_stages(outputs, output):
+                for part, loss in self._parts(output, predicted, batch).items():
                     found[part] = found[part] + loss if part in found else loss
             if (visits := outputs.get(f"{output.name}/visits")) is not None:
                 found[f"{output.name}/visits"] = self._visits(output, at_least_float32(visits), batch)
@@ -159,45 +105,31 @@ class ByTask:
         both = measured.isfinite() & seen.isfinite()
         wanted = standardised(measured[..., None], output)[..., 0]
         each = self._errors(torch.where(both, seen, 0), torch.where(both, wanted, 0))
-        return (_mean_of_known(each, both) * measured.isfinite().sum(1)).sum()
+        return (mean_of_known(each, both) * measured.isfinite().sum(1)).sum()
 
     def _parts(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
-        if output.task == "frame_classification":
-            return self._frames(output, predicted, batch)
-        if output.task == "instants":
-            return {output.name: self._instants(predicted, *frame_target(batch, output.name))}
-        if output.task == "anomaly":
-            return self._anomaly(output, predicted, batch)
         if output.task == "points":
             places, there = frame_target(batch, output.name)
             mapped = predicted.ndim > places.ndim
             each = map_errors(predicted, places)[..., None] if mapped else (predicted - places).abs()
             return {output.name: torch.where(there, each, 0).sum()}
-        target, known = clip_target(batch, output.name)
-        if output.task == "classification":
-            each = F.cross_entropy(
-                predicted,
-                torch.where(known, target.long(), 0),
-                self._weights(predicted),
-                reduction="none",
-                label_smoothing=self.config.label_smoothing,
-            )
-        elif output.task == "multilabel":
-            wanted, there = _numbers(target, predicted)
-            each = _mean_of_known(
-                F.binary_cross_entropy_with_logits(
-                    predicted, wanted, pos_weight=self._weights(predicted), reduction="none"
-                ),
-                there,
-            )
-        elif output.task == "ordinal":
-            above = torch.arange(predicted.shape[1], device=predicted.device) < target[:, None]
-            each = F.binary_cross_entropy_with_logits(predicted, above.to(predicted), reduction="none").sum(1)
-        else:
-            wanted, there = _numbers(target, predicted)
-            each = self._errors(standardised(predicted, output), standardised(wanted, output))
-            each = _mean_of_known(each, there)
-        return {output.name: torch.where(known, each, 0).sum()}
+        if output.task == "regression":
+            target, known = clip_target(batch, output.name)
+            wanted, there = split_known(target, predicted)
+            errors = self._errors(standardised(predicted, output), standardised(wanted, output))
+            return {output.name: torch.where(known, mean_of_known(errors, there), 0).sum()}
+        parts = {output.name: sum_class_losses(self._choose_criterion(output), output, predicted, batch)}
+        if output.task == "frame_classification":
+            parts[f"{output.name}/smoothing"] = self.config.smoothing * _sum_jumps(predicted, batch["frame_real"])
+        if output.task == "anomaly":
+            parts |= self._sum_weak_terms(output, predicted, batch)
+        return parts
+
+    def _choose_criterion(self, output: OutputSpec) -> Criterion:
+        return Criterion(
+            class_weights=() if output.task == "ordinal" else self.config.class_weights,
+            label_smoothing=self.config.label_smoothing if output.task == "classification" else 0.0,
+        )
 
     def _errors(self, predicted: Tensor, wanted: Tensor) -> Tensor:
         """Return the error of each number, both given in standard deviations."""
@@ -205,76 +137,30 @@ class ByTask:
             return F.huber_loss(predicted, wanted, reduction="none", delta=self.config.huber_delta)
         return F.mse_loss(predicted, wanted, reduction="none")
 
-    def _weights(self, like: Tensor) -> Tensor | None:
-        return send_constant(self.config.class_weights, like) if self.config.class_weights else None
-
-    def _frames(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
-        target, known = frame_target(batch, output.name)
-        each = F.cross_entropy(
-            predicted.flatten(0, 1), target.long().flatten(), self._weights(predicted), reduction="none"
-        ).view(known.shape)
-        logs = predicted.log_softmax(2)
-        # the earlier of two frames is held fixed, as in the original paper
-        jumps = (logs[:, 1:] - logs[:, :-1].detach()).abs().clamp(max=TRUNCATION).square().mean(2)
-        smoothing = (jumps * _neighbours(batch["frame_real"])).sum()
-        return {
-            output.name: torch.where(known, each, 0).sum(),
-            f"{output.name}/smoothing": self.config.smoothing * smoothing,
-        }
-
-    def _instants(self, predicted: Tensor, target: Tensor, known: Tensor) -> Tensor:
-        classes = torch.arange(predicted.shape[2], device=predicted.device)
-        marked = F.pad((target[:, None] == classes[:, None]).to(predicted), (1, 1), "replicate")  # [B,K,T+2]
-        wanted = (marked[..., :-2] + 2 * marked[..., 1:-1] + marked[..., 2:]) / 4
-        each = F.cross_entropy(predicted.mT, wanted, self._weights(predicted), reduction="none")
-        return torch.where(known, each, 0).sum()
-
-    def _weak(self, output: OutputSpec, batch: Batch) -> Known:
-        """Return the label of each video [B], and which videos have only that label [B]."""
-        target, known = clip_target(batch, output.name)
-        return target.float(), known & ~frame_target(batch, output.name)[1].any(1)
-
-    def _anomaly(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
-        target, known = frame_target(batch, output.name)
-        each = F.binary_cross_entropy_with_logits(
-            predicted, target.to(predicted), pos_weight=self._weights(predicted), reduction="none"
-        )
-        label, weak = self._weak(output, batch)
+    def _sum_weak_terms(self, output: OutputSpec, predicted: Tensor, batch: Batch) -> dict[str, Tensor]:
+        """Return the terms of the videos whose anomaly is labelled only as a whole."""
+        label, is_weak = weak_target(batch, output.name)
         real: Tensor = batch["frame_real"]
-        video = F.binary_cross_entropy_with_logits(top_k_mean(predicted, real), label, reduction="none")
+        video = sum_video_losses(Criterion(), output, predicted, batch)
         scores = predicted.sigmoid() * real
-        smooth = ((scores[:, 1:] - scores[:, :-1]).square() * _neighbours(real)).sum(1)
-        sparse = scores.sum(1) * label
-        weighted = (1.0, self.config.mil_smoothness, self.config.mil_sparsity)
-        terms = zip(_WEAK_TERMS, weighted, (video, smooth, sparse), strict=True)
-        return {output.name: torch.where(known, each, 0).sum()} | {
-            f"{output.name}/{term}": weight * torch.where(weak, value, 0).sum() for term, weight, value in terms
+        smoothness = ((scores[:, 1:] - scores[:, :-1]).square() * _neighbours(real)).sum(1)
+        sparsity = scores.sum(1) * label
+        return {
+            f"{output.name}/video": video,
+            f"{output.name}/smoothness": self.config.mil_smoothness * torch.where(is_weak, smoothness, 0).sum(),
+            f"{output.name}/sparsity": self.config.mil_sparsity * torch.where(is_weak, sparsity, 0).sum(),
         }
-
-
-def _only_as_a_whole(case: Case, output: OutputSpec) -> bool:
-    """Whether a video is known to be abnormal, but not in which frames."""
-    return case.targets.get(output.name) == 1 and output.name not in case.frame_targets
-
-
-def _clip_frames(model: nn.Module) -> int:
-    """Frames of a video that a clip spans; for a network made without medvid, all frames there are."""
-    info = getattr(model, "medvid", None)
-    return int(info.frames * info.stride) if info is not None else sys.maxsize
 
 
 _WEAK_TERMS = ("video", "smoothness", "sparsity")
 
 
-def _numbers(target: Tensor, like: Tensor) -> Known:
-    """Return several numbers or labels of each clip [B,D], 0 where unknown (NaN), and where they are known [B,D]."""
-    values = target.to(like).view(len(like), -1).expand_as(like)
-    return values.nan_to_num(0), ~values.isnan()
-
-
-def _mean_of_known(values: Tensor, known: Tensor) -> Tensor:
-    """Return the mean [B] of the values [B,D] that are known; 0 if none is."""
-    return (values * known).sum(1) / known.sum(1).clamp(min=1)
+def _sum_jumps(logits: Tensor, real: Tensor) -> Tensor:
+    """Return the sum of the truncated, squared changes of the log-probabilities from frame to frame."""
+    logs = logits.log_softmax(2)
+    # the earlier of two frames is held fixed, as in the original paper
+    jumps = (logs[:, 1:] - logs[:, :-1].detach()).abs().clamp(max=TRUNCATION).square().mean(2)
+    return (jumps * _neighbours(real)).sum()
 
 
 def _neighbours(real: Tensor) -> Tensor:
@@ -330,22 +216,6 @@ class NormalOnly:
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed score."""
         return {self.name: (at_least_float32(outputs[self.name]) * self._frames(batch)).sum()}
-
-
-def build_auto(config: object, outputs: tuple[OutputSpec, ...]) -> Loss:
-    """Build the usual loss for a network that may have any task.
-
-    Raises:
-        ConfigError: there are masks as well as other outputs.
-    """
-    if not any(output.task == "segmentation" for output in outputs):
-        return ByTask(ByTaskConfig(), outputs)
-    if len(outputs) > 1:
-        names = ", ".join(output.name for output in outputs)
-        raise ConfigError(
-            f"The data have {names}. Choose the masks or the rest with outputs=[…], or give your own loss."
-        )
-    return build_dice_ce(DiceCEConfig(), outputs)
 
 
 def build_normal_only(config: object, outputs: tuple[OutputSpec, ...]) -> NormalOnly:

@@ -196,7 +196,7 @@ def test_settings_that_do_not_fit_are_refused():
     with pytest.raises(ConfigError) as info:
         create_loss("dice", [OutputSpec(name="ef", task="regression", classes=("ef",))])
     assert str(info.value) == (
-        "Loss 'dice' does segmentation, but the data ask for regression (output 'ef'). Choose another loss or data set."
+        "Loss 'dice' does segmentation, but the data ask for regression (output 'ef'). Set loss=by-task."
     )
     with pytest.raises(ConfigError) as info:
         create_loss("dice", [MULTI, OutputSpec(name="other", task="segmentation", classes=("a",))])

@@ -9,7 +9,7 @@ import torch
 from medvid import create_loss
 from medvid_core import Case, ConfigError, DataError, OutputSpec
 from medvid_core.losses import ChecksTraining
-from medvid_standard.losses.tasks import top_k_mean
+from medvid_standard.losses.classes import top_k_mean
 
 
 def output(task, classes=("a", "b", "c"), **more):
@@ -141,7 +141,7 @@ def test_a_score_that_is_an_error_and_labels_do_not_go_together():
     by_task.check_training(plain, normal)
     normal_only.check_training(forecast, normal)
     create_loss("by-task", (output("classification"),)).check_training(forecast, normal)  # not of its score
-    with pytest.raises(ConfigError, match=r"^The loss 'by-task' learns 'x' from labels, and the score of this network"):
+    with pytest.raises(ConfigError, match=r"^This loss learns 'x' from labels, and the score of this network"):
         by_task.check_training(forecast, normal)
     with pytest.raises(ConfigError, match=r"^The loss 'normal-only' is for networks whose anomaly score is an error"):
         normal_only.check_training(plain, normal)

@@ -15,7 +15,7 @@ from medvid import create_metric
 from medvid.evaluation.gather import Drawn
 from medvid_core import OutputSpec
 from medvid_core.metrics import ScoredCase
-from medvid_standard.losses.tasks import top_k_mean
+from medvid_standard.losses.classes import top_k_mean
 from medvid_standard.metrics.anomaly import choose_alarms, video_scores, video_truth
 
 STALL = OutputSpec(name="stall", task="anomaly", classes=("stall",))

@@ -1,0 +1,209 @@
+"""Cross-entropy and focal loss for the classes of clips and frames: labels, grades, phases, instants and anomalies."""
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from medvid.prediction.abilities import find_abilities
+from medvid_core.data.cases import Batch, Case
+from medvid_core.errors import ConfigError
+from medvid_core.specs import OutputSpec
+from medvid_core.tasks import task_of
+from medvid_standard.layers.constants import send_constant
+from medvid_standard.losses.segmentation import at_least_float32
+from medvid_standard.losses.targets import clip_target, frame_target, mean_of_known, split_known, weak_target
+
+
+@dataclass(frozen=True, kw_only=True)
+class Criterion:
+    """The loss of single predictions, -w (1 - p)^γ log p, where p is the probability of the true class.
+
+    With γ = 0 it is the cross-entropy, and otherwise the focal loss (Lin et al., ICCV 2017, eq. 5).
+
+    Attributes:
+        gamma: γ.
+        class_weights: w of each class; for labels that do not exclude one another, that of the positives. Empty: 1.
+        label_smoothing: the fraction of the probability that the cross-entropy spreads over all classes.
+    """
+
+    gamma: float = 0.0
+    class_weights: tuple[float, ...] = ()
+    label_smoothing: float = 0.0
+
+    def compute_categorical(self, logits: Tensor, target: Tensor) -> Tensor:
+        """Return the loss [N,...] of logits [N,K,...], for class indices [N,...] or probabilities [N,K,...]."""
+        weights = self._send_weights(logits)
+        if not self.gamma:
+            return F.cross_entropy(logits, target, weights, reduction="none", label_smoothing=self.label_smoothing)
+        log_probabilities = logits.log_softmax(1)
+        focused = (1 - log_probabilities.exp()) ** self.gamma * log_probabilities
+        if not target.is_floating_point():
+            return F.nll_loss(focused, target, weights, reduction="none")
+        by_class = (target * focused).movedim(1, -1)
+        return -(by_class if weights is None else by_class * weights).sum(-1)
+
+    def compute_binary(self, logits: Tensor, target: Tensor) -> Tensor:
+        """Return the loss of each logit [...,K], for targets of the same shape."""
+        weights = self._send_weights(logits)
+        entropy = F.binary_cross_entropy_with_logits(logits, target, pos_weight=weights, reduction="none")
+        return entropy * (target - logits.sigmoid()).abs() ** self.gamma if self.gamma else entropy
+
+    def _send_weights(self, like: Tensor) -> Tensor | None:
+        return send_constant(self.class_weights, like) if self.class_weights else None
+
+
+class ClassLoss:
+    """One criterion for the classes of one output, without further terms; see `sum_class_losses`.
+
+    Its part is named ``<output>/<term>``. Anomalies have a second, ``<output>/video/<term>``, for videos that are
+    labelled only as a whole.
+    """
+
+    def __init__(self, criterion: Criterion, output: OutputSpec, term: str) -> None:
+        self.criterion = criterion
+        self.output = output
+        self.part = f"{output.name}/{term}"
+        self.video_part = f"{output.name}/video/{term}"
+
+    def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
+        """See `check_anomaly_labels`."""
+        return check_anomaly_labels(self.output, model, cases)
+
+    def counts(self, batch: Batch) -> dict[str, Tensor]:
+        """Return the number of labelled clips or frames."""
+        name = self.output.name
+        read_target = frame_target if task_of(self.output).belongs_to == "frame" else clip_target
+        counts = {self.part: read_target(batch, name)[1].sum()}
+        if self.output.task == "anomaly":
+            counts[self.video_part] = weak_target(batch, name)[1].sum()
+        return counts
+
+    def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
+        """Return the summed loss."""
+        stages = list_stages(outputs, self.output)
+        parts = {self.part: sum_class_losses}
+        if self.output.task == "anomaly":
+            parts[self.video_part] = sum_video_losses
+        return {
+            part: torch.stack([compute(self.criterion, self.output, logits, batch) for logits in stages]).sum()
+            for part, compute in parts.items()
+        }
+
+
+def list_stages(outputs: Mapping[str, Tensor], output: OutputSpec) -> list[Tensor]:
+    """Return a network's prediction, followed by those of its earlier stages, ``<output>/stage<k>``."""
+    earlier = [value for name, value in outputs.items() if name.startswith(f"{output.name}/stage")]
+    return [at_least_float32(value) for value in (outputs[output.name], *earlier)]
+
+
+def sum_class_losses(criterion: Criterion, output: OutputSpec, logits: Tensor, batch: Batch) -> Tensor:
+    """Return the sum of a criterion over the labelled clips or frames.
+
+    | task | the criterion applies to |
+    | --- | --- |
+    | classification, frame_classification | the softmax of each clip or frame |
+    | instants | that of each frame; a quarter of an event counts for either neighbour of its frame |
+    | multilabel | the sigmoid of each label; mean over the known labels |
+    | ordinal | the sigmoid of each threshold; sum over the thresholds (CORAL, Cao et al., 2020) |
+    | anomaly | the sigmoid of each frame's score |
+    """
+    read_target = frame_target if task_of(output).belongs_to == "frame" else clip_target
+    target, known = read_target(batch, output.name)
+    if output.task == "classification":
+        losses = criterion.compute_categorical(logits, torch.where(known, target.long(), 0))
+    elif output.task == "frame_classification":
+        losses = criterion.compute_categorical(logits.flatten(0, 1), target.long().flatten()).view(known.shape)
+    elif output.task == "instants":
+        losses = criterion.compute_categorical(logits.mT, _spread_instants(target, logits))
+    elif output.task == "multilabel":
+        labels, is_labelled = split_known(target, logits)
+        losses = mean_of_known(criterion.compute_binary(logits, labels), is_labelled)
+    elif output.task == "ordinal":
+        losses = _compute_grade_losses(criterion, logits, torch.where(known, target, 0))
+    else:
+        losses = criterion.compute_binary(logits, target.to(logits))
+    return torch.where(known, losses, 0).sum()
+
+
+def _spread_instants(target: Tensor, logits: Tensor) -> Tensor:
+    """Return the probabilities [B,K,T] to learn, given the class of each frame [B,T] and logits [B,T,K]."""
+    classes = torch.arange(logits.shape[2], device=logits.device)
+    marked = F.pad((target[:, None] == classes[:, None]).to(logits), (1, 1), "replicate")
+    return (marked[..., :-2] + 2 * marked[..., 1:-1] + marked[..., 2:]) / 4
+
+
+def _compute_grade_losses(criterion: Criterion, logits: Tensor, grades: Tensor) -> Tensor:
+    """Return the loss [B] of the thresholds' logits [B,K-1]. A clip has the weight of its grade."""
+    is_above = torch.arange(logits.shape[1], device=logits.device) < grades[:, None]
+    losses = replace(criterion, class_weights=()).compute_binary(logits, is_above.to(logits)).sum(1)
+    if not criterion.class_weights:
+        return losses
+    return losses * send_constant(criterion.class_weights, logits)[grades.long()]
+
+
+def sum_video_losses(criterion: Criterion, output: OutputSpec, scores: Tensor, batch: Batch) -> Tensor:
+    """Return the sum of a criterion over the videos whose anomaly is labelled only as a whole; see `top_k_mean`."""
+    label, is_weak = weak_target(batch, output.name)
+    losses = criterion.compute_binary(top_k_mean(scores, batch["frame_real"]), label)
+    return torch.where(is_weak, losses, 0).sum()
+
+
+def top_k_mean(scores: Tensor, real: Tensor) -> Tensor:
+    """Return the mean [B] of the highest sixteenth (at least one) of the scores [B,T] of real frames.
+
+    The video score of multiple-instance learning (Sultani et al., CVPR 2018; k = max(1, ceil(T/16)) as in Tian et al.,
+    RTFM, ICCV 2021).
+    """
+    count = real.sum(1)
+    k = ((count + 15) // 16).clamp(min=1)
+    falling = scores.masked_fill(~real, -torch.inf).sort(1, descending=True).values
+    chosen = torch.arange(scores.shape[1], device=scores.device) < k[:, None]
+    return torch.where(chosen & falling.isfinite(), falling, 0).sum(1) / k
+
+
+def check_class_weights(key: str, weights: Sequence[float], output: OutputSpec) -> None:
+    """Raise a ConfigError if the setting ``key`` has weights, but not one for each class."""
+    if weights and len(weights) != len(output.classes):
+        raise ConfigError(f"{key} has {len(weights)} values for the {len(output.classes)} classes of {output.name!r}.")
+
+
+def check_anomaly_labels(output: OutputSpec, model: nn.Module, cases: Sequence[Case]) -> list[str]:
+    """Refuse a network whose anomaly score is an error: labels would pull it to values that it cannot reach.
+
+    Returns:
+        A note if videos are labelled abnormal as a whole and are longer than a clip: the label is then used for
+        each clip, and many clips show nothing abnormal.
+
+    Raises:
+        ConfigError: the network's anomaly score is an error.
+    """
+    if output.task != "anomaly":
+        return []
+    if find_abilities(model).scores_error:
+        raise ConfigError(
+            f"This loss learns {output.name!r} from labels, and the score of this network is an error, which it learns "
+            "to make small on normal videos. Set loss=normal-only, or model.anomaly=head where the model has it."
+        )
+    longest = max((case.frames for case in cases if _is_abnormal_as_a_whole(case, output)), default=0)
+    length = _count_clip_frames(model)
+    if longest <= length:
+        return []
+    return [
+        f"{output.name}: videos of up to {longest} frames are labelled as a whole, and each clip of {length} is taught "
+        "their label, whatever it shows. Let clip.frames times clip.stride cover a video."
+    ]
+
+
+def _is_abnormal_as_a_whole(case: Case, output: OutputSpec) -> bool:
+    """Whether a video is known to be abnormal, but not in which frames."""
+    return case.targets.get(output.name) == 1 and output.name not in case.frame_targets
+
+
+def _count_clip_frames(model: nn.Module) -> int:
+    """Return how many frames of a video a clip spans; for a network made without medvid, all frames there are."""
+    info = getattr(model, "medvid", None)
+    return int(info.frames * info.stride) if info is not None else sys.maxsize
