@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from medvid import run as runs
 from medvid.evaluation.staleness import Inputs, check_result
-from medvid.own.components import Function, bring_components
+from medvid.own.components import Function, GivenLoss, bring_components, take_loss
 from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
 from medvid.settings.launcher import refuse_sharding
@@ -48,7 +48,7 @@ def train(
     accept_terms: bool = False,
     device: object = None,
     verbose: bool = False,
-    loss: Function | None = None,
+    loss: GivenLoss | None = None,
     metrics: Sequence[Function] = (),
     callbacks: Sequence[object] = (),
 ) -> StoredRun:
@@ -70,7 +70,8 @@ def train(
         verbose: whether to print what the command prints. If not, the text is kept as ``printed`` of the result,
             and goes to the logger ``medvid`` as it comes.
         loss: a name, or a function of ``(logits, target)`` or of ``(outputs, batch)`` that returns a mean. A
-            module's parameters are trained with the network, in a copy.
+            module's parameters are trained with the network, in a copy. A list of these is added up, and a pair gives
+            a term its weight: ``["dice-ce", (my_loss, 0.1)]``.
         metrics: names, ``"auto"``, functions of ``(predicted, true)``, and metrics of scikit-learn and MONAI. The
             first chooses the best checkpoint.
         callbacks: functions that are called after each validation, with any of ``step``, ``summary``, ``rows`` and
@@ -92,6 +93,7 @@ def train(
         "source": source,
         "yes": accept_terms,
     }
+    settings, loss = take_loss(settings, loss)
     earlier = options["resume"] or options["weights"]
     bring_earlier = bring_trained if resume else bring_for
     with (

@@ -7,6 +7,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from accelerate.utils import patch_environment
 
@@ -16,7 +17,7 @@ from medvid.experiments.compare.experiment import CompareOptions, train_and_comp
 from medvid.experiments.cv import cv
 from medvid.experiments.cv.options import CvOptions
 from medvid.experiments.train_many import runs_of
-from medvid.own.components import Function, bring_components
+from medvid.own.components import Function, GivenLoss, bring_components, bring_loss, take_loss
 from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
 from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
@@ -37,7 +38,7 @@ def cross_validate(
     out: Place,
     folds: int | None = None,
     final: bool = False,
-    loss: Function | None = None,
+    loss: GivenLoss | None = None,
     metrics: Sequence[Function] = (),
     callbacks: Sequence[object] = (),
     weights: Place | None = None,
@@ -53,6 +54,7 @@ def cross_validate(
     Returns:
         The cross-validation with its pooled ``summary``. As a model, it stands for the mean of its folds.
     """
+    settings, loss = take_loss(settings, loss)
     with (
         bring_for(weights, model, _as_folder(out)) if weights else bring_model(model, out=_as_folder(out)) as chosen,
         bring_components(loss, metrics, callbacks, _as_folder(out)) as words,
@@ -116,7 +118,7 @@ def compare(
     folds: int | None = None,
     seeds: int = 1,
     weights: Place | None = None,
-    loss: Function | None = None,
+    loss: GivenLoss | None = None,
     metrics: Sequence[Function] = (),
     accept_terms: bool = False,
     device: object = None,
@@ -132,6 +134,7 @@ def compare(
     ``out`` gets the tables, and figures as PDF and PNG: ``comparison-differences``, and ``comparison-cases`` for masks
     or ``comparison-predictions-OUTPUT`` for other outputs.
     """
+    settings, loss = take_loss(settings, loss)
     with ExitStack() as stack:
         words = stack.enter_context(bring_components(loss, metrics, out=_as_folder(out)))
         runs, rows = _sort_rows(models, bool(data), _as_folder(out), stack)
@@ -177,6 +180,13 @@ def _sort_rows(models: object, has_data: bool, out: Path, stack: ExitStack) -> t
     def bring_row(name: str, model: Network | str) -> str:
         return str(stack.enter_context(bring_model(model, out=out, row=runs_of(out, name) if name else None)))
 
+    def read_row_settings(name: str, settings: GivenSettings) -> dict[str, Any]:
+        settings, loss = take_loss(settings)
+        overrides = parse_overrides(to_words(settings))
+        if loss is not None:
+            overrides["loss.name"] = stack.enter_context(bring_loss(loss, out, runs_of(out, name) if name else None))
+        return overrides
+
     runs: dict[str, list[Path]] = {}
     rows = []
     for name, given in models.items() if isinstance(models, Mapping) else (("", model) for model in models):
@@ -186,7 +196,7 @@ def _sort_rows(models: object, has_data: bool, out: Path, stack: ExitStack) -> t
             case [model] if model is not None:
                 rows.append(Row(name, {}, bring_row(name, model)))
             case [model, Mapping() as own] if model is not None and not is_run(model):
-                rows.append(Row(name, parse_overrides(to_words(own)), bring_row(name, model)))
+                rows.append(Row(name, read_row_settings(name, own), bring_row(name, model)))
             case _:
                 raise ConfigError(f"{given!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
     return runs, rows

@@ -39,6 +39,7 @@ from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fin
 from medvid.own.specs import is_own, shorten_name
 from medvid.own.stored_fingerprints import LAYOUT
 from medvid.runs.records import read_identities, read_unlabelled
+from medvid.settings.loss_terms import parse_loss
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.hashes import hash_of
 from medvid_core.data.cases import Case, Index, drop_masks
@@ -195,7 +196,7 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
     """Yield how the settings, the metrics, the callbacks and the initial weights differ from those of a run."""
     stored = read_settings(run.path) if inputs.settings else {}
     for key, value in inputs.settings.items():
-        if stored.get(key) == value or (key == "loss.name" and _shorten(str(stored.get(key))) == _shorten(value)):
+        if stored.get(key) == value or (key == "loss.name" and _shorten_loss(stored.get(key)) == _shorten_loss(value)):
             continue
         if key == "model.name" and is_own(value) and shorten_name(str(stored[key])) == shorten_name(value):
             yield _describe_edit(value)
@@ -218,6 +219,10 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
 def _shorten(name: str) -> str:
     """Return the name of a component without its distribution, as the registry spells it."""
     return normalise(name.rpartition("/")[2])
+
+
+def _shorten_loss(loss: object) -> list[tuple[str, float]]:
+    return [(_shorten(name), weight) for name, weight in parse_loss(str(loss))]
 
 
 def _describe_edit(model: str) -> str:

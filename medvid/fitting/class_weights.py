@@ -1,5 +1,6 @@
 """Find by how much training has favoured each class, so that probabilities can be corrected for it."""
 
+from collections.abc import Sequence
 from typing import Any, cast
 
 import numpy as np
@@ -10,6 +11,7 @@ from medvid.fitting.session import Session
 from medvid.media.thinning import thin_videos
 from medvid_core.arrays import Floats
 from medvid_core.data.sampling import draw_rare_start
+from medvid.settings.loss_terms import LossTerm
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
@@ -31,9 +33,7 @@ def find_class_weights(session: Session, left_out: LeftOut) -> dict[str, Any]:
 def _find_weights(session: Session, output: OutputSpec) -> Floats:
     """Return the factors [K] by which the loss, the sampling and a linear probe together have raised the odds."""
     task = task_of(output)
-    weights = np.ones(len(output.classes))
-    if session.state.step and (of_loss := getattr(session.config.loss.config, "class_weights", ())):
-        weights = np.where(np.array(of_loss) > 0, of_loss, 1.0)  # a class without weight has not been learnt
+    weights = average_class_weights(session.composed.loss_terms if session.state.step else (), output)
     share = _get_network_share(session, output)
     if task.several:
         return weights**share
@@ -45,6 +45,17 @@ def _find_weights(session: Session, output: OutputSpec) -> Floats:
         seen = (1 - clip.rare_share) * seen + clip.rare_share * _count_shares(output, _draw_rare_clips(session, output))
     assumed: Floats = (seen * weights) ** share  # the probe takes all classes to be equally common
     return np.asarray(assumed / assumed.sum() / prior)
+
+
+def average_class_weights(terms: Sequence[LossTerm], output: OutputSpec) -> Floats:
+    """Return the class weights [K] of a loss: the weighted mean over those terms that can weigh an output's classes."""
+    equal = np.ones(len(output.classes))
+    terms = [term for term in terms if term.weight and term.has_setting("class_weights") and term.select_outputs([output])]
+    if not terms:
+        return equal
+    of_terms = [np.array(term.config.class_weights or equal) for term in terms]
+    weights = np.average(of_terms, axis=0, weights=[term.weight for term in terms])
+    return np.where(weights > 0, weights, 1.0)  # a class without weight has not been learnt
 
 
 def _get_network_share(session: Session, output: OutputSpec) -> float:

@@ -37,6 +37,7 @@ from medvid.own.stored_fingerprints import (
     list_computed,
     read_stored,
 )
+from medvid.settings.loss_terms import LossTerm, is_sum
 from medvid.system.packages import PACKAGES
 from medvid_core.config.sections import build_section
 from medvid_core.errors import CheckpointError, MedvidError, quoted
@@ -77,20 +78,28 @@ def is_editable(kind: str, name: str) -> bool:
     return normalise(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
 
 
-def fingerprint_code(info: ModelInfo, loss: str, loss_config: Any, metrics: Sequence[str]) -> dict[str, Any]:
+def fingerprint_code(info: ModelInfo, loss_terms: Sequence[LossTerm], metrics: Sequence[str]) -> dict[str, Any]:
     """Return the entry ``fingerprints`` of a run's record, as plain data; empty if all components are medvid's."""
-    config = dataclasses.asdict(loss_config)
     network_print: Fingerprint | None = None
-    loss_print: Fingerprint | None = None
     if is_editable("model", info.name):
         network_print = _take_fingerprint("model", info.name, partial(_probe_network, info))
-    if is_editable("loss", loss):
-        loss_print = _take_fingerprint("loss", loss, partial(_probe_loss, info, loss, config))
+    configs = {term.label: dataclasses.asdict(term.config) for term in loss_terms}
+    loss_prints = {
+        term.label: _take_fingerprint("loss", term.name, partial(_probe_loss, info, term.name, configs[term.label]))
+        for term in loss_terms
+        if is_editable("loss", term.name)
+    }
     metric_prints = fingerprint_metrics(info.outputs, metrics)
-    preprocessor_prints = _fingerprint_preprocessors(info, registry().get(LossSpec, loss).streams)
-    if not (network_print or loss_print or metric_prints or preprocessor_prints):
+    streams = dict.fromkeys(stream for term in loss_terms for stream in term.spec.streams)
+    preprocessor_prints = _fingerprint_preprocessors(info, tuple(streams))
+    if not (network_print or loss_prints or metric_prints or preprocessor_prints):
         return {}
-    fingerprints = RunFingerprints(info.to_dict(), config, network_print, loss_print, preprocessors=preprocessor_prints)
+    record = partial(RunFingerprints, model=info.to_dict(), network=network_print, preprocessors=preprocessor_prints)
+    if is_sum(loss_terms):
+        fingerprints = record(loss_config=configs, loss_terms=loss_prints)
+    else:
+        label = loss_terms[0].label
+        fingerprints = record(loss_config=configs[label], loss=loss_prints.get(label))
     return {**msgspec.to_builtins(fingerprints, enc_hook=str), "metrics": metric_prints}
 
 
@@ -115,6 +124,7 @@ def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
     """Yield a note for each component of `fingerprint_code` that has failed on the probes."""
     stored = read_stored(fingerprints, RunFingerprints)
     components = [("network", stored.network), ("loss", stored.loss)]
+    components += [("loss", fingerprint) for fingerprint in stored.loss_terms.values()]
     components += [("metric", fingerprint) for fingerprint in stored.metrics.values()]
     components += [("preprocessor", fingerprint) for fingerprint in stored.preprocessors]
     for kind, fingerprint in components:
@@ -145,9 +155,11 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
         changes += _compare("network", stored.network, probe, must_run=True)
         if not changes and run.model_file.is_file():
             changes += _compare_model_file(run.model_file)
-    if stored.loss and _is_present("loss", stored.loss.name) and _is_comparable("loss", stored.loss, is_resumed):
-        probe = partial(_probe_loss, info, stored.loss.name, stored.loss_config, with_initial=not is_resumed)
-        changes += _compare("loss", stored.loss, probe, must_run=True)
+    terms = [(fingerprint, stored.loss_config.get(label, {})) for label, fingerprint in stored.loss_terms.items()]
+    for loss, config in [(stored.loss, stored.loss_config), *terms]:
+        if loss and _is_present("loss", loss.name) and _is_comparable("loss", loss, is_resumed):
+            probe = partial(_probe_loss, info, loss.name, config, with_initial=not is_resumed)
+            changes += _compare("loss", loss, probe, must_run=True)
     return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
 
 
@@ -265,8 +277,9 @@ def _probe_loss(
     info: ModelInfo, name: str, config: Mapping[str, Any], perturbation: float, with_initial: bool = True
 ) -> Results:
     spec = registry().get(LossSpec, name)
+    outputs = tuple(output for output in info.outputs if output.task in spec.tasks)
     with bring("loss", name, _initial_losses[name]) if name in _initial_losses else nullcontext():
-        loss = build_loss(spec, build_section(spec.config, "loss", config), info.outputs)
+        loss = build_loss(spec, build_section(spec.config, "loss", config), outputs)
     module = getattr(loss, "__wrapped__", loss)
     if isinstance(module, nn.Module):
         if with_initial and not _differs_among_processes("loss", name):

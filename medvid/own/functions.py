@@ -88,14 +88,14 @@ class FunctionLoss:
             )
         return {self.name: value.mean() * labelled.sum()}
 
-    def check(self, outputs: Mapping[str, Tensor], batch: Batch) -> list[str]:
-        """Return notes on the function, given a network's real outputs. ConfigError: it cannot take logits."""
+    def check(self, outputs: Mapping[str, Tensor], batch: Batch, is_alone: bool = True) -> list[str]:
+        """Return notes on the function, given a network's real outputs; see `LossProbe.check`."""
         if self.takes_batch or task_of(self.output).numeric:
             return []
         logits = outputs[self.output.name][self._find_labelled(batch)]
         is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
         probe = self._make_probe(outputs[self.output.name].shape)
-        return [] if is_log_softmax else probe.check(probe.choose_form())
+        return [] if is_log_softmax else probe.check(probe.choose_form(), is_alone)
 
     def has_gradient(self, outputs: Mapping[str, Tensor], batch: Batch) -> bool | None:
         """Whether the function would correct a wrong answer of this network; None if that cannot be tried."""

@@ -97,6 +97,8 @@ class LossProbe:
         Raises:
             ConfigError: wherever it works, it compares each sample with the targets of all.
         """
+        if self._is_regulariser():
+            return LossForm()
         forms = self._list_working_forms()
         for form in forms:
             if not self._ignores_order(form):
@@ -109,6 +111,15 @@ class LossProbe:
                 f"logits [{logits}] and a target [{target}]: give both the same axes before you combine them."
             )
         return LossForm()
+
+    def _is_regulariser(self) -> bool:
+        """Whether the loss depends on the logits and not on the target, as a penalty on rough outlines does."""
+        target = self._make_up_unequal_targets()
+        other_target = target + 1 if self.is_numeric else (target + 1) % self.levels
+        logits = torch.randn((len(target), *self.sample_shape), generator=torch.Generator().manual_seed(0))
+        value = self._score(LossForm(), logits, target)
+        ignores_target = value == self._score(LossForm(), logits, other_target)
+        return ignores_target and value != self._score(LossForm(), 2 * logits + 1, target)
 
     def _list_working_forms(self) -> list[LossForm]:
         """Return the plain form if the loss works with it, and then first those in which it prefers right answers."""
@@ -180,12 +191,14 @@ class LossProbe:
         """Return labels as floats in the shape of the logits."""
         return encode_one_hot(labels, self.classes) if self.has_classes else labels.float()
 
-    def check(self, form: LossForm) -> list[str]:
-        """Return notes on a loss that gets raw logits.
+    def check(self, form: LossForm, is_alone: bool = True) -> list[str]:
+        """Return notes on a loss that gets raw logits. Only a term that ``is_alone`` must tell right from wrong.
 
         Raises:
-            ConfigError: it is made for probabilities or their logarithms, or it prefers a wrong answer.
+            ConfigError: it is made for probabilities or their logarithms, or it is a score.
         """
+        if not is_alone and self._is_regulariser():
+            return []
         exact, large, huge = (self._score(form, scale * self.right) for scale in (1, 100, 1000))
         suits_probabilities = abs(exact) < 1e-3 * self._score(form, self.wrong)
         parts = self._list_monai_parts() if is_from("monai", getattr(self.function, "forward", None)) else []
@@ -198,11 +211,18 @@ class LossProbe:
         if suits_probabilities and large > 0.1:
             return [f"your loss seems to expect probabilities, but it gets logits. {_FOR_LOGITS}"]
         if self._measure_gain(form) < 0:
+            if self._teaches_opposite(form):
+                return ["your loss is lowest for the opposite of the annotation, so the network learns the opposite"]
             raise ConfigError(
                 "Your loss is higher for a right answer than for a wrong one, so the network would learn to be wrong. "
                 "If it is a score, return 1 - score."
             )
         return []
+
+    def _teaches_opposite(self, form: LossForm) -> bool:
+        """Whether it is a sound loss for inverted labels. A score is bounded, and a negated loss falls without end."""
+        sure, surer = (self._score(form, scale * (2 * self.right - 1)) for scale in (10, 20))
+        return surer > 1.5 * sure > 0 and 0 <= self._score(form, 20 * (2 * self.wrong - 1)) < 1e-3 * surer
 
     def has_gradient(self, form: LossForm) -> bool:
         """Whether the loss would correct a wrong answer."""

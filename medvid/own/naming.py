@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.own.specs import choose_name, get_brought_names, is_own, number_name
+from medvid.settings.loss_terms import list_term_names
 from medvid.settings.parsing import read_config_file
 from medvid_core.runs.stored import StoredRun
 
@@ -44,7 +45,10 @@ def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Pa
 def _list_stored_names(kind: str, folder: Path | None) -> set[str]:
     runs = StoredRun.find(folder) if folder else []
     settings = (read_config_file(run.config_file) for run in runs if run.config_file)
-    return {str(values.get(f"{kind}.name", "")).rpartition("/")[2] for values in settings}
+    names = [str(values.get(f"{kind}.name", "")) for values in settings]
+    if kind == "loss":
+        names = [term for name in names for term in list_term_names(name)]
+    return {name.rpartition("/")[2] for name in names}
 
 
 def _add_checksum(name: str, component: Any) -> str:

@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from medvid.own.changes import is_changed
 from medvid.own.copying import copy_module
-from medvid.own.functions import FunctionLoss
+from medvid.own.loss_sum import copy_loss
 from medvid.own.probe_inputs import draw_blobs, make_batch, make_edge_cases, make_examples
 from medvid.own.probing import copy_for_trial
 from medvid.own.sketches import LayerGradient, Results, draw_noise, perturb, sum_buckets
@@ -207,7 +207,7 @@ def probe_loss(
         like: from `find_training_outputs`, for a loss that may read further outputs. Only their shapes count.
         perturbation: see `Probe`.
     """
-    copied = loss.copy() if isinstance(loss, FunctionLoss) else copy_for_trial(loss)
+    copied = copy_loss(loss)
     module = getattr(copied, "__wrapped__", copied)
     if isinstance(module, nn.Module):
         _fill_with_noise({name: weight for name, weight in module.cpu().named_parameters() if weight.requires_grad})

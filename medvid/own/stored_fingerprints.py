@@ -76,12 +76,16 @@ class Fingerprint(msgspec.Struct, frozen=True):
 
 
 class RunFingerprints(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The entry ``fingerprints`` of a run's record. The first two fields say how to build the components again."""
+    """The entry ``fingerprints`` of a run's record. The first two fields say how to build the components again.
+
+    A sum of losses has ``loss_terms`` in place of ``loss``. They, and its ``loss_config``, are keyed by the labels.
+    """
 
     model: dict[str, Any] = {}
     loss_config: dict[str, Any] = {}
     network: Fingerprint | None = None
     loss: Fingerprint | None = None
+    loss_terms: dict[str, Fingerprint] = {}
     metrics: dict[str, Fingerprint] = {}
     preprocessors: tuple[Fingerprint, ...] = ()
 
@@ -113,6 +117,8 @@ def have_same_code(
     pairs = [(getattr(one, kind), getattr(other, kind)) for kind in kinds]
     if "network" in kinds:
         pairs += _pair_by_name(one.preprocessors, other.preprocessors)
+    if "loss" in kinds:
+        pairs += [(fingerprint, other.loss_terms.get(label)) for label, fingerprint in one.loss_terms.items()]
     return not any(differ(first, second) for first, second in pairs)
 
 

@@ -14,6 +14,7 @@ from medvid.planning.machine import TUNING_MINUTES
 from medvid.planning.options import LENGTHS, Option, choose_from_videos, omit_fixed, stops_early
 from medvid.planning.request import PlanRequest
 from medvid.planning.suitable import find_foreign_settings, find_given_backbone
+from medvid.settings.loss_terms import find_terms, is_sum
 from medvid.settings.plan import Plan
 from medvid_core.plan import Choice
 from medvid_core.plugins import registry
@@ -185,12 +186,13 @@ def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
 
 
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
-    """Whether the loss is not one that the user chose, and takes class weights."""
-    if "loss.name" in request.given:
-        return False
-    name = candidate.settings.get("loss") or request.draft.config.loss.name
-    loss = registry().get(LossSpec, str(name))
-    return any(field.name == "class_weights" for field in dataclasses.fields(resolve(loss.config)))
+    """Whether the plan's own loss takes class weights, and the user has at most extended it."""
+    planned = find_terms(registry(), candidate.settings.get("loss") or request.draft.inherited_loss)
+    weighted = next((term for term in planned if term.has_setting("class_weights")), None)
+    if weighted is None or "loss.name" not in request.given:
+        return weighted is not None
+    chosen = request.draft.loss_terms
+    return is_sum(chosen) and any(map(weighted.is_same_as, chosen))
 
 
 def _describe_steps(schedule: Schedule, patient: bool) -> Choice:

@@ -83,7 +83,7 @@ def plot_loss(run: RunData) -> str:
     """Return the training loss over steps, with its parts if there are several; empty if none was logged."""
     log = [line for line in run.log if line.get("kind") == "train"]
     skipped = {"kind", "step", "epoch", "lr", "seconds", "loss", "grad_norm"}
-    names = ["loss", *sorted({name for line in log for name in line} - skipped)][:6]
+    names = ["loss", *sorted({name for line in log for name in line} - skipped)]
     lines = {("total" if n == "loss" else n): _thinned(*_series(log, n)) for n in names}
     lines = {name: line for name, line in lines.items() if len(line[0])}
     return plot(lambda axes: _draw_loss(axes, lines), "Training loss over steps") if "total" in lines else ""

@@ -15,6 +15,8 @@ from typing import Any
 
 from medvid.settings.datasets import choose_dataset, located
 from medvid.settings.layers import Layers, UserLayers
+from medvid.settings.loss_choice import choose_loss
+from medvid.settings.loss_terms import LossTerm, combine_terms, name_loss
 from medvid.settings.method import add_method, find_method
 from medvid.settings.origins import DEFAULT, Giver, Origin
 from medvid.settings.parsing import expand_short_keys, format_value, quoted_setting
@@ -32,7 +34,6 @@ from medvid_core.plugins import Registry, normalise
 from medvid_core.specs import (
     NO_SETTINGS,
     DatasetSpec,
-    LossSpec,
     ModelSpec,
     PreprocessorSpec,
     PublishedMethod,
@@ -178,7 +179,8 @@ def compose(
         _check_file(model_spec, user, {**derived, **of_weights}, weights is not None)
 
     # 4. Choose the loss and the preprocessor.
-    loss_spec = _choose_loss(registry, layers, user, usual_loss)
+    inherited_loss = layers.get("loss.name") or usual_loss
+    loss_terms = choose_loss(registry, layers, user, usual_loss)
     preprocess_config, preprocess_name = _choose_preprocessor(registry, layers, user)
 
     # 5. Put the user's settings on top, record what was chosen, and validate the result.
@@ -192,15 +194,15 @@ def compose(
         {"dataset.name": registry.name_of("dataset", dataset_spec), "dataset.root": root},
         Origin(Giver.OPTION, ("data",)) if data else layers.origin("dataset.name"),
     )
-    layers.add({"loss.name": registry.name_of("loss", loss_spec)}, layers.origin("loss.name"))
+    layers.add({"loss.name": name_loss(loss_terms)}, layers.origin("loss.name"))
     layers.add({"preprocess.name": preprocess_name}, layers.origin("preprocess.name"))
     if isinstance(further := layers.get("train.unlabelled_data"), str) and further and "://" not in further:
         place = str(Path(further).expanduser().resolve())  # a run may be resumed from another folder
         layers.add({"train.unlabelled_data": place}, layers.origin("train.unlabelled_data"))
-    composed = _build_config(layers, model_spec, dataset_spec, loss_spec, preprocess_config)
+    composed = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
     given = Path(data) if data else None
     return dataclasses.replace(
-        composed, weights=weights, original=original.name, plan=plan, method=method, given_data=given
+        composed, weights=weights, original=original.name, plan=plan, method=method, given_data=given, inherited_loss=inherited_loss
     )
 
 
@@ -288,15 +290,6 @@ def _collect_defaults(
     return layers
 
 
-def _choose_loss(registry: Registry, layers: Layers, user: Layers, usual: str) -> LossSpec:
-    """Return the user's loss, else the recipe's, whose settings are dropped if it is another, else the usual one."""
-    of_recipe = layers.get("loss.name")
-    spec = registry.get(LossSpec, str(user.get("loss.name") or of_recipe or usual))
-    if of_recipe is None or registry.find("loss", of_recipe).spec is not spec:
-        layers.drop("loss")
-    return spec
-
-
 def _choose_preprocessor(registry: Registry, layers: Layers, user: Layers) -> tuple[str, str]:
     """Return the configuration class and the name of the user's preprocessor, else the recipe's, else none.
 
@@ -324,7 +317,7 @@ def _build_config(
     layers: Layers,
     model: ModelSpec,
     dataset: DatasetSpec,
-    loss: LossSpec,
+    loss_terms: Sequence[LossTerm],
     preprocess_config: str,
 ) -> ResolvedConfig:
     """Validate all keys and values and build the typed configuration."""
@@ -332,7 +325,7 @@ def _build_config(
         **SECTIONS,
         "model": resolve(model.config),
         "dataset": resolve(dataset.config),
-        "loss": resolve(loss.config),
+        **{term.section: resolve(term.spec.config) for term in loss_terms},
         "preprocess": resolve(preprocess_config),
     }
     _check_keys(layers, classes)
@@ -354,6 +347,8 @@ def _build_config(
     if type(seed) is not int:
         raise ConfigError(f"seed={seed!r} ({layers.origin('seed')}) cannot be used: it must be an integer.")
     check_setting(0 <= seed < 2**63, "seed", seed, "from 0 to 2**63 - 1")
+    loss_terms = tuple(dataclasses.replace(term, config=built.pop(term.section)) for term in loss_terms)
+    loss, loss_config = combine_terms(loss_terms)
     config = RunConfig(
         preset=str(layers.get("preset")),
         seed=seed,
@@ -362,13 +357,13 @@ def _build_config(
         data_root=layers.get("dataset.root"),
         model=Chosen(layers.get("model.name"), built.pop("model")),
         dataset=Chosen(layers.get("dataset.name"), built.pop("dataset")),
-        loss=Chosen(layers.get("loss.name"), built.pop("loss")),
+        loss=Chosen(layers.get("loss.name"), loss_config),
         cache=layers.get("cache") or "",
         preprocess=Chosen(layers.get("preprocess.name"), built.pop("preprocess")),
         **built,
     )
     origins = {key: layers.origin(key) for key in flatten(config.to_dict())}
-    return ResolvedConfig(config, origins, model, dataset, loss)
+    return ResolvedConfig(config, origins, model, dataset, loss, loss_terms)
 
 
 def _read_names(key: str, what: str, layers: Layers) -> tuple[str, ...]:

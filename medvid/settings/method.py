@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 from medvid.formatting import counted
 from medvid.settings.evaluation import EvaluateConfig
 from medvid.settings.layers import Layers
+from medvid.settings.loss_choice import inherit_settings
+from medvid.settings.loss_terms import LossTerm, find_terms, name_loss
 from medvid.settings.origins import DEFAULT, Giver, Origin
 from medvid.settings.parsing import expand_short_keys, format_value
 from medvid.settings.resolved import ResolvedConfig
@@ -15,6 +17,7 @@ from medvid.settings.run import NO_PREPROCESSOR, TOP_LEVEL
 from medvid_core.config.sections import typed_section
 from medvid_core.config.settings import CHOSEN, ClipConfig
 from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.plugins import registry
 from medvid_core.specs import RANDOM, ModelSpec, PublishedMethod, Settings
 
 _SECTIONS = ("model", "preprocess", "clip", "augment", "loss", "optimizer", "schedule", "train")
@@ -74,7 +77,7 @@ def describe_method(composed: ResolvedConfig, length: Length | None = None) -> d
     if length and length.clips != length.published_clips:
         origins[f"an epoch has {counted(length.clips, 'clip')} instead of {length.published_clips}"] = ""
     own = composed.settings
-    for departure, premises in _get_departures(method).items():
+    for departure, premises in _get_departures(composed, method).items():
         if all(own.get(key) == value for key, value in premises.items()):
             origins[departure] = ""
     differences = [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
@@ -102,8 +105,25 @@ def _format_epochs(*epochs: float) -> str:
     return "1 epoch" if span == "1" else f"{span} epochs"
 
 
-def _get_departures(method: PublishedMethod) -> Mapping[str, Settings]:
-    return method.departures if isinstance(method.departures, Mapping) else {each: {} for each in method.departures}
+def _get_departures(composed: ResolvedConfig, method: PublishedMethod) -> Mapping[str, Settings]:
+    """Return each departure with its premises, under the keys that these have in the run."""
+    if not isinstance(method.departures, Mapping):
+        return {departure: {} for departure in method.departures}
+    published_terms = _find_published_terms(composed, method)
+    keys = {
+        f"{published.section}.{field.name}": f"{term.section}.{field.name}"
+        for term in composed.loss_terms
+        for published in filter(term.is_same_as, published_terms)
+        for field in dataclasses.fields(term.config)
+    }
+    return {
+        departure: {keys.get(key, key): value for key, value in premises.items()}
+        for departure, premises in method.departures.items()
+    }
+
+
+def _find_published_terms(composed: ResolvedConfig, method: PublishedMethod) -> tuple[LossTerm, ...]:
+    return find_terms(registry(), expand_short_keys(method.settings).get("loss.name") or composed.inherited_loss)
 
 
 def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
@@ -127,7 +147,8 @@ def _compare_settings(
     """Yield a sentence for each setting that makes the run differ, with the origin of that setting."""
     own = composed.settings | ({"train.batch_size": length.batch_size} if length else {})
     published = dict(_list_published_values(composed, method))
-    moot = {key for premises in _get_departures(method).values() for key, value in premises.items() if value is None}
+    departures = _get_departures(composed, method)
+    moot = {key for premises in departures.values() for key, value in premises.items() if value is None}
     if {own["clip.sampling"], published["clip.sampling"]} - {"random", "equispaced"}:
         moot.add("clip.per_case")
     if length is None:
@@ -159,6 +180,9 @@ def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) ->
     """Yield the typed settings of a method, with defaults. Those of a replaced loss or preprocessor are moot."""
     published = _collect_published(composed, method)
     for section in _SECTIONS:
+        if section == "loss":
+            yield from _list_published_loss(composed, method, published)
+            continue
         values = published.section(section)
         config = getattr(composed.config, section)
         if section in CHOSEN:
@@ -175,3 +199,17 @@ def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) ->
         yield "train.unlabelled", published.get("train.unlabelled")
     yield "metrics", published.get("metrics")
     yield "evaluate.at", published.get("evaluate.at")
+
+
+def _list_published_loss(
+    composed: ResolvedConfig, method: PublishedMethod, published: Layers
+) -> Iterator[tuple[str, Any]]:
+    """Yield the name of a method's loss, and the settings of those of its terms that the run's loss has too."""
+    published_terms = _find_published_terms(composed, method)
+    yield "loss.name", name_loss(published_terms)
+    inherit_settings(published, published_terms, composed.loss_terms)
+    for term in composed.loss_terms:
+        if any(map(term.is_same_as, published_terms)):
+            values = {key: value for key, value in published.section(term.section).items() if key != "name"}
+            config = typed_section(type(term.config), term.section, values)
+            yield from ((f"{term.section}.{field}", value) for field, value in dataclasses.asdict(config).items())

@@ -10,6 +10,7 @@ from typing import Any
 
 import yaml
 
+from medvid.settings.loss_terms import format_loss, parse_loss
 from medvid.settings.run import SECTIONS
 from medvid.settings.stored import upgrade_config
 from medvid.settings.yaml import MOST_BYTES, parse_yaml
@@ -27,7 +28,7 @@ type GivenSettings = Mapping[str, Any] | Sequence[str] | None
 _ESCAPED = "[\x00-\x1f\x85\xa0\u2028\u2029]"  # what YAML makes of \t, \n, \N, \_, \P and the like
 _MANGLED_PATH = re.compile(rf"([A-Za-z]:|\.\.?|\\[\w.-]+){_ESCAPED}")
 _PATH_KEY = re.compile(r"(^|[._])(root|cache|file|folder|dir|path|table|weights)$")
-_WORD_AT_LINE_START = re.compile(r"^([\w.]+)=", re.MULTILINE)  # as --print-config writes a setting
+_WORD_AT_LINE_START = re.compile(r"^(\w[\w.-]*)=", re.MULTILINE)  # as --print-config writes a setting
 
 SMART_QUOTES = "\u201c\u201d\u201e\u2018\u2019\u201a\u00ab\u00bb"
 """What word processors and web pages put in place of straight quotes."""
@@ -62,9 +63,15 @@ def _refuse_interpolation(settings: Settings, origin: str, marked: Collection[st
 
 
 def expand_short_keys(settings: Settings) -> dict[str, Any]:
-    """``loss=dice`` is short for ``loss.name=dice``, and ``encoder=NAME`` for ``model.encoder=NAME``."""
+    """``loss=dice`` is short for ``loss.name=dice``, and ``encoder=NAME`` for ``model.encoder=NAME``.
+
+    A list of losses becomes the name of their sum.
+    """
     long = {"encoder": "model.encoder", **{key: f"{key}.name" for key in CHOSEN}}
-    return {long.get(key, key): value for key, value in settings.items()}
+    expanded = {long.get(key, key): value for key, value in settings.items()}
+    if isinstance(terms := expanded.get("loss.name"), list | tuple):
+        expanded["loss.name"] = format_loss(parse_loss(terms))
+    return expanded
 
 
 def parse_overrides(overrides: Sequence[str]) -> dict[str, Any]:

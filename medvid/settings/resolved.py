@@ -7,6 +7,7 @@ from typing import Any
 
 from medvid.measuring.names import match_names
 from medvid.settings.compatibility import require_tasks
+from medvid.settings.loss_terms import LossTerm
 from medvid.settings.origins import Origin
 from medvid.settings.plan import Plan
 from medvid.settings.run import RunConfig
@@ -33,13 +34,15 @@ class ResolvedConfig:
         origins: where the value of each dotted key came from.
         model: the spec of the chosen model.
         dataset: the spec of the chosen data set.
-        loss: the spec of the chosen loss.
+        loss: the spec of the chosen loss, which may be a sum.
+        loss_terms: its terms, with their settings.
         weights: the published weights that the run starts from, if any.
         original: the name of the data set or, if it is a copy such as shards, of its original.
         plan: what ``preset=auto`` has chosen, and why; None for any other preset.
         weights_file: the file that a new run starts from. Patients whom it has learnt from stay out of the test.
         method: the published method that ``train.method`` names.
         given_data: the path after ``--data``, which may lie above the data set's folder.
+        inherited_loss: the name of the loss that the run would have if the user had named none.
     """
 
     config: RunConfig
@@ -47,12 +50,14 @@ class ResolvedConfig:
     model: ModelSpec
     dataset: DatasetSpec
     loss: LossSpec
+    loss_terms: tuple[LossTerm, ...]
     weights: Weights | None = None
     original: str = ""
     plan: Plan | None = None
     weights_file: Path | None = None
     method: PublishedMethod | None = None
     given_data: Path | None = None
+    inherited_loss: str = ""
 
     @property
     def input_spec(self) -> ClipSpec:

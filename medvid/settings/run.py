@@ -8,6 +8,7 @@ from typing import Any
 
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.settings.evaluation import EvaluateConfig, StudyConfig
+from medvid.settings.loss_terms import LossSumConfig
 from medvid.settings.split import SplitConfig
 from medvid.settings.training import OptimizerConfig, ScheduleConfig, TrainConfig
 from medvid_core.config.settings import ClipConfig, with_lists
@@ -23,6 +24,11 @@ class Chosen:
 
     name: str
     config: Any
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The configuration as plain data."""
+        return self.config.to_dict() if isinstance(self.config, LossSumConfig) else dataclasses.asdict(self.config)
 
 
 @dataclass
@@ -70,7 +76,7 @@ class RunConfig:
         for item in dataclasses.fields(self):
             value = getattr(self, item.name)
             if isinstance(value, Chosen):
-                plain[item.name] = {"name": value.name, **dataclasses.asdict(value.config)}
+                plain[item.name] = {"name": value.name, **value.settings}
             else:
                 plain[item.name] = dataclasses.asdict(value) if item.name in SECTIONS else value
         plain["dataset"]["root"] = plain.pop("data_root")

@@ -67,7 +67,8 @@ def on_training(session: Session, start: Start) -> list[Note]:
         notes.append(Remark("note", "clips are not mirrored, because the names of the points tell left from right"))
     if isinstance(session.loss, ChecksTraining):
         notes += session.loss.check_training(session.network, data.list_used("train"))
-    learns_from_labels = session.config.loss.name.rpartition("/")[2] in ("by-task", "auto", "cross-entropy", "focal")
+    losses = {term.spec.name for term in session.composed.loss_terms}
+    learns_from_labels = losses & {"by-task", "auto", "cross-entropy", "focal"}
     if learns_from_labels and start.past is None and session.config.train.max_steps != 0:
         require_abnormal_cases(data.list_used("train"), session.info.outputs)
     if anew:

@@ -80,8 +80,8 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
 
 def _fingerprint_code(session: Session) -> list[str]:
     """Put the fingerprints of code that can be edited into the record, which is not written yet; return notes."""
-    loss, metrics = session.config.loss, [metric.name for metric in session.scorer.metrics]
-    if fingerprints := fingerprint_code(session.info, loss.name, loss.config, metrics):
+    metrics = [metric.name for metric in session.scorer.metrics]
+    if fingerprints := fingerprint_code(session.info, session.composed.loss_terms, metrics):
         session.run.record["fingerprints"] = fingerprints
     session.run.record["callbacks"] = fingerprint_callbacks()
     return list(describe_unchecked_code(fingerprints))

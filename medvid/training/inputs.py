@@ -74,6 +74,7 @@ def model_info(composed: ResolvedConfig, offered: Sequence[OutputSpec], training
     rates = [float(case.fps) for case in training if case.fps]
     outputs = tuple(standardise(output, training) for output in usable_outputs(spec, offered, config.outputs))
     _check_shrinking(config.train, outputs)
+    losses = {term.name for term in composed.loss_terms}
     return ModelInfo(
         name=provided.full_name,
         version=provided.version,
@@ -84,7 +85,7 @@ def model_info(composed: ResolvedConfig, offered: Sequence[OutputSpec], training
         overlap=config.clip.overlap,
         blends_passes=any(map(has_segments, outputs)),
         # another loss may have taught the network to use its whole map
-        locates_peaks=any(task.located and composed.loss.name in (task.loss, "auto") for task in map(task_of, outputs)),
+        locates_peaks=any(task.located and losses & {task.loss, "auto"} for task in map(task_of, outputs)),
         preprocess={**chosen, **dataclasses.asdict(preprocess.config)},
         fps=(min(rates), max(rates)) if rates else (),
         weights=terms_of(composed.weights),

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from medvid.own.loss_sum import split_loss
 from medvid.settings.run import RunConfig
 from medvid_core.data.cases import Batch
 from medvid_core.errors import ConfigError, few
@@ -73,8 +74,8 @@ def describe_loss_parameters(loss: Loss) -> Iterator[str]:
             yield f"your loss is neither trained nor stored, because its {obstacle}"
         elif trained := [name for name, weight in bare.named_parameters() if weight.requires_grad]:
             yield f"the parameters of your loss are trained with the network: {few(trained)}"
-        return
-    for held in getattr(bare, "__dict__", {}).values():
+    plain_terms = [term for term in map(inspect.unwrap, split_loss(loss)) if not isinstance(term, nn.Module)]
+    for held in (value for term in plain_terms for value in getattr(term, "__dict__", {}).values()):
         weights = held.parameters() if isinstance(held, nn.Module) else [held]
         if any(isinstance(weight, nn.Parameter) and weight.requires_grad for weight in weights):
             yield UNTRAINED_PARAMETERS

@@ -22,7 +22,7 @@ from medvid.cohort.parts import Data
 from medvid.cohort.preparation import Preparation
 from medvid.evaluation.scorer import without_further_metrics
 from medvid.fitting.session import Session
-from medvid.own.functions import FunctionLoss
+from medvid.own.loss_sum import copy_loss
 from medvid.own.probing import copy_for_trial, leave_no_trace
 from medvid.prediction.batching.sizes import count_filling_windows
 from medvid.settings.resolved import ResolvedConfig
@@ -121,10 +121,9 @@ class TrialStep:
 
     def copy(self) -> TrialStep:
         """Return a step for measuring memory. It has a copy of the loss, and of a network that trains in stages."""
-        network, loss = self.session.network, self.session.loss
+        network = self.session.network
         network = copy_for_trial(network) if find_methods(network).has_stages else network
-        loss = loss.copy() if isinstance(loss, FunctionLoss) else copy_for_trial(loss)
-        return TrialStep(replace(self.session, network=network, loss=loss))
+        return TrialStep(replace(self.session, network=network, loss=copy_loss(self.session.loss)))
 
     def enter_last_stage(self) -> None:
         """Tell the network and the loss that the last step begins, which usually costs most."""

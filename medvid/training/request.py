@@ -150,8 +150,9 @@ class TrainingRequest:
         switches = {key for each in model.candidates if isinstance(each, SpecialCandidate) for key in each.selected_by}
         architecture = any(key.startswith("model.") for key in given.keys() - _SAME_NETWORK - switches)
         # settings of the recipe's loss ask for the recipe, if a plan would take another loss
-        losses = {each.settings.get("loss") for each in model.candidates} - {None, model.recipe.get("loss")}
-        recipe = bool(losses) and "loss.name" not in given and any(key.startswith("loss.") for key in given)
+        losses = [each.settings.get("loss") for each in model.candidates]
+        has_other_loss = any(loss not in (None, model.recipe.get("loss")) for loss in losses)
+        recipe = has_other_loss and "loss.name" not in given and any(key.startswith("loss.") for key in given)
         return bool(self.data or given.get("dataset.root")) and not (architecture or recipe or chosen)
 
     def compose(self, weights: Weights | None, plan: Plan | None, command: str = "") -> ResolvedConfig:

@@ -16,7 +16,7 @@ from medvid.media.fan import check_fans
 from medvid.media.thinning import thin_videos
 from medvid.own.changes import refuse_idle_change
 from medvid.own.copying import copy_module
-from medvid.own.functions import FunctionLoss
+from medvid.own.loss_sum import copy_loss, list_functions
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.settings.compatibility import require_tasks
@@ -90,8 +90,8 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
     learnt = dataclasses.replace(clips, spec=spec, feature_precision=config.train.feature_precision)
     learnt = dataclasses.replace(learnt, config=limit_windows(learnt.config, config.train))
     loss = build_loss(composed.loss, config.loss.config, info.outputs)
-    if is_trial and isinstance(loss, FunctionLoss):
-        loss = loss.copy()
+    if is_trial and list_functions(loss):
+        loss = copy_loss(loss)
     loss_module = place_loss(loss, accelerator, config, is_shared=not is_trial)
     # the factors of a short run may name layers that the user has left out
     optional = composed.method.short.settings.get("optimizer.lr_scale", ()) if composed.method else ()

@@ -13,7 +13,7 @@ from medvid.evaluation.scorer import without_further_metrics
 from medvid.fitting.session import Session
 from medvid.media.thinning import thin_videos
 from medvid.own.divergence import LossWatch, advise_on_divergence
-from medvid.own.functions import FunctionLoss
+from medvid.own.loss_sum import list_functions
 from medvid.own.network import copy_scheduled_attributes
 from medvid.reports.live import LiveReport
 from medvid.settings.run import RunConfig
@@ -129,7 +129,6 @@ def build_trainer(
     if not session.composed.loss.capturable:  # a CUDA graph would not keep the watch's records
         loss = watch = LossWatch(loss, lone)
         explain_divergence = watch.explain_divergence
-    is_function = isinstance(session.loss, FunctionLoss)
     listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageFollower(session))
     check_reloading = ReloadingCheck(session)
 
@@ -150,7 +149,7 @@ def build_trainer(
         workers=count_workers(session, lone.dataset.clips),
         listeners=[find_methods(listener) for listener in listeners],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
-        run_accumulation=WholeBatchLoss(session) if is_function else lone.run_accumulation,
+        run_accumulation=WholeBatchLoss(session) if list_functions(session.loss) else lone.run_accumulation,
         explain_divergence=explain_divergence,
         after_saving=after_saving,
     )

@@ -4,6 +4,7 @@ Only copies are touched.
 """
 
 import copy
+import inspect
 import itertools
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -19,6 +20,7 @@ from medvid.fitting.session import Session
 from medvid.own.changes import get_changes, is_changed
 from medvid.own.copying import copy_module
 from medvid.own.functions import NO_GRADIENT, FunctionLoss, FunctionMetric
+from medvid.own.loss_sum import LossSum, copy_loss, is_divisible, list_functions, split_loss
 from medvid.own.network import describe_unclear_heads
 from medvid.own.probing import (
     describe_foreign_parameters,
@@ -28,7 +30,7 @@ from medvid.own.probing import (
     quote_error,
 )
 from medvid.own.reloading import compare_networks, describe_unsaved_state, require_tensor_state, summarise_unsaved_state
-from medvid.own.specs import is_own
+from medvid.own.specs import is_own, shorten_name
 from medvid.prediction.abilities import find_abilities
 from medvid.system.devices import choose_backends, cuda_kernels
 from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
@@ -55,7 +57,7 @@ def try_own_code(session: Session) -> list[str]:
     with leave_no_trace():
         notes = _try_metrics(session)
         _try_temporal_stage(session)
-        has_own_step = is_own(session.info.name) or session.info.spec.base or isinstance(session.loss, FunctionLoss)
+        has_own_step = is_own(session.info.name) or session.info.spec.base or list_functions(session.loss)
         if has_own_step and not session.config.train.shard:  # a sharded network may not fit on one device
             with cuda_kernels(session.config.train.tf32, session.config.train.cudnn_benchmark):
                 notes += _try_step_within_memory(session)
@@ -214,8 +216,7 @@ def _load_labelled_batch(session: Session, most_clips: int) -> Batch:
             break
     batch_size = session.batches.batch_size
     is_cut_to_one_clip = session.batches.clips_at_once == 1 < batch_size
-    loss = session.loss
-    if is_cut_to_one_clip and isinstance(loss, FunctionLoss) and not loss.is_divisible(batch, batch_size):
+    if is_cut_to_one_clip and not is_divisible(session.loss, batch, batch_size):
         # Such a loss gets the whole batch in training, and may be undefined for a single clip, as a correlation is.
         return _load_labelled_batch(replace(session, batches=replace(session.batches, overlap=1)), most_clips)
     return batch
@@ -227,9 +228,12 @@ def _has_labels(session: Session, batch: Batch) -> bool:
 
 def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor], batch: Batch) -> list[str]:
     """Pass the loss backward, and check that its gradient reaches the network."""
-    own = session.loss.copy() if isinstance(session.loss, FunctionLoss) else None
-    notes = own.check(outputs, batch) if own else []
-    loss = own or copy_module(copy.copy(session.loss))
+    loss = copy_loss(session.loss) if list_functions(session.loss) else copy_module(copy.copy(session.loss))
+    functions = list_functions(loss)
+    notes = [note for function in functions for note in function.check(outputs, batch, function is loss)]
+    if isinstance(loss, LossSum):
+        for function in functions:
+            _require_gradient(function, outputs, batch)
     total = torch.stack(list(loss(outputs, batch).values())).sum()
     if not total.isfinite():
         raise ConfigError(
@@ -241,14 +245,23 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
         total.backward()  # type: ignore[no-untyped-call]
     gradients = [weight.grad for weight in network.parameters() if weight.grad is not None]
     if not any(gradient.any() for gradient in gradients):
-        can_learn = own.has_gradient(outputs, batch) if own else None  # a loss may skip batches without a structure
+        # a loss may skip batches without a structure
+        can_learn = loss.has_gradient(outputs, batch) if isinstance(loss, FunctionLoss) else None
         if not (gradients if can_learn is None else can_learn):
             raise ConfigError(NO_GRADIENT)
         notes.append("the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing")
-    known = {*network.parameters(), *(own.module.parameters() if own and own.module else ())}
-    if own and any(isinstance(leaf, nn.Parameter) for leaf in leaves - known):
+    modules = [network, *(term for term in map(inspect.unwrap, split_loss(loss)) if isinstance(term, nn.Module))]
+    known = {weight for module in modules for weight in module.parameters()}
+    if functions and any(isinstance(leaf, nn.Parameter) for leaf in leaves - known):
         notes.append(UNTRAINED_PARAMETERS)
     return notes
+
+
+def _require_gradient(term: FunctionLoss, outputs: Mapping[str, Tensor], batch: Batch) -> None:
+    """Refuse a term that is cut off from the network. In a sum, the gradient of the other terms would hide that."""
+    is_attached = any(value.requires_grad for value in term(outputs, batch).values())
+    if not is_attached and not term.has_gradient(outputs, batch):
+        raise ConfigError(f"The term {shorten_name(term.name)} has no effect on the sum. {NO_GRADIENT}")
 
 
 def _describe_layers(network: nn.Module, idle: list[str]) -> Iterator[str]:

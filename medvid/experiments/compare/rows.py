@@ -69,7 +69,7 @@ def parse_row(text: str) -> Row:
     name, colon, words = text.partition(":")
     if not colon or "=" in name or not re.search(r"\w", name):
         raise ConfigError(f'{text!r} is not a row. Write --row "NAME: key=value key=value", in double quotes.')
-    settings = parse_overrides([word for word in re.split(r"\s+(?=[\w.]+=)", words.strip()) if word])
+    settings = parse_overrides([word for word in re.split(r"\s+(?=\w[\w.-]*=)", words.strip()) if word])
     model = str(settings.pop("model.name", ""))
     return Row(name.strip(), settings, model)
 

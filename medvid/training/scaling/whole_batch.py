@@ -9,7 +9,8 @@ gradient of the outputs (Gao et al., "Scaling Deep Contrastive Learning Batch Si
    whole batch. Its backward pass trains on the first micro-batch, and leaves a gradient at the outputs of the others.
 3. The others pass forward again, with the same dropout, and pass that gradient backward.
 
-So the activations of only one micro-batch are held at a time.
+So the activations of only one micro-batch are held at a time. A sum that has such a function among its terms is
+computed in this way as a whole.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -24,11 +25,14 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 from medvid.fitting.session import Session
 from medvid.own.functions import FunctionLoss
 from medvid.own.loss_forms import takes_all_heads
+from medvid.own.loss_sum import is_divisible
 from medvid.own.network import AUXILIARY
 from medvid.training.buffers import BufferBackup
 from medvid_core.cases import Batch
+from medvid_core.contract import check_loss_parts
 from medvid_core.data.batches import collate
 from medvid_core.errors import ConfigError
+from medvid_core.losses.base import Loss
 from medvid_core.runtime.processes import Accelerator
 from medvid_core.training.step import MicroBatch, prepare_pass
 from medvid_core.training.trainer import Trainer
@@ -51,11 +55,11 @@ class _Prediction(NamedTuple):
 
 
 class WholeBatchLoss:
-    """Stands in for the accumulation of gradients, in a run whose loss is a `FunctionLoss`."""
+    """Stands in for the accumulation of gradients, in a run whose loss is a `FunctionLoss`, or has one as a term."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._function = cast(FunctionLoss, session.loss)
+        self._loss = session.loss
         self._backup = BufferBackup([session.network])
         self._is_divisible: bool | None = None
 
@@ -67,14 +71,14 @@ class WholeBatchLoss:
         if is_whole or self._check_divisible(micro_batches[0].batch):
             return accumulate(trainer, micro_batches, counts)
         micro_batches = sorted(micro_batches, key=lambda micro_batch: not micro_batch.is_usable)
-        loss = _CachingLoss(trainer, self._function, micro_batches, self._predict_later(trainer, micro_batches), counts)
+        loss = _CachingLoss(trainer, self._loss, micro_batches, self._predict_later(trainer, micro_batches), counts)
         return accumulate(replace(trainer, loss=loss), micro_batches, counts)
 
     def _check_divisible(self, batch: Batch) -> bool:
         """Try the function at the first divided step, and let all processes agree on the verdict."""
         if self._is_divisible is None:
-            is_divisible = self._function.is_divisible(batch, self._session.batches.batch_size)
-            (needs_whole,) = self._session.accelerator.reduce_max([int(not is_divisible)])
+            is_divisible_here = is_divisible(self._loss, batch, self._session.batches.batch_size)
+            (needs_whole,) = self._session.accelerator.reduce_max([int(not is_divisible_here)])
             self._is_divisible = not needs_whole
             if needs_whole:
                 self._session.note(
@@ -93,7 +97,7 @@ class WholeBatchLoss:
         self._backup.save()  # batch normalisation must not count the clips twice
         for number, (batch, is_usable) in enumerate(micro_batches[1:], 1):
             with prepare_pass(trainer, batch, is_usable, number), trainer.accelerator.autocast():
-                outputs = _select_outputs(self._function, convert_to_fp32(trainer.network(batch)))
+                outputs = _select_outputs(self._loss, convert_to_fp32(trainer.network(batch)))
             later_outputs.append(_map_floats(lambda output: output.clone().requires_grad_(), outputs))
         self._backup.restore()
         return later_outputs
@@ -105,13 +109,13 @@ class _CachingLoss:
     def __init__(
         self,
         trainer: Trainer,
-        function: FunctionLoss,
+        loss: Loss,
         micro_batches: Sequence[MicroBatch],
         later_outputs: Sequence[_Outputs],
         counts: _Terms,
     ) -> None:
         self._trainer = trainer
-        self._function = function
+        self._loss = loss
         self._usable = [batch for batch, is_usable in micro_batches if is_usable]
         self._later_outputs = later_outputs
         self._counts = counts
@@ -123,7 +127,7 @@ class _CachingLoss:
     def __call__(self, outputs: _Outputs, batch: Batch) -> _Terms:
         number = self._calls
         self._calls += 1
-        selected = _select_outputs(self._function, outputs)
+        selected = _select_outputs(self._loss, outputs)
         if number == 0 and (sums := self._compute_whole(selected)) is not None:
             return sums
         leaves = tree_leaves(selected)
@@ -136,14 +140,15 @@ class _CachingLoss:
             for output, gradient in zip(leaves, gradients, strict=True)
             if gradient is not None and output.requires_grad
         ]
-        return {self._function.name: torch.stack(zeros).sum()}
+        return {next(iter(self._counts)): torch.stack(zeros).sum()}
 
     def _compute_whole(self, first_outputs: _Outputs) -> _Terms | None:
         """Return this process's share of the whole batch's loss; None if it has no usable clip."""
         trainer = self._trainer
         own = []
+        reads_all = not isinstance(self._loss, FunctionLoss) or self._loss.takes_batch
         for outputs, batch in zip([first_outputs, *self._later_outputs], self._usable, strict=False):
-            labels = {key: value for key, value in batch.items() if self._function.takes_batch or key in _LABELS}
+            labels = {key: value for key, value in batch.items() if reads_all or key in _LABELS}
             own.append(_Prediction(outputs, labels))
         by_process = _exchange(trainer.accelerator, own)
         if not own:
@@ -156,16 +161,17 @@ class _CachingLoss:
         ]
         predictions = [prediction for of_process in by_process for prediction in of_process]
         outputs, batch = _join(predictions, copies=1 + trainer.batches.overlap)
-        name = self._function.name
-        mean = trainer.loss(outputs, batch)[name] / trainer.loss.counts(batch)[name].clamp(min=1)
-        return {name: mean * self._counts[name] / sharers}
+        counts = trainer.loss.counts(batch)
+        sums = check_loss_parts(trainer.loss_name, trainer.loss(outputs, batch), counts)
+        means = {part: value / torch.as_tensor(counts[part]).clamp(min=1).reshape(()) for part, value in sums.items()}
+        return {part: mean * self._counts[part] / sharers for part, mean in means.items()}
 
 
-def _select_outputs(function: FunctionLoss, outputs: _Outputs) -> _Outputs:
-    """Return the outputs that the function gets."""
-    if function.takes_batch:
+def _select_outputs(loss: Loss, outputs: _Outputs) -> _Outputs:
+    """Return the outputs that a loss gets."""
+    if not isinstance(loss, FunctionLoss) or loss.takes_batch:
         return outputs
-    names = (function.output.name, AUXILIARY) if takes_all_heads(function.function) else (function.output.name,)
+    names = (loss.output.name, AUXILIARY) if takes_all_heads(loss.function) else (loss.output.name,)
     return {name: outputs[name] for name in names if name in outputs}
 
 

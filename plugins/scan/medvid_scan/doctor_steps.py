@@ -41,7 +41,7 @@ def step_rows(model: str, preset: str, device: str, dtype: str) -> list[Row]:
     torch.manual_seed(0)
     network = data.create_model()
     freeze(network, composed.model, config.train.trainable)
-    loss = create_loss(config.loss.name, data.outputs, **dataclasses.asdict(config.loss.config))
+    loss = create_loss(config.loss.name, data.outputs, **config.loss.settings)
 
     choose_backends(network, torch.device("cpu"))
     wanted = _predicted(network, collate(samples[:1]), "cpu", "float32")

@@ -211,8 +211,9 @@ def ensemble(of: Records) -> Facts:
 
 def imbalance(of: Records) -> Facts:
     """Weights of classes."""
-    if of.run.settings.get("loss.class_weights"):
-        yield _settings(of, "loss.name", "loss.class_weights"), CONFIG
+    settings = of.run.settings
+    if keys := [key for key in settings if key.startswith("loss.") and key.endswith(".class_weights") and settings[key]]:
+        yield _settings(of, "loss.name", *keys), CONFIG
 
 
 def metrics(of: Records) -> Facts:

@@ -1,0 +1,100 @@
+"""A weighted sum of losses, which is one more `Loss`."""
+
+import inspect
+from collections.abc import Mapping, Sequence
+
+from torch import Tensor, nn
+
+from medvid.own.functions import FunctionLoss
+from medvid.own.probing import copy_for_trial
+from medvid.settings.loss_terms import LossSumConfig, LossTerm, require_matching_outputs
+from medvid_core.cases import Batch, Case
+from medvid_core.contract import mapping_of
+from medvid_core.losses.base import ChecksTraining, Loss, build_loss
+from medvid_core.optional_methods import find_methods
+from medvid_core.plugins import normalise
+from medvid_core.specs import OutputSpec
+
+
+class LossSum(nn.Module):
+    """Returns the parts of all its terms, each with its own count, so the sum is exact however a batch is divided.
+
+    A part is called ``LABEL/PART``, or ``LABEL`` if it is named after its loss. Terms that are modules are submodules.
+    """
+
+    def __init__(self, terms: Sequence[tuple[LossTerm, Loss]]) -> None:
+        super().__init__()
+        self.terms = tuple(terms)
+        bare_losses = [inspect.unwrap(loss) for _, loss in terms]
+        self.term_modules = nn.ModuleList(bare for bare in bare_losses if isinstance(bare, nn.Module))
+
+    def counts(self, batch: Batch) -> dict[str, Tensor]:
+        """Return the counts of the parts of all terms."""
+        counts = {}
+        for term, loss in self.terms:
+            returned = mapping_of(loss.counts(batch), f"counts(batch) of the loss {term.name!r}", "a count of each part")
+            counts |= {_name_part(term, part): count for part, count in returned.items()}
+        return counts
+
+    def forward(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
+        """Return their sums, multiplied by the weights of the terms."""
+        sums = {}
+        for term, loss in self.terms:
+            returned = mapping_of(loss(outputs, batch), f"The loss {term.name!r}", "the sum of each part")
+            sums |= {_name_part(term, part): term.weight * value for part, value in returned.items()}
+        return sums
+
+    def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
+        """Let each term refuse the network or the cases, and return the notes of all; see `ChecksTraining`."""
+        checking = [loss for _, loss in self.terms if isinstance(loss, ChecksTraining)]
+        return list(dict.fromkeys(note for loss in checking for note in loss.check_training(model, cases)))
+
+
+class _StagedLossSum(LossSum):
+    """A sum of which a term is told about each step. Only such a loss may change which of its parameters learn."""
+
+    def before_step(self, finished: int, steps: int) -> None:
+        for _, loss in self.terms:
+            find_methods(inspect.unwrap(loss)).announce_step(finished, steps)
+
+    def after_step(self, finished: int) -> None:
+        for _, loss in self.terms:
+            find_methods(inspect.unwrap(loss)).report_step(finished)
+
+
+def _name_part(term: LossTerm, part: str) -> str:
+    return term.label if normalise(part) == normalise(term.spec.name) else f"{term.label}/{part}"
+
+
+def build_loss_sum(config: LossSumConfig, outputs: tuple[OutputSpec, ...]) -> LossSum:
+    """Build each term for the outputs of its tasks.
+
+    Raises:
+        ConfigError: a term reads no output, or no term trains one.
+    """
+    require_matching_outputs(config.terms, outputs)
+    terms = [(term, build_loss(term.spec, term.config, term.select_outputs(outputs))) for term in config.terms]
+    has_stages = any(find_methods(inspect.unwrap(loss)).has_stages for _, loss in terms)
+    return _StagedLossSum(terms) if has_stages else LossSum(terms)
+
+
+def split_loss(loss: Loss) -> list[Loss]:
+    """Return the terms of a sum; any other loss is its only term."""
+    return [term_loss for _, term_loss in loss.terms] if isinstance(loss, LossSum) else [loss]
+
+
+def list_functions(loss: Loss) -> list[FunctionLoss]:
+    """Return those terms of a loss that a program has brought as functions."""
+    return [term for term in split_loss(loss) if isinstance(term, FunctionLoss)]
+
+
+def is_divisible(loss: Loss, batch: Batch, batch_size: int) -> bool:
+    """Whether micro-batches add up to the loss of the whole batch; see `FunctionLoss.is_divisible`."""
+    return all(function.is_divisible(batch, batch_size) for function in list_functions(loss))
+
+
+def copy_loss(loss: Loss) -> Loss:
+    """Return a loss that shares no state with this one."""
+    if isinstance(loss, LossSum):
+        return type(loss)([(term, copy_loss(term_loss)) for term, term_loss in loss.terms])
+    return loss.copy() if isinstance(loss, FunctionLoss) else copy_for_trial(loss)

@@ -1,0 +1,215 @@
+"""A loss as a weighted list of terms: how it is spelled, and which term has which settings and outputs.
+
+``loss=[dice,0.5*focal]`` is stored as the name ``dice + 0.5*focal``. So whatever compares the names of two losses also
+compares their terms and weights. The settings of a term are stored under its label, as in ``loss.focal.gamma``.
+"""
+
+import dataclasses
+import itertools
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from numbers import Real
+from typing import Any
+
+from medvid_core.errors import ConfigError
+from medvid_core.plugins import Registry, normalise
+from medvid_core.specs import Card, LossSpec, OutputSpec, resolve
+from medvid_core.tasks import task_of
+
+_PLUS = " + "
+
+_HOW_TO_WRITE = "Write \"loss=[dice,0.5*focal]\", or in Python ['dice', ('focal', 0.5)]."
+
+_RESERVED_LABELS = ("name", "loss", "kind", "step", "epoch", "lr", "seconds")
+"""They have another meaning among the settings of a loss, or in the log."""
+
+
+@dataclass(frozen=True)
+class LossTerm:
+    """One term of a loss. A loss that is no sum is its only term.
+
+    Attributes:
+        name: by which the registry finds it.
+        weight: its factor in the sum.
+        label: its name in the settings and in the log. A second term of one kind is numbered, as in ``focal-2``.
+        spec: the registered loss.
+        section: what the keys of its settings begin with: ``loss.LABEL`` in a sum, else ``loss``.
+        config: its typed settings, once they are known.
+    """
+
+    name: str
+    weight: float
+    label: str
+    spec: LossSpec
+    section: str
+    config: Any = None
+
+    def has_setting(self, setting: str) -> bool:
+        """Whether the term has a setting of this name, such as ``gamma``."""
+        return any(field.name == setting for field in dataclasses.fields(resolve(self.spec.config)))
+
+    def is_same_as(self, other: LossTerm) -> bool:
+        """Whether a term of another loss is this one, whatever its weight and its settings."""
+        return self.label == other.label and self.name == other.name
+
+    def select_outputs(self, outputs: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
+        """Return the outputs that the term reads: those of its tasks."""
+        return tuple(output for output in outputs if output.task in self.spec.tasks)
+
+
+@dataclass(frozen=True)
+class LossSumConfig:
+    """The configuration of a sum: its terms, each with its own."""
+
+    terms: tuple[LossTerm, ...]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the settings of each term that has any, by its label."""
+        settings = {term.label: dataclasses.asdict(term.config) for term in self.terms}
+        return {label: values for label, values in settings.items() if values}
+
+
+def pair_with_weights(loss: Any) -> list[tuple[Any, Any]]:
+    """Return each term of a loss, as Python or YAML gives it, with its weight. Neither is checked."""
+    terms = loss if isinstance(loss, list | tuple) and not _is_pair(loss) else [loss]
+    return [tuple(term) if _is_pair(term) else (term, 1.0) for term in terms]
+
+
+def _is_pair(value: Any) -> bool:
+    return isinstance(value, list | tuple) and len(value) == 2 and isinstance(value[1], Real)
+
+
+def parse_loss(loss: Any) -> list[tuple[str, float]]:
+    """Return the name and the weight of each term of a name, of the stored name of a sum, or of a list.
+
+    Raises:
+        ConfigError: there is no term, a term is no name, or a weight is not a number of at least 0.
+    """
+    terms = []
+    for text, weight in pair_with_weights(loss):
+        if not isinstance(text, str):
+            raise ConfigError(f"{text!r} is not a term of a loss. {_HOW_TO_WRITE}")
+        for term in text.split(_PLUS):
+            factor, has_factor, name = term.rpartition("*")
+            name = name.strip()
+            terms.append((name, _read_weight(weight, name) * (_read_weight(factor, name) if has_factor else 1)))
+    if not terms:
+        raise ConfigError(f"The loss has no term. {_HOW_TO_WRITE}")
+    return terms
+
+
+def _read_weight(given: Any, name: str) -> float:
+    try:
+        weight = float(given)
+    except ValueError:
+        weight = math.nan
+    if not 0 <= weight < math.inf:
+        raise ConfigError(
+            f"The weight {given!r} of the loss term {name!r} is not a number of at least 0. {_HOW_TO_WRITE}"
+        )
+    return weight
+
+
+def format_loss(terms: Sequence[tuple[str, float]]) -> str:
+    """Return the name under which a loss with these terms and weights is stored."""
+    return _PLUS.join(name if weight == 1 else f"{str(weight).removesuffix('.0')}*{name}" for name, weight in terms)
+
+
+def list_term_names(loss: Any) -> list[str]:
+    """Return the names of the terms of a loss; none if it is not set."""
+    return [name for name, _ in parse_loss(loss)] if loss else []
+
+
+def find_terms(registry: Registry, loss: Any) -> tuple[LossTerm, ...]:
+    """Return the terms of a loss, without their settings.
+
+    Raises:
+        PluginError: no plugin offers one of them. ConfigError: as `parse_loss`.
+    """
+    weighted_names = parse_loss(loss)
+    is_single = [weight for _, weight in weighted_names] == [1]
+    taken = set(_RESERVED_LABELS)
+    terms = []
+    for name, weight in weighted_names:
+        if not {*name}.isdisjoint("+,") and normalise(name) not in registry.names("loss"):
+            raise ConfigError(f"No loss is called {name!r}. A sum of losses is a list. {_HOW_TO_WRITE}")
+        spec = registry.get(LossSpec, name)
+        plain = normalise(spec.name).replace(".", "-")
+        numbered = (f"{plain}-{number}" for number in itertools.count(2))
+        label = next(label for label in itertools.chain([plain], numbered) if label not in taken)
+        taken.add(label)
+        section = "loss" if is_single else f"loss.{label}"
+        terms.append(LossTerm(registry.name_of("loss", spec), weight, label, spec, section))
+    return tuple(terms)
+
+
+def is_sum(terms: Sequence[LossTerm]) -> bool:
+    """Whether a loss has several terms, or a weight."""
+    return terms[0].section != "loss"
+
+
+def name_loss(terms: Sequence[LossTerm]) -> str:
+    """Return the value of ``loss.name`` for these terms."""
+    return format_loss([(term.name, term.weight) for term in terms])
+
+
+def combine_terms(terms: Sequence[LossTerm]) -> tuple[LossSpec, Any]:
+    """Return the spec and the configuration from which the loss of these terms is built."""
+    if not is_sum(terms):
+        return terms[0].spec, terms[0].config
+    specs = [term.spec for term in terms]
+    spec = LossSpec(
+        name=name_loss(terms),
+        tasks=tuple(dict.fromkeys(task for spec in specs for task in spec.tasks)),
+        build="medvid.own.loss_sum:build_loss_sum",
+        streams=tuple(dict.fromkeys(stream for spec in specs for stream in spec.streams)),
+        unlabelled=any(term.spec.unlabelled and term.weight > 0 for term in terms),
+        capturable=all(spec.capturable for spec in specs),
+        card=Card(summary="A weighted sum of losses."),
+    )
+    return spec, LossSumConfig(tuple(terms))
+
+
+def find_owners(key: str, terms: Sequence[LossTerm]) -> list[tuple[LossTerm, str]]:
+    """Return the terms to which ``loss.LABEL.SETTING`` or ``loss.SETTING`` may refer, each with that setting."""
+    label, _, setting = key.removeprefix("loss.").rpartition(".")
+    named = [term for term in terms if not label or term.label == normalise(label)]
+    return [(term, setting) for term in named if term.has_setting(setting)]
+
+
+def qualify_key(key: str, terms: Sequence[LossTerm]) -> str:
+    """Return the key under which a setting of a loss is stored. One that no term has is returned as it is.
+
+    Raises:
+        ConfigError: several terms have it, and the key names none of them.
+    """
+    keys = [f"{term.section}.{setting}" for term, setting in find_owners(key, terms)]
+    if len(keys) > 1:
+        raise ConfigError(f"Several terms of the loss have the setting {key}. Set {' or '.join(keys)}.")
+    return keys[0] if keys else key
+
+
+def require_matching_outputs(terms: Sequence[LossTerm], outputs: Sequence[OutputSpec]) -> None:
+    """Refuse a sum with a term that reads no output, or with no term for an output.
+
+    Raises:
+        ConfigError: it names the term to add or to leave out.
+    """
+    trained = {output.name for term in terms if term.weight for output in term.select_outputs(outputs)}
+    untrained = [output for output in outputs if output.name not in trained]
+    missing = " and ".join(dict.fromkeys(task_of(output).loss for output in untrained))
+    if idle := [term for term in terms if not term.select_outputs(outputs)]:
+        tasks = ", ".join(dict.fromkeys(output.task for output in outputs))
+        addition = f", and add {missing}" if missing else ""
+        raise ConfigError(
+            f"The loss term {idle[0].name!r} reads no output: it does {', '.join(idle[0].spec.tasks)}, but the data "
+            f"ask for {tasks}. Remove {' and '.join(term.name for term in idle)} from the loss{addition}."
+        )
+    if untrained:
+        kept = ",".join(output.name for output in outputs if output.name in trained)
+        alternative = f', or predict only the rest with "outputs=[{kept}]"' if kept else ""
+        raise ConfigError(
+            f"No term of the loss {name_loss(terms)!r} trains the output {untrained[0].name!r} ({untrained[0].task}). "
+            f"Add {missing} to the list of terms{alternative}."
+        )
