@@ -1,13 +1,16 @@
 """Data sets, losses and metrics by name, for use from Python."""
 
+from __future__ import annotations
+
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from medvid.cohort.index import index_dataset
 from medvid.plain_loss import PlainLoss
 from medvid.settings.compatibility import require_tasks
 from medvid.settings.datasets import detect_dataset, find_root, located
+from medvid.settings.loss_terms import LossSumConfig, configure_terms, find_terms, is_sum
 from medvid.system.open_files import releasing_files
 from medvid_core import plugins
 from medvid_core.config.sections import build_section
@@ -16,6 +19,9 @@ from medvid_core.data.cases import Index
 from medvid_core.losses.base import build_loss
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.specs import DatasetSpec, LossSpec, MetricSpec, OutputSpec
+
+if TYPE_CHECKING:
+    from medvid.own.components import GivenLoss
 
 
 def list_datasets() -> list[str]:
@@ -54,16 +60,26 @@ def open_dataset(name_or_path: str | Path, dataset: str = "", **config: Any) -> 
     return index_dataset(spec, root, build_section(spec.config, "dataset", config), given=Path(name_or_path))
 
 
-def create_loss(name: str, outputs: Sequence[OutputSpec], **config: Any) -> PlainLoss:
+def create_loss(name: GivenLoss, outputs: Sequence[OutputSpec], **config: Any) -> PlainLoss:
     """Build a loss by name, for one's own loop: ``loss.mean(model(batch), batch).backward()``.
+
+    A list is added up, as in `train`. It is a module, whose parameters are copies of those of its terms. Where several
+    terms have a setting of one name, say whose it is: ``dice={"smooth": 1.0}``.
 
     Raises:
         PluginError: no plugin offers it. ConfigError: a bad setting, or a task that it does not do.
     """
-    spec = plugins.registry().get(LossSpec, name)
+    from medvid.own.components import bring_loss
+    from medvid.own.loss_sum import build_loss_sum
+
     outputs = output_specs(outputs)
-    require_tasks(spec, outputs)
-    return PlainLoss.of(build_loss(spec, build_section(spec.config, "loss", config), outputs), spec.name, outputs)
+    with bring_loss(name) as loss_name:
+        terms = configure_terms(find_terms(plugins.registry(), loss_name), config)
+        if is_sum(terms) or not isinstance(name, str):
+            return PlainLoss.of(build_loss_sum(LossSumConfig(terms), outputs), loss_name, outputs)
+    (term,) = terms
+    require_tasks(term.spec, outputs)
+    return PlainLoss.of(build_loss(term.spec, term.config, outputs), term.spec.name, outputs)
 
 
 def create_metric(name: str, outputs: Sequence[OutputSpec]) -> Metric | CaseMetric:

@@ -1,6 +1,6 @@
 """Turn the arguments ``loss``, ``metrics`` and ``callbacks`` of a call into settings and observers."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any

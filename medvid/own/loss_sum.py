@@ -32,7 +32,9 @@ class LossSum(nn.Module):
         """Return the counts of the parts of all terms."""
         counts = {}
         for term, loss in self.terms:
-            returned = mapping_of(loss.counts(batch), f"counts(batch) of the loss {term.name!r}", "a count of each part")
+            returned = mapping_of(
+                loss.counts(batch), f"counts(batch) of the loss {term.name!r}", "a count of each part"
+            )
             counts |= {_name_part(term, part): count for part, count in returned.items()}
         return counts
 

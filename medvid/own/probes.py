@@ -14,7 +14,6 @@ from medvid.own.changes import is_changed
 from medvid.own.copying import copy_module
 from medvid.own.loss_sum import copy_loss
 from medvid.own.probe_inputs import draw_blobs, make_batch, make_edge_cases, make_examples
-from medvid.own.probing import copy_for_trial
 from medvid.own.sketches import LayerGradient, Results, draw_noise, perturb, sum_buckets
 from medvid.own.stored_fingerprints import EVALUATION, INITIAL, LAYOUT, TRAINING, VALUES
 from medvid.system.devices import choose_backends

@@ -1,6 +1,5 @@
 """Write an option down as settings, each with its reason."""
 
-import dataclasses
 import math
 from collections.abc import Iterator
 from dataclasses import replace
@@ -18,7 +17,7 @@ from medvid.settings.loss_terms import find_terms, is_sum
 from medvid.settings.plan import Plan
 from medvid_core.plan import Choice
 from medvid_core.plugins import registry
-from medvid_core.specs import Candidate, LossSpec, Settings, resolve
+from medvid_core.specs import Candidate, Settings
 
 _LEFT_TO_METHODS = ("augmentation", "classes", "numbers", "lesions")
 """The topics on which a plan chooses nothing for a published method."""
@@ -188,7 +187,7 @@ def _balance_classes(request: PlanRequest, schedule: Schedule) -> Choice | None:
 def _weighs_classes(request: PlanRequest, candidate: Candidate) -> bool:
     """Whether the plan's own loss takes class weights, and the user has at most extended it."""
     planned = find_terms(registry(), candidate.settings.get("loss") or request.draft.inherited_loss)
-    weighted = next((term for term in planned if term.has_setting("class_weights")), None)
+    weighted = next((term for term in planned if "class_weights" in term.settings), None)
     if weighted is None or "loss.name" not in request.given:
         return weighted is not None
     chosen = request.draft.loss_terms

@@ -202,7 +202,13 @@ def compose(
     composed = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
     given = Path(data) if data else None
     return dataclasses.replace(
-        composed, weights=weights, original=original.name, plan=plan, method=method, given_data=given, inherited_loss=inherited_loss
+        composed,
+        weights=weights,
+        original=original.name,
+        plan=plan,
+        method=method,
+        given_data=given,
+        inherited_loss=inherited_loss,
     )
 
 

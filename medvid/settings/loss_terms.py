@@ -12,9 +12,12 @@ from dataclasses import dataclass
 from numbers import Real
 from typing import Any
 
+from medvid_core import remedies
+from medvid_core.config.sections import build_section
+from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError
 from medvid_core.plugins import Registry, normalise
-from medvid_core.specs import Card, LossSpec, OutputSpec, resolve
+from medvid_core.specs import Card, LossSpec, OutputSpec, Settings, resolve
 from medvid_core.tasks import task_of
 
 _PLUS = " + "
@@ -45,9 +48,10 @@ class LossTerm:
     section: str
     config: Any = None
 
-    def has_setting(self, setting: str) -> bool:
-        """Whether the term has a setting of this name, such as ``gamma``."""
-        return any(field.name == setting for field in dataclasses.fields(resolve(self.spec.config)))
+    @property
+    def settings(self) -> list[str]:
+        """The names of its settings, such as ``gamma``."""
+        return [field.name for field in dataclasses.fields(resolve(self.spec.config))]
 
     def is_same_as(self, other: LossTerm) -> bool:
         """Whether a term of another loss is this one, whatever its weight and its settings."""
@@ -175,7 +179,7 @@ def find_owners(key: str, terms: Sequence[LossTerm]) -> list[tuple[LossTerm, str
     """Return the terms to which ``loss.LABEL.SETTING`` or ``loss.SETTING`` may refer, each with that setting."""
     label, _, setting = key.removeprefix("loss.").rpartition(".")
     named = [term for term in terms if not label or term.label == normalise(label)]
-    return [(term, setting) for term in named if term.has_setting(setting)]
+    return [(term, setting) for term in named if setting in term.settings]
 
 
 def qualify_key(key: str, terms: Sequence[LossTerm]) -> str:
@@ -188,6 +192,23 @@ def qualify_key(key: str, terms: Sequence[LossTerm]) -> str:
     if len(keys) > 1:
         raise ConfigError(f"Several terms of the loss have the setting {key}. Set {' or '.join(keys)}.")
     return keys[0] if keys else key
+
+
+def configure_terms(terms: Sequence[LossTerm], settings: Settings) -> tuple[LossTerm, ...]:
+    """Return the terms with their settings, which are given as after ``loss.``; the rest keep their defaults.
+
+    Raises:
+        ConfigError: a setting is unknown or ambiguous, or has the wrong type.
+    """
+    values: dict[str, dict[str, Any]] = {term.section: {} for term in terms}
+    for key, value in flatten(settings, "loss.").items():
+        section, _, setting = qualify_key(key, terms).rpartition(".")
+        if section not in values:
+            known = [f"{term.section}.{field}" for term in terms for field in term.settings]
+            raise ConfigError(f"Unknown setting {key}. {remedies.for_key(key, value, known)}")
+        values[section][setting] = value
+    configs = (build_section(term.spec.config, term.section, values[term.section]) for term in terms)
+    return tuple(dataclasses.replace(term, config=config) for term, config in zip(terms, configs, strict=True))
 
 
 def require_matching_outputs(terms: Sequence[LossTerm], outputs: Sequence[OutputSpec]) -> None:

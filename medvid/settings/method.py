@@ -111,10 +111,10 @@ def _get_departures(composed: ResolvedConfig, method: PublishedMethod) -> Mappin
         return {departure: {} for departure in method.departures}
     published_terms = _find_published_terms(composed, method)
     keys = {
-        f"{published.section}.{field.name}": f"{term.section}.{field.name}"
+        f"{published.section}.{setting}": f"{term.section}.{setting}"
         for term in composed.loss_terms
         for published in filter(term.is_same_as, published_terms)
-        for field in dataclasses.fields(term.config)
+        for setting in term.settings
     }
     return {
         departure: {keys.get(key, key): value for key, value in premises.items()}

@@ -3,6 +3,7 @@
 from collections.abc import Callable
 
 from medvid.settings.compatibility import choose_usual_loss, serves
+from medvid.settings.loss_terms import is_sum
 from medvid.settings.origins import Giver
 from medvid.settings.resolved import ResolvedConfig
 
@@ -18,6 +19,8 @@ def compose_for_outputs(compose: Callable[..., ResolvedConfig]) -> ResolvedConfi
     composed = compose()
     possible = set(composed.model.tasks) & set(composed.dataset.tasks)
     if composed.origins["loss.name"].giver not in _GIVERS_OF_DEFAULTS or possible <= set(composed.loss.tasks):
+        return composed
+    if is_sum(composed.loss_terms):  # its author would lose the added terms without a word
         return composed
     from medvid.cohort.index import index_data
 

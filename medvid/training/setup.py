@@ -20,6 +20,7 @@ from medvid.own.loss_sum import copy_loss, list_functions
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.settings.compatibility import require_tasks
+from medvid.settings.loss_terms import is_sum, require_matching_outputs
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system import devices
 from medvid.training.cohort import Cohort
@@ -49,8 +50,16 @@ def check_data(composed: ResolvedConfig) -> ModelInfo:
     data = open_data(composed)
     check_fans([case for cases in data.splits.values() for case in cases], composed.config.clip.fan_crop)
     info = model_info(composed, data.index.outputs, data.splits["train"])
+    _require_fitting_loss(composed, info)
     refuse_idle_change(build_model(info), composed.model)  # also, what it needs may not be installed
     return info
+
+
+def _require_fitting_loss(composed: ResolvedConfig, info: ModelInfo) -> None:
+    if is_sum(composed.loss_terms):
+        require_matching_outputs(composed.loss_terms, info.outputs)
+    else:
+        require_tasks(composed.loss, info.outputs)
 
 
 @dataclass(frozen=True)
@@ -85,7 +94,7 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
     if find_abilities(model).revises_answers and config.clip.blend != "mean":
         raise ConfigError("This network follows whole recordings, and has no windows to centre. Set clip.blend=mean.")
     freeze(model, composed.model, config.train.trainable)
-    require_tasks(composed.loss, info.outputs)
+    _require_fitting_loss(composed, info)
     spec = dataclasses.replace(info.clip, streams=clips.spec.streams)
     learnt = dataclasses.replace(clips, spec=spec, feature_precision=config.train.feature_precision)
     learnt = dataclasses.replace(learnt, config=limit_windows(learnt.config, config.train))

@@ -1,6 +1,5 @@
 """One training step of a model of medvid, with random weights, on clips of its phantom."""
 
-import dataclasses
 import functools
 import math
 import tempfile

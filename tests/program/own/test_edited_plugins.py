@@ -16,6 +16,7 @@ import medvid
 from medvid.cohort.preparation import plan_preparation
 from medvid.own.fingerprints import find_changed_code, fingerprint_code, fingerprint_model
 from medvid.own.stored_fingerprints import differ_as_models
+from medvid.settings.loss_terms import configure_terms, find_terms
 from medvid.settings.run import Chosen
 from medvid.system.devices import create_accelerator
 from medvid.system.progress import Progress
@@ -27,6 +28,7 @@ from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
 from medvid_core.io.tables import read_rows
 from medvid_core.models.build import build_model, planned
+from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import NoSettings, OutputSpec
 from medvid_deploy.publish.card import Statement
@@ -109,6 +111,10 @@ def prepare(name, config, streams):
 """
 
 
+def find_loss(name):
+    return configure_terms(find_terms(registry(), name), {})
+
+
 @pytest.fixture
 def edit(tmp_path, monkeypatch):
     """Install the plugin, and return a function that replaces a text in its original code."""
@@ -146,7 +152,7 @@ def describe_model():
 )
 def test_an_edited_preprocessor_is_named_and_a_rewrite_is_none(edit, tmp_path, old, new, name):
     info = describe_model()
-    record = {"format": 2, "fingerprints": fingerprint_code(info, "dice-ce", NoSettings(), [])}
+    record = {"format": 2, "fingerprints": fingerprint_code(info, find_loss("dice-ce"), [])}
     (tmp_path / StoredRun.RECORD).write_text(json.dumps(record))
     file = tmp_path / "saved.safetensors"
     medvid.save_model(build_model(info), file)

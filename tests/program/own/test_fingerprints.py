@@ -17,11 +17,13 @@ from medvid.own import fingerprints, naming, sketches, specs
 from medvid.own.components import bring_components
 from medvid.own.models import bring_model
 from medvid.own.stored_fingerprints import have_same_code
+from medvid.settings.loss_terms import configure_terms, find_terms
 from medvid_core import plugins
 from medvid_core.errors import CheckpointError, DataError, MedvidError
 from medvid_core.models.build import build_model, planned
+from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import NoSettings, OutputSpec
+from medvid_core.specs import OutputSpec
 
 MASK = OutputSpec(name="mask", task="segmentation", classes=("lesion",))
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b", "c"))
@@ -62,6 +64,10 @@ def overlap(predicted, true):
 """
 
 
+def find_loss(name):
+    return configure_terms(find_terms(registry(), name), {})
+
+
 def run_script(*edit):
     """Return the variables of the script, after replacing a text in it."""
     assert not edit or edit[0] in SCRIPT
@@ -79,7 +85,7 @@ def record_script(folder, script):
     with ExitStack() as stack:
         bring_script(stack, script)
         info = planned("own-build", [MASK], "tiny", {})
-        stored = fingerprints.fingerprint_code(info, "own-loss", NoSettings(), ["own-overlap", "dice"])
+        stored = fingerprints.fingerprint_code(info, find_loss("own-loss"), ["own-overlap", "dice"])
     (folder / StoredRun.RECORD).write_text(json.dumps({"format": 2, "fingerprints": stored}))
     return StoredRun(folder)
 
@@ -175,7 +181,7 @@ def test_the_options_of_a_loss_show_for_any_task(output, old, new):
     def record(loss):
         with specs.bring("loss", "own-trial", loss):
             info = planned("cnn-gru", [output], "tiny", {})
-            return {"fingerprints": fingerprints.fingerprint_code(info, "own-trial", NoSettings(), [])}
+            return {"fingerprints": fingerprints.fingerprint_code(info, find_loss("own-trial"), [])}
 
     assert have_same_code(record(old), record(old))
     assert not have_same_code(record(old), record(new))
@@ -221,14 +227,14 @@ def test_a_loss_s_limit_on_the_weight_of_a_small_structure_shows():
 
         with specs.bring("loss", "own-trial", loss):
             info = planned("unet", [MASK], "tiny", {})
-            return {"fingerprints": fingerprints.fingerprint_code(info, "own-trial", NoSettings(), [])}
+            return {"fingerprints": fingerprints.fingerprint_code(info, find_loss("own-trial"), [])}
 
     assert have_same_code(record(50), record(50))
     assert not have_same_code(record(50), record(100))
 
 
 def test_our_own_components_have_no_fingerprints():
-    assert fingerprints.fingerprint_code(planned("unet", [MASK], "tiny", {}), "dice-ce", NoSettings(), ["dice"]) == {}
+    assert fingerprints.fingerprint_code(planned("unet", [MASK], "tiny", {}), find_loss("dice-ce"), ["dice"]) == {}
 
 
 def test_a_network_that_cannot_be_tried_is_named():
@@ -237,7 +243,7 @@ def test_a_network_that_cannot_be_tried_is_named():
             return batch["something else"]
 
     with bring_model(NeedsData(1, 1)) as name:
-        stored = fingerprints.fingerprint_code(planned(name, [MASK], "tiny", {}), "dice-ce", NoSettings(), [])
+        stored = fingerprints.fingerprint_code(planned(name, [MASK], "tiny", {}), find_loss("dice-ce"), [])
     (note,) = fingerprints.describe_unchecked_code(stored)
     assert "network needsdata does not run" in note
 

@@ -212,7 +212,9 @@ def ensemble(of: Records) -> Facts:
 def imbalance(of: Records) -> Facts:
     """Weights of classes."""
     settings = of.run.settings
-    if keys := [key for key in settings if key.startswith("loss.") and key.endswith(".class_weights") and settings[key]]:
+    if keys := [
+        key for key in settings if key.startswith("loss.") and key.endswith(".class_weights") and settings[key]
+    ]:
         yield _settings(of, "loss.name", *keys), CONFIG
 
 
