@@ -24,7 +24,7 @@ def train(request: TrainingRequest) -> Path:
     composed, settled = settle_run(request)  # check the data, time this machine, plan, and fetch the weights
     config = composed.config
     if os.environ.get("RANK", "0") == "0":
-        Progress().say(f"training {config.model.name} on {config.dataset.name}, preset {config.preset}")
+        Progress().say(f"training {composed.model.name} on {config.dataset.name}, preset {config.preset}")
     return train_settled(composed, settled, request.out, request.resume, request.expect_processes)
 
 

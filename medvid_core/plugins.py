@@ -335,9 +335,12 @@ def inherit(registry: Registry, draft: ModelSpec) -> ModelSpec:
     provided = registry.find("model", draft.base)
     base = cast(ModelSpec, provided.spec)
     refuse_derived_base(base)
-    summary = f"{base.name} with a changed network. What was published about {base.name} does not hold for it."
+    difference = "a changed network" if draft.change else "another recipe"
+    summary = f"{base.name} with {difference}. What was published about {base.name} does not hold for it."
     card = Card(summary=summary, weights=base.card.weights, weights_license=base.card.weights_license)
-    return replace(base, name=draft.name, base=provided.full_name, change=draft.change, card=card, tables={})
+    own = {name: getattr(draft, name) for name in ("name", "change", "overrides", "added_settings")}
+    config = draft.config if draft.added_settings else base.config
+    return replace(base, base=provided.full_name, config=config, card=card, tables={}, **own)
 
 
 def _complete_derived_models(registry: Registry) -> None:

@@ -390,8 +390,12 @@ class ModelSpec:
             `medvid.prediction.prompts.Pointing`. It is empty if the model takes no prompts.
         methods: the methods of its papers.
         tables: the comparisons of its papers, by name.
-        base: set by ``medvid.derive``: the full name of the installed model whose network this one changes.
-        change: set by ``medvid.derive``: returns the changed network, given that of ``base``.
+        base: set by ``medvid.derive``: the full name of the installed model that this one is derived from.
+        change: set by ``medvid.derive``: returns the changed network, given that of ``base`` and the values of the
+            ``added_settings``. Without one, runs and model files name ``base`` as their model.
+        overrides: set by ``medvid.derive``: its recipe, which overrides all settings but the user's.
+        added_settings: set by ``medvid.derive``: the defaults of the fields that ``config`` has beyond those of
+            ``base``.
     """
 
     name: str
@@ -423,7 +427,9 @@ class ModelSpec:
     methods: tuple[PublishedMethod, ...] = ()
     tables: Mapping[str, Table] = field(default_factory=dict)
     base: str = ""
-    change: Callable[[Any], Any] | None = None
+    change: Callable[..., Any] | None = None
+    overrides: Settings = field(default_factory=dict)
+    added_settings: Settings = field(default_factory=dict)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -36,6 +36,7 @@ from medvid.evaluation.analysis.finished import read_settings
 from medvid.media.fan import fan_mask
 from medvid.own.callback_fingerprints import describe_changed_callbacks
 from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
+from medvid.own.recipes import describe_changed_recipe
 from medvid.own.specs import is_own, shorten_name
 from medvid.own.stored_fingerprints import LAYOUT
 from medvid.runs.records import read_identities, read_unlabelled
@@ -210,6 +211,8 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
         if is_reordered or not {*begun_with, *map(_shorten, recorded)}.issuperset(given):
             yield f"was trained with the metrics {', '.join(begun_with)}, not {', '.join(given)}."
     if inputs.composed and (change := describe_changed_callbacks(run.training_record, inputs.is_resumed)):
+        yield change
+    if inputs.composed and (change := describe_changed_recipe(run.training_record)):
         yield change
     weights = run.record.get("begun_from"), inputs.initial_weights
     if inputs.initial_weights is not None and identify_weights(weights[0]) != identify_weights(weights[1]):

@@ -85,7 +85,7 @@ def apply_change(network: nn.Module, change: Callable[[nn.Module], object], mode
 
 def refuse_idle_change(network: nn.Module, spec: ModelSpec) -> None:
     """Raise a `ConfigError` if a derived model has just the network of its base model."""
-    if spec.base and not is_changed(network):
+    if spec.change and not is_changed(network):
         raise ConfigError(
             f"The change of {spec.name} changes nothing in this {type(network).__name__}, whose layers depend on the "
             "plan, the preset and train.method. Assign new layers to their parents, as in parent.layer = MyLayer()."

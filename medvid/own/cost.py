@@ -59,9 +59,14 @@ def describe_layers(model: ModelSpec, draft: ResolvedConfig, outputs: tuple[Outp
     with suppress(Exception), leave_no_trace():
         config = draft.config.model.config if model.config == draft.model.config else resolve(model.config)()
         network = build.build_network(model, config, outputs, clip)
-        network = model.change(network) if model.change else network
+        network = _apply_change(model, network, config)
         return f"{network} {[weight.shape for weight in network.parameters()]}"
     return ""
+
+
+def _apply_change(model: ModelSpec, network: nn.Module, config: object) -> nn.Module:
+    added_settings = {name: getattr(config, name) for name in model.added_settings}
+    return model.change(network, **added_settings) if model.change else network
 
 
 def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> Candidate:
@@ -72,7 +77,7 @@ def derive_candidate(candidate: Candidate, draft: ResolvedConfig, outputs: tuple
     def try_on(clip: ClipSpec) -> Candidate | None:
         with suppress(Exception), torch.random.fork_rng(devices=()):  # libraries refuse a shape with any kind of error
             network = build.build_network(draft.model, config.model.config, outputs, clip)
-            network = draft.model.change(network) if draft.model.change else network
+            network = _apply_change(draft.model, network, config.model.config)
             network.register_forward_hook(Outputs(draft.model.name, outputs))
             with announce_compiling(Progress(enabled=os.environ.get("RANK", "0") == "0")):
                 return count_cost(candidate, network, clip)

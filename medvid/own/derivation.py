@@ -1,17 +1,31 @@
-"""Derive a model from an installed one by a change to its network. Imports no torch."""
+"""Derive a model from an installed one, by a change to its network or to its training. Imports no torch."""
 
+import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from medvid.settings.added import parse_added_settings, refer_to_config
+from medvid.settings.loss_terms import format_loss, pair_with_weights, parse_loss
+from medvid.settings.parsing import parse_overrides, to_words
 from medvid_core import plugins
+from medvid_core.config.values import flatten
 from medvid_core.errors import ConfigError
-from medvid_core.specs import ModelSpec, resolve
+from medvid_core.specs import ModelSpec, Settings, read_signature, resolve
+
+_NOT_OF_A_MODEL = ("dataset.", "split.", "model.name")
 
 
-def derive(model: str | ModelSpec, *, name: str, change: Callable[[Any], Any] | str) -> ModelSpec:
-    """Return a model that has the settings, presets, methods, plan and weights of another, but a changed network.
+def derive(
+    model: str | ModelSpec,
+    *,
+    name: str,
+    change: Callable[..., Any] | str | None = None,
+    recipe: Settings | None = None,
+    settings: Settings | None = None,
+) -> ModelSpec:
+    """Return a model that has the settings, presets, methods, plan and weights of another, except for your changes.
 
     Pretrained weights are loaded first, and the change follows. Its new layers learn at the full rate, even among
     frozen ones. Pass the result as ``model``, or return it from a plugin's ``medvid_models``.
@@ -20,20 +34,79 @@ def derive(model: str | ModelSpec, *, name: str, change: Callable[[Any], Any] | 
         model: the name of an installed model.
         name: of the new model.
         change: a function that gets the network, and edits it in place or returns another. A plugin names the
-            function as ``"module:attribute"``.
+            function as ``"module:attribute"``. Without one, the model's files load without your code.
+        recipe: settings, such as ``{"loss": ["structure", (my_term, 0.1)]}``. They override the base model's recipe,
+            presets, methods and plan, and the settings of a call override them.
+        settings: new settings with their defaults, which give them their types, such as ``{"model.gru_layers": 2}``.
+            ``change`` gets their values as keyword arguments.
 
     Raises:
-        PluginError: there is no such model. ConfigError: it is derived itself, or the name or the change is not valid.
+        PluginError: there is no such model. ConfigError: it is derived itself, or an argument is not valid.
     """
     if not isinstance(name, str) or not re.fullmatch(r"[A-Za-z0-9][\w-]*", name):
         raise ConfigError(f"{name!r} cannot name a model. Use letters, digits and '-', such as 'my-model'.")
-    if hasattr(type(change), "state_dict") or not (callable(change) or (isinstance(change, str) and ":" in change)):
-        raise ConfigError(f"change has the type {type(change).__name__}. Give a function that takes the network.")
+    overrides = {} if recipe is None else _parse_recipe(recipe)
+    added_settings = {} if settings is None else parse_added_settings(settings)
+    if change is not None:
+        _check_change(change, added_settings)
+    elif added_settings:
+        raise ConfigError(f"Nothing reads the new settings of {name}. Give a change, or put known settings in recipe.")
+    elif not overrides:
+        raise ConfigError(f"{name} does not differ from its base model. Give a change, a recipe, or both.")
     if isinstance(model, ModelSpec):
         plugins.refuse_derived_base(model)
         model = model.name
-    draft = ModelSpec(name=name, tasks=(), build="", base=model, change=Change(name, change))
-    return draft if plugins.is_loading.get() else plugins.inherit(plugins.registry(), draft)
+    draft = ModelSpec(
+        name=name,
+        tasks=(),
+        build="",
+        config=refer_to_config(model, added_settings),
+        base=model,
+        change=None if change is None else Change(name, change),
+        overrides=overrides,
+        added_settings=added_settings,
+    )
+    if plugins.is_loading.get():
+        return draft
+    derived = plugins.inherit(plugins.registry(), draft)
+    resolve(derived.config)  # it refuses a setting that the base model has
+    return derived
+
+
+def _parse_recipe(recipe: Settings) -> dict[str, Any]:
+    """Return a recipe by dotted key, as plain data. Only a loss with functions stays as it is, until it is brought."""
+    if not isinstance(recipe, Mapping):
+        raise ConfigError(f"recipe has the type {type(recipe).__name__}. Give settings, such as {{'loss': 'focal'}}.")
+    given = flatten(recipe)
+    loss = given.pop("loss", given.pop("loss.name", None))
+    parsed = parse_overrides(to_words(given))
+    if foreign := [key for key in parsed if key.startswith(_NOT_OF_A_MODEL)]:
+        raise ConfigError(f"{foreign[0]} cannot be in the recipe of a derived model. Set it when you train.")
+    if loss is None:
+        return parsed
+    if not has_functions(loss):
+        return parsed | {"loss.name": format_loss(parse_loss(loss))}
+    if plugins.is_loading.get():
+        raise ConfigError("A plugin's recipe cannot hold a function. Offer the loss in medvid_losses, and name it.")
+    return parsed | {"loss.name": loss}
+
+
+def has_functions(loss: object) -> bool:
+    """Whether any term of a loss is a program's code, and not a name."""
+    return any(callable(term) for term, _ in pair_with_weights(loss))
+
+
+def _check_change(change: Any, added_settings: Settings) -> None:
+    if isinstance(change, str) and ":" in change:
+        return
+    if hasattr(type(change), "state_dict") or not callable(change):
+        raise ConfigError(f"change has the type {type(change).__name__}. Give a function that takes the network.")
+    if added_settings:
+        try:
+            read_signature(change).bind(None, **added_settings)
+        except TypeError as error:
+            arguments = ", ".join(added_settings)
+            raise ConfigError(f"change cannot be called: {error}. Write def change(network, {arguments}).") from None
 
 
 @dataclass(frozen=True)
@@ -41,18 +114,18 @@ class Change:
     """What `ModelSpec.change` holds: the name of a derived model, and the user's function or a reference to it."""
 
     model: str
-    given: Callable[[Any], Any] | str
+    given: Callable[..., Any] | str
 
     @property
     def function(self) -> Any:
         """The user's function. PluginError: it cannot be imported, or was not brought."""
         return resolve(self.given) if isinstance(self.given, str) else self.given
 
-    def __call__(self, network: Any) -> Any:
+    def __call__(self, network: Any, /, **added_settings: Any) -> Any:
         """Return the changed network."""
         from medvid.own.changes import apply_change
 
-        return apply_change(network, self.function, self.model)
+        return apply_change(network, functools.partial(self.function, **added_settings), self.model)
 
 
 def get_change(model: ModelSpec) -> Any:

@@ -149,7 +149,7 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
         return []
     info = ModelInfo.from_dict(stored.model)
     changes = _compare_preprocessors(stored.preprocessors, info, is_resumed, must_run=True)
-    if stored.network and _is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
+    if stored.network and is_present("model", info.name) and _is_comparable("model", stored.network, is_resumed):
         has_given_weights = is_own(info.name) and bool(record.get("begun_from"))
         probe = partial(_probe_network, info, with_initial=not (is_resumed or has_given_weights))
         changes += _compare("network", stored.network, probe, must_run=True)
@@ -157,7 +157,7 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
             changes += _compare_model_file(run.model_file)
     terms = [(fingerprint, stored.loss_config.get(label, {})) for label, fingerprint in stored.loss_terms.items()]
     for loss, config in [(stored.loss, stored.loss_config), *terms]:
-        if loss and _is_present("loss", loss.name) and _is_comparable("loss", loss, is_resumed):
+        if loss and is_present("loss", loss.name) and _is_comparable("loss", loss, is_resumed):
             probe = partial(_probe_loss, info, loss.name, config, with_initial=not is_resumed)
             changes += _compare("loss", loss, probe, must_run=True)
     return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
@@ -169,7 +169,7 @@ def find_changed_metrics(
     """Like `find_changed_code`, for what `fingerprint_metrics` has returned."""
     changes: list[CodeChange] = []
     for name, fingerprint in read_stored(fingerprints, dict[str, Fingerprint]).items():
-        if _is_present("metric", name) and _is_comparable("metric", fingerprint, allows_upgrade):
+        if is_present("metric", name) and _is_comparable("metric", fingerprint, allows_upgrade):
             changes += _compare("metric", fingerprint, partial(_probe_metric, name, outputs), must_run=True)
     return changes
 
@@ -325,7 +325,7 @@ def _is_comparable(kind: str, stored: Fingerprint, allows_upgrade: bool) -> bool
     return stored.probes == PROBES and (is_same_version or not allows_upgrade)
 
 
-def _is_present(kind: str, name: str) -> bool:
+def is_present(kind: str, name: str) -> bool:
     """Whether a plugin offers a component, or the running call has brought it. A spec alone may outlive its object."""
     short = normalise(name.rpartition("/")[2])
     return short in get_brought_names(kind) or short in registry().names(kind)

@@ -2,8 +2,9 @@
 
 import os
 import warnings
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +12,8 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 from medvid.hub.published import choose_model_file, warn_if_unfinished
+from medvid.own.components import bring_loss
+from medvid.own.derivation import has_functions
 from medvid.own.fingerprints import fingerprint_model, require_same_network
 from medvid.own.naming import choose_free_name
 from medvid.own.network import Network, OwnNetwork, describe_unclear_heads, make_trial_batch, set_to_evaluation
@@ -53,7 +56,19 @@ def bring_model(
             f"model has the type {type(model).__name__}. Give a name, such as 'unet', a module, or a function that "
             "builds one. list_models() has the names that plugins offer."
         )
+    if isinstance(model, ModelSpec) and model.base:
+        return _bring_derived(model, out, row)
     return bring("model", name or choose_free_name("model", model, out, row), model)
+
+
+@contextmanager
+def _bring_derived(model: ModelSpec, out: Path | None, row: Path | None) -> Iterator[str]:
+    """Bring a derived model under its own name, with the functions in the loss of its recipe."""
+    with ExitStack() as stack:
+        if has_functions(model.overrides.get("loss.name")):
+            loss_name = stack.enter_context(bring_loss(model.overrides["loss.name"], out, row))
+            model = replace(model, overrides={**model.overrides, "loss.name": loss_name})
+        yield stack.enter_context(bring("model", model.name, model))
 
 
 def bring_for(
@@ -63,7 +78,7 @@ def bring_for(
     if isinstance(model, str | None):
         return nullcontext(model)
     if isinstance(model, ModelSpec) and model.base:  # it keeps its own name, also with the weights of its base model
-        return bring_model(model)
+        return bring_model(model, out=out)
     name = read_model_name(Path(stored))
     if name and not is_own(name) and not isinstance(model, ModelSpec):
         remedy = "needs what derive returns" if name.startswith(DISTRIBUTION) else "its plugin builds. Leave model out"
@@ -76,8 +91,10 @@ def bring_trained(stored: os.PathLike[str] | str, model: Network | str | None) -
     path = Path(stored)
     if isinstance(model, ModelSpec) and model.base:
         name = read_model_name(path).rpartition("/")[2]
-        if name and normalise(name) != normalise(model.name):
+        network_name = model.name if model.change else model.base.rpartition("/")[2]
+        if name and normalise(name) != normalise(network_name):
             raise ConfigError(f"{path} holds {name}, not {model.name}. Give the model that it holds.")
+        return bring_model(model, out=path if path.is_dir() else None)
     return bring_for(stored, model)
 
 

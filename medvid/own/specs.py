@@ -160,7 +160,7 @@ def _make_spec(kind: str, name: str, thing: Any) -> Spec:
     tasks = tuple(spec.name for spec in registry().specs(TaskSpec))
     build, card = f"{__name__}:{kind} {name}", Card(summary=f"A {kind} that a program has brought.")
     if isinstance(thing, ModelSpec) and thing.base:
-        return replace(thing, name=name, change=Change(name, f"{__name__}:change {name}"))
+        return replace(thing, name=name, change=thing.change and Change(name, f"{__name__}:change {name}"))
     if isinstance(thing, ModelSpec):
         return replace(thing, name=name, build=build)
     if kind == "loss":

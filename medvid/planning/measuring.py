@@ -233,7 +233,7 @@ def probe_load(device: torch.device) -> dict[str, float]:
 
 def _describe_editable_networks(request: PlanRequest, get_outputs: Callable[[], tuple[OutputSpec, ...]]) -> list[str]:
     """Return the layers of the networks that an edit can make slower, while they keep their names."""
-    names = (request.draft.config.model.name, *request.relatives)
+    names = (request.draft.config.model.name, *(relative.model for relative in request.relatives))
     editable = [registry().get(ModelSpec, name) for name in names if is_editable("model", name)]
     return [describe_layers(model, request.draft, get_outputs()) for model in editable]
 
@@ -244,7 +244,9 @@ def _find_file(request: PlanRequest, machine: Machine, device: torch.device, lay
     settings = {key: value for key, value in draft.settings.items() if key not in ("seed", "train.minutes")}
     hardware = platform.node(), card, machine.processes, machine.cores, machine.count_loaders(), machine.bf16
     route = (machine.is_experimental,) if machine.device != "cpu" else ()  # replayed steps take other times
-    timed = [draft.model, *(registry().get(ModelSpec, name) for name in request.relatives)]
-    models = [(model.name, model.candidates) for model in timed]
+    models: list[object] = [(draft.model.name, draft.model.candidates)]
+    for relative in request.relatives:
+        spec = registry().get(ModelSpec, relative.model)
+        models.append((relative, spec.candidates, spec.overrides))
     key = repr((hardware, *route, torch.__version__, medvid_core.__version__, settings, models, layers))
     return find_root(draft.config.cache) / "timings" / f"{hash_of(key)[:32]}.json"

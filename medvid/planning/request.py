@@ -2,10 +2,18 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import Settings
+
+
+class Relative(NamedTuple):
+    """A model that follows the plan of another, with the ``key=value`` words of the settings that it has added."""
+
+    model: str
+    settings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,6 +40,6 @@ class PlanRequest:
     tested: frozenset[str] = frozenset()
     folds: int = 0
     searches: bool = False
-    relatives: tuple[str, ...] = ()
+    relatives: tuple[Relative, ...] = ()
     is_preview: bool = False
     indexing_s: float = 0.0

@@ -160,7 +160,8 @@ def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Setting
 def _get_trained_settings(request: PlanRequest) -> Settings:
     """Return the ``model.…`` settings of the user's weights if these are a whole trained model; otherwise none."""
     theirs, config = request.draft.weights, resolve(request.draft.model.config)
-    keys = [f"model.{field.name}" for field in dataclasses.fields(config) if field.name != "scan_backend"]
+    optional = ("scan_backend", *request.draft.model.added_settings)  # the weights may be those of a base model
+    keys = [f"model.{field.name}" for field in dataclasses.fields(config) if field.name not in optional]
     return {key: theirs.settings[key] for key in keys} if theirs and theirs.settings.keys() >= set(keys) else {}
 
 

@@ -2,10 +2,11 @@
 
 Precedence, lowest first: core defaults, the model's clip and recipe, preset, the model's settings for its built-in data
 set, data set, the preset's clip size, a published method (which replaces the recipe), what the model's settings imply,
-``--weights``, the plan of ``preset=auto``, ``accelerate launch``, ``--config file.yaml``, ``key=value``. Each value
-remembers which of these it came from. Nothing in a configuration is ever executed or looked up. Where people write
-``${``, they expect an expression, so it is refused unless it is marked as text or is part of an existing path; from any
-other source it is plain text.
+``--weights``, the plan of ``preset=auto``, the recipe of a derived model, ``accelerate launch``,
+``--config file.yaml``, ``key=value``. Each value remembers which of these it came from.
+
+Nothing in a configuration is ever executed or looked up. Where people write ``${``, they expect an expression, so it is
+refused unless it is marked as text or is part of an existing path; from any other source it is plain text.
 """
 
 import dataclasses
@@ -130,6 +131,7 @@ def compose(
     # 1. Choose the model, the data set and the preset.
     user = UserLayers(overrides, config_file)
     model_spec = choose_model(registry, model, user)
+    user.add_derived_recipe(model_spec)
     _refuse_removed_settings(model_spec, user)
     recipe_dataset = str(expand_short_keys(model_spec.recipe).get("dataset.name", DEFAULT_DATASET))
     dataset_spec, root = choose_dataset(registry, data, user, recipe_dataset)
@@ -187,7 +189,7 @@ def compose(
     layers.values.update(user.values)
     layers.add({"preset": preset}, user.origin("preset"))
     layers.add(
-        {"model.name": registry.name_of("model", model_spec)},
+        {"model.name": _name_network(registry, model_spec)},
         Origin(Giver.OPTION, ("model",)) if model else user.origin("model.name"),
     )
     layers.add(
@@ -210,6 +212,12 @@ def compose(
         given_data=given,
         inherited_loss=inherited_loss,
     )
+
+
+def _name_network(registry: Registry, model: ModelSpec) -> str:
+    """Return the name under which a run stores its model. One that is derived by a recipe alone is its base model."""
+    is_base = model.base and not model.change
+    return registry.name_of("model", registry.get(ModelSpec, model.base) if is_base else model)
 
 
 def accepts_settings(model: ModelSpec, settings: Settings) -> bool:
@@ -273,6 +281,8 @@ def _collect_defaults(
     layers = Layers()
     layers.add(TOP_LEVEL, DEFAULT)
     layers.add({"clip.frames": model.clip.frames, "clip.size": model.clip.size}, Origin(Giver.MODEL, (model.name,)))
+    added_settings = {f"model.{name}": default for name, default in model.added_settings.items()}
+    layers.add(added_settings, Origin(Giver.DERIVED_MODEL, (model.name,)))
     if method:
         layers.add(expand_short_keys(dataset.defaults), Origin(Giver.DATASET, (dataset.name,)))
         add_method(layers, method)

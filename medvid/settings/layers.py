@@ -11,10 +11,10 @@ from medvid.media.augmenting.settings import AUGMENT_PRESETS, AugmentConfig
 from medvid.settings.launcher import launcher_settings
 from medvid.settings.origins import COMMAND_LINE, DEFAULT, FROM_LAUNCHER, Giver, Origin
 from medvid.settings.parsing import parse_overrides, read_config_file
-from medvid.settings.run import TOP_LEVEL
+from medvid.settings.run import AUTO_PRESET, TOP_LEVEL
 from medvid_core.config.settings import check_setting
 from medvid_core.errors import ConfigError
-from medvid_core.specs import Settings
+from medvid_core.specs import ModelSpec, Settings
 
 EXCEPTIONS = ("split.keep_shared", "split.keep_ids", "split.keep_folders", "split.same_ids", "dataset.accept_guesses")
 """A run makes these exceptions from safe defaults for its own data only. Runs up to 0.8.0 have all that are flags."""
@@ -74,6 +74,8 @@ class UserLayers(Layers):
     Attributes:
         file: the origin of the file's settings.
         stored: these settings.
+        of_derived_model: the origin of the settings of `add_derived_recipe`.
+        derived_loss: the loss that this recipe names, if any.
         repeats_run: whether they are all settings, as a run stores them; else the file was written by hand.
     """
 
@@ -82,6 +84,8 @@ class UserLayers(Layers):
         self.file = Origin(Giver.FILE, (str(config_file),))
         self.stored = read_config_file(config_file) if config_file else {}
         self.repeats_run = self.stored.keys() >= TOP_LEVEL.keys()
+        self.of_derived_model: Origin | None = None
+        self.derived_loss: str | None = None
         with suppress(ConfigError):
             self.add(launcher_settings(), FROM_LAUNCHER)
         self.add(self.stored, self.file)
@@ -97,6 +101,22 @@ class UserLayers(Layers):
         self.add(words, COMMAND_LINE)
         root = self.get("dataset.root")
         check_setting(isinstance(root, str | None), "dataset.root", root, "a path")
+
+    def add_derived_recipe(self, model: ModelSpec) -> None:
+        """Put the recipe of a derived model below the user's settings, without what the user's choices rule out."""
+        if self.repeats_run or not model.overrides:
+            return
+        self.of_derived_model = Origin(Giver.DERIVED_MODEL, (model.name,))
+        recipe = Layers()
+        recipe.add(model.overrides, self.of_derived_model)
+        self.derived_loss = recipe.get("loss.name")
+        if self.get("preset") not in (None, AUTO_PRESET):
+            recipe.values.pop("train.method", None)
+        if self.get("train.method"):
+            recipe.values.pop("preset", None)
+        if self.get("preprocess.name") not in (None, recipe.get("preprocess.name")):
+            recipe.drop("preprocess")
+        self.values = recipe.values | self.values
 
     def _contradicts_file(self, words: Settings, key: str) -> bool:
         return key in words and self.stored.get(key) not in (None, words[key])

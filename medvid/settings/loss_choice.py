@@ -27,6 +27,9 @@ def choose_loss(registry: Registry, layers: Layers, user: UserLayers, usual: str
         earlier_terms = find_terms(registry, of_file)
         if is_sum(earlier_terms) or is_sum(terms):
             inherit_settings(user, earlier_terms, terms, user.file)
+    if user.of_derived_model and user.origin(_NAME).is_users:
+        derived_terms = find_terms(registry, user.derived_loss or of_recipe or usual)
+        inherit_settings(user, derived_terms, terms, user.of_derived_model)
     _qualify_keys(user, terms)
     return terms
 
@@ -53,7 +56,7 @@ def inherit_settings(
 
 def _qualify_keys(user: UserLayers, terms: Sequence[LossTerm]) -> None:
     """Rename the user's keys. If two name one setting, the command line wins over the file, and else the later one."""
-    keys = sorted(_list_keys(user), key=lambda key: user.origin(key) != user.file)
+    keys = sorted(_list_keys(user), key=lambda key: (user.origin(key).is_users, user.origin(key) != user.file))
     settings = [(qualify_key(key, terms), user.values.pop(key)) for key in keys]
     user.values.update(settings)
 

@@ -82,8 +82,8 @@ def describe_method(composed: ResolvedConfig, length: Length | None = None) -> d
             origins[departure] = ""
     differences = [f"{difference} ({origin})" if origin else difference for difference, origin in origins.items()]
     record = {"name": method.name, "source": method.source, "differences": differences}
-    if base := composed.model.base:
-        record["changed_network"] = base.rpartition("/")[2]
+    if composed.model.change:
+        record["changed_network"] = composed.model.base.rpartition("/")[2]
     return record | {"without_origins": list(origins)}
 
 
@@ -128,8 +128,8 @@ def _find_published_terms(composed: ResolvedConfig, method: PublishedMethod) -> 
 
 def _compare_start(composed: ResolvedConfig, method: PublishedMethod) -> Iterator[str]:
     """Yield a sentence for a changed network, and for other weights. Another file format is no difference."""
-    if base := composed.model.base:
-        yield f"the network is changed: {composed.model.name} instead of {base.rpartition('/')[2]}"
+    if composed.model.change:
+        yield f"the network is changed: {composed.model.name} instead of {composed.model.base.rpartition('/')[2]}"
     own = composed.weights
     start = own.name if own else getattr(composed.weights_file, "name", RANDOM)
     if own and not own.source:  # a model file bears the name of what it has started from

@@ -16,6 +16,7 @@ class Giver(Enum):
     OPTION = "--{}"
     MODEL = "model {}"
     RECIPE = "recipe of {}"
+    DERIVED_MODEL = "derived model {}"
     PRESET = "preset {}"
     DATASET = "data set {}"
     METHOD = "method {}"
@@ -35,9 +36,14 @@ class Origin:
     names: tuple[str, ...] = ()
 
     @property
+    def is_users(self) -> bool:
+        """Whether the user has given the value for this run."""
+        return self.giver in (Giver.COMMAND_LINE, Giver.LAUNCHER, Giver.OPTION, Giver.FILE)
+
+    @property
     def is_automatic(self) -> bool:
         """Whether medvid has chosen the value, so that another release may choose another."""
-        return self.giver not in (Giver.COMMAND_LINE, Giver.LAUNCHER, Giver.OPTION, Giver.METHOD, Giver.FILE)
+        return not self.is_users and self.giver not in (Giver.METHOD, Giver.DERIVED_MODEL)
 
     @property
     def is_derived(self) -> bool:

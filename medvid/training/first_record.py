@@ -25,6 +25,7 @@ from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
 from medvid.own.callback_fingerprints import fingerprint_callbacks
 from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, fingerprint_metrics
+from medvid.own.recipes import record_recipe
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.weights import initial_weights
@@ -83,6 +84,8 @@ def _fingerprint_code(session: Session) -> list[str]:
     metrics = [metric.name for metric in session.scorer.metrics]
     if fingerprints := fingerprint_code(session.info, session.composed.loss_terms, metrics):
         session.run.record["fingerprints"] = fingerprints
+    if recipe := record_recipe(session.composed.model):
+        session.run.record["derived_model"] = recipe
     session.run.record["callbacks"] = fingerprint_callbacks()
     return list(describe_unchecked_code(fingerprints))
 

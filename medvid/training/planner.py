@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from medvid.planning.request import PlanRequest
+from medvid.planning.request import PlanRequest, Relative
 from medvid.settings.composition import accepts_settings
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
@@ -52,7 +52,7 @@ class Planner:
     """
 
     def __init__(
-        self, options: TrainingRequest, earlier: Path | None = None, folds: int = 0, relatives: Sequence[str] = ()
+        self, options: TrainingRequest, earlier: Path | None = None, folds: int = 0, relatives: Sequence[Relative] = ()
     ) -> None:
         self.options = options
         self.earlier = earlier if earlier and StoredRun(earlier).is_run else None
@@ -221,7 +221,9 @@ class Planner:
         if size := planned.get("train.batch_size"):  # it stands in for the user's "auto"
             options = replace(options, settings=[*options.settings, f"train.batch_size={size}"])
         weights = card.get(plan.weights, self.own_weights.listed)
-        requests = [options, *(replace(options, model=name) for name in self.relatives)]
+        requests = [options]
+        for relative in self.relatives:
+            requests.append(replace(options, model=relative.model, settings=[*options.settings, *relative.settings]))
         costs = [rehearse(each.compose(weights, plan), cases, seconds / len(requests)) for each in requests]
         # A network that fails in bfloat16, or runs out of memory, lacks some costs: then no plan may count on them.
         return {name: max(each[name] for each in costs) for name in costs[0] if all(name in each for each in costs)}

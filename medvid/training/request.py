@@ -1,5 +1,6 @@
 """What the user has asked of a training, and the settings and weights that follow from it. Imports no torch."""
 
+import copy
 import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, fields, replace
@@ -9,10 +10,11 @@ from typing import TYPE_CHECKING, Self
 
 from medvid.own.specs import DISTRIBUTION, find_successor, get_object
 from medvid.planning.authors import SpecialCandidate
+from medvid.settings.added import list_added_keys
 from medvid.settings.composition import can_be_planned, choose_model, compose
 from medvid.settings.launcher import check_launcher
 from medvid.settings.layers import EXCEPTIONS, UserLayers
-from medvid.settings.origins import COMMAND_LINE, read_origins
+from medvid.settings.origins import COMMAND_LINE, Giver, read_origins
 from medvid.settings.parsing import as_word, read_config_file
 from medvid.settings.plan import Plan
 from medvid.settings.resolved import ResolvedConfig
@@ -67,9 +69,17 @@ class TrainingRequest:
 
     @property
     def given(self) -> Settings:
-        """The values of the user's own settings."""
+        """The settings that a plan must respect: the user's, and the recipe of a derived model.
+
+        The settings that such a model has added are left out. A plan knows them only by what a step costs.
+        """
         check_launcher(self.user.plain(), self.user.origin)
-        return convert_model_settings(self.model_spec, self.user.plain())
+        model = self.model_spec
+        layers = copy.copy(self.user)
+        layers.add_derived_recipe(model)
+        added_keys = list_added_keys(model)
+        values = {key: value for key, value in layers.plain().items() if key not in added_keys}
+        return convert_model_settings(model, values)
 
     def complete_from_weights(self) -> Self:
         """Return the request with the model of its weights and the data of their run, unless it names others.
@@ -85,7 +95,8 @@ class TrainingRequest:
         model = self.model or given.get("model.name") or trained
         base = plugins.registry().get(ModelSpec, model).base if model and trained else ""
         is_other = trained != base and str(model).rpartition("/")[2] != str(trained).rpartition("/")[2]
-        kept = [] if is_other else list_data_settings(self.weights, self.data, given)
+        recipe = plugins.registry().get(ModelSpec, model).overrides if base else {}
+        kept = [] if is_other else list_data_settings(self.weights, self.data, {**recipe, **given})
         return replace(self, model=model, settings=[*kept, *self.settings])
 
     def find_weights(self) -> Found | None:
@@ -148,7 +159,8 @@ class TrainingRequest:
         if given.get("preset") or given.get("train.method"):
             return bool(given.get("preset", AUTO_PRESET) == AUTO_PRESET)
         switches = {key for each in model.candidates if isinstance(each, SpecialCandidate) for key in each.selected_by}
-        architecture = any(key.startswith("model.") for key in given.keys() - _SAME_NETWORK - switches)
+        typed = given.keys() & self.user.values.keys()  # a derived model is planned like its base
+        architecture = any(key.startswith("model.") for key in typed - {*_SAME_NETWORK, *switches})
         # settings of the recipe's loss ask for the recipe, if a plan would take another loss
         losses = [each.settings.get("loss") for each in model.candidates]
         has_other_loss = any(loss not in (None, model.recipe.get("loss")) for loss in losses)
@@ -200,8 +212,9 @@ def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str
     origins = read_origins(earlier.record)
     chosen = {key.partition(".")[0] for key in given}
     kept = [key for key in kept if key not in EXCEPTIONS or origins.get(key) == COMMAND_LINE]
-    if origins.get("train.lesions") == COMMAND_LINE and "train.lesions" not in given:
+    asked = {key for key, origin in origins.items() if origin.giver in (Giver.COMMAND_LINE, Giver.DERIVED_MODEL)}
+    if "train.lesions" in asked and "train.lesions" not in given:
         kept.append("train.lesions")
     for section in {"loss", "metrics", "augment"} - chosen:
-        kept += [key for key in stored if key.partition(".")[0] == section and origins.get(key) == COMMAND_LINE]
+        kept += [key for key in stored if key.partition(".")[0] == section and key in asked]
     return [as_word(key, stored[key]) for key in kept]

@@ -62,7 +62,7 @@ def build_model(info: ModelInfo) -> nn.Module:
     """Build the network that ``info`` describes, freshly initialised, with ``info`` as its ``medvid`` attribute."""
     spec = info.spec
     check_tasks(spec, info.outputs)
-    if spec.base:
+    if spec.change:
         return derive_model(build_model(info.of_base), info)
     config = build_section(spec.config, "model", info.config)
     try:
@@ -80,7 +80,9 @@ def derive_model(unchanged: nn.Module, info: ModelInfo) -> nn.Module:
         for key in [key for key, hook in hooks.items() if isinstance(hook, Inputs | Outputs)]:
             del hooks[key]
     assert info.spec.change is not None
-    return _attach(info.spec.change(unchanged), dataclasses.replace(info, clip=clip))
+    config = build_section(info.spec.config, "model", info.config)
+    changed = info.spec.change(unchanged, **{name: getattr(config, name) for name in info.spec.added_settings})
+    return _attach(changed, dataclasses.replace(info, clip=clip))
 
 
 def _attach(module: nn.Module, info: ModelInfo) -> nn.Module:
@@ -128,11 +130,13 @@ def planned(
     name: str, outputs: Sequence[OutputSpec], preset: str, config: Settings, weights: Weights | None = None
 ) -> ModelInfo:
     """Describe the model that `create_model` builds, with the settings that go with published ``weights``."""
-    provided, spec = plugins.registry().find("model", name), model_spec(name)
+    spec = model_spec(name)
+    provided = plugins.registry().find("model", spec.base if spec.base and not spec.change else name)
     outputs = output_specs(outputs)
     settings = {**spec.recipe, **get_preset_settings(spec, preset or "full"), "weights": weights is not None}
     settings |= {"preset": preset, "source": weights and weights.source}
-    given = {**(weights.settings if weights else {}), **{f"model.{key}": value for key, value in config.items()}}
+    given = {**(weights.settings if weights else {}), **spec.overrides}
+    given |= {f"model.{key}": value for key, value in config.items()}
     settings |= {**derive_settings(spec, settings | given), **given}
     own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
     built = build_section(spec.config, "model", own)

@@ -191,7 +191,8 @@ class ModelInfo:
     @property
     def of_base(self) -> ModelInfo:
         """For a derived model, the description of its unchanged network."""
-        return dataclasses.replace(self, name=self.spec.base)
+        config = {name: value for name, value in self.config.items() if name not in self.spec.added_settings}
+        return dataclasses.replace(self, name=self.spec.base, config=config)
 
     @property
     def trained_clip(self) -> ClipSpec:

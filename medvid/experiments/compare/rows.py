@@ -1,12 +1,14 @@
 """Turn models, a plugin's table and the user's own rows into the rows of a comparison, and plan them."""
 
 import re
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 
 from medvid.experiments.train_many import Contender, runs_of
 from medvid.own.specs import is_own, shorten_name
+from medvid.planning.request import Relative
+from medvid.settings.added import list_added_keys
 from medvid.settings.parsing import as_word, parse_overrides
 from medvid.settings.plan import Plan
 from medvid.training.planner import Planner, read_plan
@@ -81,15 +83,26 @@ def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]
         named = [model for model in named if registry().get(ModelSpec, model).methods] or named
     shared = [*_spell(table.settings), *settings]
     general = [word for word in shared if not any(key.startswith(_OF_A_MODEL) for key in parse_overrides([word]))]
+    shared_keys = parse_overrides(shared).keys()
+    specs = [registry().get(ModelSpec, row.model or models[0]) for row in table.rows]
+    added_keys = {key for spec in specs for key in list_added_keys(spec)}  # they hold for the models that have them
     found = []
-    for row in table.rows:
+    for row, spec in zip(table.rows, specs, strict=True):
         if fixed := [key for key in row.settings if key.startswith(_OF_ALL_ROWS)]:
             raise ConfigError(f"The row {row.name!r} sets {fixed[0]}, which all rows share. Give it outside the rows.")
         model = _name_model(row.model or models[0])
-        found.append(
-            Contender(row.name, model, [*(shared if _find_base(model) in named else general), *_spell(row.settings)])
-        )
+        if fixed := [key for key in spec.overrides if key.startswith(_OF_ALL_ROWS) and key not in shared_keys]:
+            raise ConfigError(f"The recipe of {model} sets {fixed[0]}, which all rows share. Give it outside the rows.")
+        words = shared if _find_base(model) in named else general
+        _, words = _partition(words, added_keys - list_added_keys(spec))
+        found.append(Contender(row.name, model, [*words, *_spell(row.settings)]))
     return found
+
+
+def _partition(words: Sequence[str], keys: Set[str]) -> tuple[list[str], list[str]]:
+    """Return the words that set any of these keys, and the others."""
+    matching = [word for word in words if not keys.isdisjoint(parse_overrides([word]))]
+    return matching, [word for word in words if word not in matching]
 
 
 def plan_contenders(
@@ -124,6 +137,8 @@ def _share_plans(
 
     All kinds of one base model and method get the same clips. A row that has begun keeps its plan, and so leads.
     """
+    members = [_describe_member(request) for request in requests]
+    requests = [_generalise(request) for request in requests]
     kinds = [(_find_base(row.model), *sorted(each.settings)) for row, each in zip(rows, requests, strict=True)]
     stored_clips = [_spell_inherited(read_plan(run)) if run else [] for run in begun]
     clips: dict[tuple[str, object], list[str]] = {}
@@ -137,15 +152,43 @@ def _share_plans(
         if begun[place] or kind not in plans:
             words = ["preset=auto"] if request.weights or not request.wants_plan() else []
             words += [word for word in clips.get(family, ()) if word not in stored_clips[place]]
-            model, *relatives = sorted({each.model for each, other in zip(rows, kinds, strict=True) if other == kind})
+            relatives = sorted({member for member, other in zip(members, kinds, strict=True) if other == kind})
+            model = _choose_planned_model(relatives)
+            relatives = [relative for relative in relatives if relative != Relative(model)]
             asked = replace(request, model=model, settings=[*words, *request.settings])
             settled = Planner(asked, begun[place], folds, relatives).settle(searches=True)
             plans.setdefault(kind, (words, settled))
             clips.setdefault(family, _spell_inherited(settled.plan))
         else:
             words, settled = plans[kind]
+        _, words = _partition(words, request.model_spec.overrides.keys())
         planned[place] = replace(row, settings=[*words, *row.settings], settled=settled)
     return planned
+
+
+def _describe_member(request: TrainingRequest) -> Relative:
+    """Return what tells a row from the others that share its plan."""
+    added_words, _ = _partition(request.settings, list_added_keys(request.model_spec))
+    return Relative(str(request.model), tuple(added_words))
+
+
+def _generalise(request: TrainingRequest) -> TrainingRequest:
+    """Return a request in the settings of the base model: the recipe of a derived one counts as a row's own."""
+    added_keys = list_added_keys(request.model_spec)
+    recipe = {
+        key: value
+        for key, value in request.given.items()
+        if key not in request.user.values and not key.startswith(_ON_TOP_OF_A_PLAN)
+    }
+    _, words = _partition(request.settings, added_keys)
+    return replace(request, settings=[*_spell(recipe), *words])
+
+
+def _choose_planned_model(members: Sequence[Relative]) -> str:
+    """Return the model for which a shared plan is made. That plan must not rely on the recipe of any one row."""
+    first = members[0]
+    has_own_settings = first.settings or registry().get(ModelSpec, first.model).overrides
+    return _find_base(first.model) if has_own_settings else first.model
 
 
 def _spell_inherited(plan: Plan | None) -> list[str]:

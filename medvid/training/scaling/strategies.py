@@ -85,7 +85,7 @@ class DataParallel(Strategy):
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the network and the optimiser, wrapped for the processes."""
         may_skip_some = (
-            bool(self.unused or self.session.composed.model.base) or find_methods(self.session.network).has_stages
+            bool(self.unused or self.session.composed.model.change) or find_methods(self.session.network).has_stages
         )
         self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_skip_some)
         model, optimizer = self.accelerator.prepare(self.session.network, self.session.optimizer)
