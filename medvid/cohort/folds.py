@@ -1,19 +1,24 @@
 """Folds of a cross-validation, in a file that people can read and edit."""
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from medvid.cohort.concealing import conceal_id
+from medvid.cohort.contents import Content
+from medvid.cohort.identity import name_cases_stably
+from medvid.cohort.parts import find_classes
 from medvid.cohort.pseudonyms import is_pseudonym
-from medvid.cohort.strata import separate_patients
+from medvid.cohort.strata import PatientPool, separate_patients
 from medvid.settings.split import SplitConfig
 from medvid_core.data.cases import Case
-from medvid_core.errors import ConfigError, DataError, did_you_mean, raise_if_unavailable
+from medvid_core.errors import ConfigError, DataError, did_you_mean, few, raise_if_unavailable
 from medvid_core.io.json import parse_json
+from medvid_core.specs import OutputSpec
 
 
 @dataclass(frozen=True)
@@ -29,6 +34,7 @@ class Folds:
         imbalance: see `imbalance_of`; NaN where unknown.
         training_only: ids of cases that every fold trains on and none tests, as they have no drawn mask or the
             initial weights have learnt from their patients.
+        lacks_validation: whether the file names no validation cases, so that `draw_validation` must choose them.
     """
 
     test: tuple[tuple[str, ...], ...]
@@ -38,6 +44,7 @@ class Folds:
     made_with: Mapping[str, Any] = field(default_factory=dict)
     imbalance: float = float("nan")
     training_only: tuple[str, ...] = ()
+    lacks_validation: bool = False
 
     @property
     def unused(self) -> frozenset[str]:
@@ -65,7 +72,10 @@ class Folds:
 
     @staticmethod
     def read(path: Path, cases: Sequence[Case] = ()) -> Folds:
-        """Read a file of folds. It may name those of ``cases`` that have pseudonyms by the ids that the user gave them.
+        """Read a file of folds, as ``cv`` or nnU-Net writes it.
+
+        It may name those of ``cases`` that have pseudonyms by the ids that the user gave them. Those of ``cases`` that
+        nnU-Net's file does not name, such as its test set, are held out.
 
         Raises:
             DataError: it is absent, no JSON, or does not hold lists of case ids for every fold.
@@ -79,10 +89,14 @@ class Folds:
             raise DataError(
                 f"{path} cannot be read as JSON: {error}. Correct it, or have new folds made (medvid-run cv)."
             ) from error
+        is_of_nnunet = isinstance(data, list)
+        if is_of_nnunet:
+            data = _convert_nnunet_folds(data, path)
         folds = data.get("folds") if isinstance(data, dict) else None
         if not isinstance(folds, list) or len(folds) < 2:
             raise DataError(
-                f"{path} holds no folds: it needs a list 'folds' of two or more, as medvid-run cv writes it."
+                f"{path} holds no folds: it needs two or more, as in the folds.json of medvid-run cv or the "
+                "splits_final.json of nnU-Net."
             )
         for number, fold in enumerate(folds):
             for part in ("test", "val"):
@@ -101,7 +115,7 @@ class Folds:
             given = {name: conceal_id(name) for name in names if concealed and name not in concealed}
             return tuple(given[name] if given.get(name) in concealed else name for name in names)
 
-        return Folds(
+        read = Folds(
             test=tuple(rename(fold["test"]) for fold in folds),
             val=tuple(rename(fold["val"]) for fold in folds),
             held_out=rename(held_out),
@@ -110,6 +124,36 @@ class Folds:
             imbalance=float(data.get("imbalance", "nan")),
             training_only=rename(training_only),
         )
+        if not is_of_nnunet:
+            return read
+        named = set(read.training_only).union(*read.test)
+        unnamed = tuple(case.case_id for case in cases if case.case_id not in named)
+        return replace(read, held_out=unnamed, lacks_validation=True)
+
+    def draw_validation(
+        self, cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content], config: SplitConfig
+    ) -> Folds:
+        """Return the folds with validation cases, drawn from each fold's training patients if the file names none.
+
+        Args:
+            cases: the cases that can be used.
+            outputs: what is predicted.
+            contents: by case id, what the cases hold; for any other case, this is taken from its targets.
+            config: the fraction of the training patients, the seed, and what is balanced.
+        """
+        if not self.lacks_validation:
+            return self
+        ordered = [case for _, case in sorted(zip(name_cases_stably(cases), cases, strict=True), key=itemgetter(0))]
+        held = [contents.get(case.case_id) or Content(find_classes(case, outputs)) for case in ordered]
+        pool = PatientPool.of(ordered, outputs, held, config)
+        ids = np.array([case.case_id for case in ordered])
+        validation = []
+        for number, test in enumerate(self.test):
+            scored_groups = pool.groups[np.isin(ids, [*test, *self.held_out])]
+            is_eligible = ~np.isin(pool.groups, scored_groups)
+            is_drawn = pool.draw_part(is_eligible, config.val, [config.seed, number], max(1, config.attempts))
+            validation.append(tuple(ids[is_drawn].tolist()))
+        return replace(self, val=tuple(validation), lacks_validation=False)
 
     def check(self, cases: Sequence[Case], where: str) -> None:
         """Refuse folds that do not divide these cases; those of `unused` are ignored.
@@ -145,6 +189,26 @@ class Folds:
             _check_validation(number, set(test), set(val), set(self.held_out), known, where)
 
 
+def _convert_nnunet_folds(folds: list[Any], path: Path) -> dict[str, Any]:
+    """Return nnU-Net's folds in our form. It scores a fold on ``val``, so these are the fold's test cases.
+
+    Raises:
+        DataError: a fold does not train on exactly those cases of the file that it does not score.
+    """
+    for number, fold in enumerate(folds):
+        if not isinstance(fold, dict) or not _is_ids(fold.get("train")) or not _is_ids(fold.get("val")):
+            raise DataError(f"{path}: fold {number} needs the lists 'train' and 'val' of case ids, as in nnU-Net.")
+    named = {name for fold in folds for name in (*fold["train"], *fold["val"])}
+    for number, fold in enumerate(folds):
+        if misplaced := sorted(named - (set(fold["train"]) ^ set(fold["val"]))):
+            raise DataError(
+                f"{path}: fold {number} has {few(misplaced)} in both or in neither of 'train' and 'val'. Put each case "
+                "into one of the two."
+            )
+    never_scored = named.difference(*(fold["val"] for fold in folds))
+    return {"folds": [{"test": fold["val"], "val": []} for fold in folds], "training_only": sorted(never_scored)}
+
+
 def _is_ids(value: object) -> bool:
     return isinstance(value, list) and all(isinstance(name, str) for name in value)
 
@@ -166,7 +230,9 @@ def _check_known(name: str, known: Collection[str], place: str, where: str) -> N
         raise DataError(f"{where}: {place} names case {name!r}, which the data do not hold.{did_you_mean(name, known)}")
 
 
-def split_by_file(cases: Sequence[Case], config: SplitConfig) -> dict[str, list[Case]]:
+def split_by_file(
+    cases: Sequence[Case], config: SplitConfig, outputs: Sequence[OutputSpec], contents: Mapping[str, Content]
+) -> dict[str, list[Case]]:
     """Return the parts that ``split.file`` and ``split.fold`` name, with each patient in one of them.
 
     Raises:
@@ -177,6 +243,7 @@ def split_by_file(cases: Sequence[Case], config: SplitConfig) -> dict[str, list[
     folds.check(cases, config.file)
     if config.fold is not None and config.fold >= len(folds.test):
         raise ConfigError(f"split.fold={config.fold}: {config.file} holds the folds 0 to {len(folds.test) - 1}.")
+    folds = folds.draw_validation(cases, outputs, contents, config)
     return separate_patients(folds.parts(cases, config.fold), config, folds.parts(cases, None)["test"])
 
 

@@ -67,7 +67,7 @@ def split_cases(
             no group that can be held out for the test.
     """
     if config.file:
-        return split_by_file(cases, config)
+        return split_by_file(cases, config, outputs, contents or {})
     if fixed := fixes_parts(cases):
         given = separate_patients({part: [case for case in cases if case.split == part] for part in PARTS}, config)
         staying_ids = {case.case_id for members in given.values() for case in members}
@@ -145,7 +145,7 @@ def split_usable_cases(
         named = {name for names in (*folds.test, *folds.val, folds.held_out, folds.training_only) for name in names}
         # the file does not name cases that could not be used when it was made
         known = named if preprocessed_later else {*named, *usable}
-        planned = split_cases([case for case in cases if case.case_id in known], config)
+        planned = split_cases([case for case in cases if case.case_id in known], config, True, index.outputs, contents)
     else:
         planned = split_cases(cases, config, True, index.outputs, contents, by_model, learnt, tested)
     parts = planned

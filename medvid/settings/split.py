@@ -20,7 +20,8 @@ class SplitConfig:
             of annotated frames and the amount of each mask class. ``none``: nothing.
         attempts: number of random splits tried, of which the most balanced is kept; 0: ``cv`` does not shuffle the
             patients.
-        file: folds to use, as ``cv`` writes them (``folds.json``); null: no such file is used.
+        file: folds to use, as ``cv`` (``folds.json``) or nnU-Net (``splits_final.json``) writes them; null: no such
+            file is used.
         fold: the fold of ``file`` to test on; null: train on all of its cases.
         keep_ids: whether ids that repeat a patient's name or number stay as they are, and get no pseudonyms.
         keep_folders: whether a folder of frames is one video with all its images, though their names show several

@@ -103,6 +103,10 @@ def _divide(
         # cases that were unusable when the folds were made are not in them; cases that are unusable now may be
         expected = set(contents).union(*folds.test, folds.held_out, folds.training_only)
         folds.check([case for case in index.cases if case.case_id in expected], str(source))
+        if folds.lacks_validation:
+            usable = [case for case in cases if case.case_id in contents]
+            folds = folds.draw_validation(usable, outputs, contents, composed.config.split)
+            folds = replace(folds, made_with=made_with(composed.config.split))
     check_classes(folds, contents, str(source), Content.list_optional_classes(outputs))
     if source != path:
         _write(path, folds)
@@ -208,7 +212,12 @@ def _check_same_split(folds: Folds, path: Path, composed: ResolvedConfig, cases:
     for key, asked in made_with(split).items():
         if (stored := folds.made_with.get(key, asked)) != asked:
             raise ConfigError(f"{path} was made with split.{key}={stored}, not {asked}. Choose another --out.")
-    if split.file and _list_parts(Folds.read(Path(split.file), cases)) != _list_parts(folds):
+    if not split.file:
+        return
+    given = Folds.read(Path(split.file), cases)
+    if given.lacks_validation:
+        given = replace(given, val=folds.val)
+    if _list_parts(given) != _list_parts(folds):
         raise ConfigError(f"{path} holds other folds than {split.file}. Choose another --out.")
 
 

@@ -412,3 +412,42 @@ def test_what_is_written_is_read_back(tmp_path):
 def test_too_few_folds_are_refused():
     with pytest.raises(ConfigError, match="--folds 1 cannot be used"):
         divided(CASES, 1)
+
+
+def write_nnunet_folds(path, names, scored):
+    folds = [{"train": [name for name in names if name not in val], "val": val} for val in scored]
+    path.write_text(json.dumps(folds))
+    return path
+
+
+@pytest.mark.parametrize("fraction", [0, 0.25])
+def test_a_fold_of_nnunet_tests_its_val_and_validates_on_other_patients(tmp_path, fraction):
+    cases = cohort([number // 2 for number in range(16)])
+    names = [one.case_id for one in cases]
+    file = write_nnunet_folds(tmp_path / "splits_final.json", names[:14], [names[:4], names[4:8], names[8:12]])
+    folds = Folds.read(file, cases)
+    assert folds.training_only == ("c12", "c13")
+    assert folds.held_out == ("c14", "c15")
+    for number in range(3):
+        config = SplitConfig(file=str(file), fold=number, val=fraction)
+        splits = split_cases(cases, config)
+        assert [one.case_id for one in splits["test"]] == names[4 * number : 4 * number + 4]
+        assert len(splits["val"]) == (2 if fraction else 0)
+        assert len(splits["train"]) == 10 - len(splits["val"])
+        assert not straddles(splits)
+        assert split_cases(cases[::-1], config)["val"] == splits["val"][::-1]
+
+
+@pytest.mark.parametrize(
+    ("folds", "cause"),
+    [
+        ([{"train": ["a", "b"], "val": ["b"]}, {"train": ["b"], "val": ["a"]}], "fold 0 has b in both or in neither"),
+        ([{"train": ["a", "c"], "val": ["b"]}, {"train": ["b"], "val": ["a"]}], "fold 1 has c in both or in neither"),
+        ([{"train": ["a"]}, {"val": ["a"]}], "fold 0 needs the lists 'train' and 'val'"),
+        ([{"train": ["a"], "val": ["b"]}], "two or more"),
+    ],
+)
+def test_folds_of_nnunet_that_are_no_cross_validation_are_refused(tmp_path, folds, cause):
+    (tmp_path / "splits_final.json").write_text(json.dumps(folds))
+    with pytest.raises(DataError, match=cause):
+        Folds.read(tmp_path / "splits_final.json")

@@ -398,3 +398,19 @@ def test_a_series_prints_little_and_stores_no_weights_twice(medvid, capsys, monk
     others = set((tmp_path / "out").rglob("*.safetensors")) - set(models)
     assert len(models) == (3 if words[0] == "cv" else 4)
     assert sum(file.stat().st_size for file in others) < models[0].stat().st_size
+
+
+@pytest.mark.slow
+def test_the_folds_of_nnunet_are_taken_and_the_command_can_be_repeated(medvid, refused, tmp_path):
+    names = [f"echo-{number:05d}" for number in range(6)]
+    folds = [{"train": names[3:], "val": names[:3]}, {"train": names[:3], "val": names[3:]}]
+    (tmp_path / "splits_final.json").write_text(json.dumps(folds))
+    words = ["cv", *TINY, "train.max_steps=1", f"split.file={tmp_path / 'splits_final.json'}", "--out", tmp_path / "cv"]
+    medvid(*words, "--max-folds", 1)
+    medvid(*words)
+    for number, fold in enumerate(folds):
+        splits = StoredRun(tmp_path / "cv" / f"fold{number}").splits
+        assert splits["test"] == fold["val"]
+        assert len(splits["val"]) == 1
+        assert sorted(splits["train"] + splits["val"]) == fold["train"]
+    assert "was made with split.val" in refused(*words, "split.val=0.6")
