@@ -32,6 +32,8 @@ class CineInfo:
     """The code of a remark that no longer applies if a data set gives the spacing."""
     PLACEHOLDER: ClassVar[str] = "placeholder_patient"
     """The code of a remark that no longer applies if a data set names the patient."""
+    VOLUME: ClassVar[str] = "volume"
+    """The code of a remark that no longer applies if a data set gives the frame rate."""
 
     frames: int
     fps: float | None = None
@@ -75,6 +77,7 @@ class CineInfo:
         }
         settled = {name: fields.get(name) or value for name, value in declared.items()}
         is_overruled = {self.UNSCALED: fields.get("spacing"), self.PLACEHOLDER: settled["group_id"] != self.patient}
+        is_overruled[self.VOLUME] = fields.get("fps")
         notes = [note for note in self.notes if not is_overruled.get(as_remark(note).code)]
         return Case(**{**fields, **settled, "notes": (*notes, *fields.get("notes", ()))})
 

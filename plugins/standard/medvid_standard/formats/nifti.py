@@ -37,7 +37,7 @@ from medvid_core.errors import DataError
 from medvid_core.remarks import Note, Remark
 from medvid_standard import limits
 from medvid_standard.formats.damage import REMEDY, find_extremes, report_damage, require_integers, scale_to_bytes
-from medvid_standard.formats.planes import NEAR, Turn, distance, turn_between
+from medvid_standard.formats.planes import NEAR, Turn, describe_volume, distance, turn_between
 
 __all__ = ["count_cines", "unpacked_bytes"]
 
@@ -154,6 +154,8 @@ def _probe(file: FileVersion, stack: bool) -> CineInfo:
                 f"unit is probably wrong{give_spacing}"
             )
             notes.append(Remark("doubt", text, code=CineInfo.UNSCALED))
+        if not stack and axes[2] > 1:
+            notes += describe_volume(next(iter(_forms(header)), np.diag([*zooms[:3], 1])))
         return CineInfo(shape[2], 1 / step if step else None, spacing, notes=tuple(notes))
 
 

@@ -25,6 +25,7 @@ from medvid_standard.formats.damage import find_extremes, require_integers, scal
 from medvid_standard.formats.nrrd_storage import Header, header, sections
 from medvid_standard.formats.nrrd_storage import release as release
 from medvid_standard.formats.nrrd_times import read_timing
+from medvid_standard.formats.planes import describe_volume
 
 by_frame = True
 
@@ -78,7 +79,10 @@ def probe(path: str) -> CineInfo:
         row, column = (float(steps[found.spatial.index(axis)]) for axis in (axes.y, axes.x))
         spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)  # the default
     fps, times_s, notes = read_timing(found, axes.time)
-    return CineInfo(1 if axes.time is None else found.sizes[axes.time], fps, spacing, times_s, notes=notes)
+    frames = 1 if axes.time is None else found.sizes[axes.time]
+    if affine is not None and axes.time in found.spatial and frames > 1 and not fps:
+        notes = (*notes, *describe_volume(affine))
+    return CineInfo(frames, fps, spacing, times_s, notes=notes)
 
 
 def size(path: str) -> tuple[int, int]:

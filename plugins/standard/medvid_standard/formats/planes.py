@@ -9,7 +9,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from medvid.audience import for_commands
 from medvid_core.arrays import Array
+from medvid_core.data.readers.info import CineInfo
+from medvid_core.remarks import Remark
 
 Vector = tuple[float, ...]
 
@@ -50,6 +53,24 @@ def plane_of(position: Sequence[float], orientation: Sequence[float], spacing: S
     if math.hypot(*right) * math.hypot(*down) - abs(sum(a * b for a, b in zip(right, down, strict=True))) < 0.5:
         return None
     return Plane(tuple(position), tuple(a * spacing[1] for a in right), tuple(a * spacing[0] for a in down))
+
+
+def describe_volume(affine: Array) -> list[Remark]:
+    """Return a remark if an affine [4,4] gives the third axis a step or a position in space.
+
+    Programs that store a video as a volume leave that axis at its default: steps of 1, from 0.
+    """
+    step = affine[:3, 2]
+    length = float(np.linalg.norm(step))
+    is_default = math.isclose(length, 1, abs_tol=1e-4) and math.isclose(step @ affine[:3, 3], 0, abs_tol=1e-4)
+    if is_default or not length > 0:
+        return []
+    text = (
+        "the header places the third axis in space, so the file may be a volume and no video: its slices are taken for "
+        "frames, and results are those of single slices"
+    )
+    advice = for_commands(". If that axis is time, give fps in a manifest")
+    return [Remark("doubt", text + advice, code=CineInfo.VOLUME)]
 
 
 def distance(steps: Array, size: tuple[int, int]) -> float:
