@@ -14,6 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -54,7 +55,7 @@ _REPEATS = 3
 
 @dataclass(frozen=True)
 class CostSettings:
-    """How long to measure.
+    """How long to measure. The defaults take a few seconds, or two passes of a video if these take longer.
 
     Attributes:
         runs: timed calls for one clip. With 20, the slowest is about the 95th percentile.
@@ -65,14 +66,10 @@ class CostSettings:
     """
 
     runs: int = 20
-    seconds: float = 10.0
-    idle_seconds: float = 10.0
+    seconds: float = 1.0
+    idle_seconds: float = 0.5
     batch_sizes: tuple[int, ...] = (1, 2, 4, 8, 16, 32)
     measures_cpu_memory: bool = True
-
-
-BRIEFLY = CostSettings(seconds=2.0, idle_seconds=1.0, batch_sizes=(1,), measures_cpu_memory=False)
-"""Takes a few seconds, or two passes of a video if these take longer."""
 
 
 @dataclass(frozen=True)
@@ -207,10 +204,13 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     sample = own_sample(directory, predictor.accelerator)
     batch = to_device(collate([sample]), device)
     run = caller(model, batch, device)
-    counted = count_operations(model, lambda: model(batch))
     whole = WholeVideo(predictor, directory)
-    of_video = count_operations(model, whole)
-    memory = _memory(directory, run, whole, device, settings)
+    with ThreadPoolExecutor(1) as pool:  # nothing is timed while the child process runs
+        has_child = device.type == "cpu" and settings.measures_cpu_memory
+        child = pool.submit(memory_of_child, directory, torch.get_num_threads()) if has_child else None
+        counted = count_operations(model, lambda: model(batch))
+        of_video = count_operations(model, whole)
+        memory = child.result() if child else _measure_device_memory(run, whole, device)
     time_calls(run, 1, settings.seconds)  # to warm up
     times = time_calls(run, settings.runs, settings.seconds)
     latency_s = statistics.median(times)
@@ -327,19 +327,21 @@ def throughput(
         settings: batch sizes, and how long to measure.
         clip_mib: memory of one clip. A batch that would take more than half of the free memory is not tried; if either
             is unknown, none is.
-        clip_s: the time of one clip. A batch that would take seconds is not tried, since less already fills the device.
+        clip_s: the time of one clip. A batch that would take too long is not tried: less already fills the device.
     """
     best = 1
     best_rate = 1 / clip_s
     room = _free_mib(device) / 2
-    each_s = settings.seconds / len(settings.batch_sizes)
+    deadline = time.perf_counter() + 2 * settings.seconds
     for size in sorted(set(settings.batch_sizes) - {1}):
-        if clip_mib is None or size * clip_mib > room or size / best_rate > each_s:
+        if clip_mib is None or size * clip_mib > room:
+            break
+        if time.perf_counter() + 2 * size / best_rate > deadline:  # one call warms up, and one is timed
             break
         try:
             run = caller(model, to_device(collate([sample] * size), device), device)
             run()
-            times = time_calls(run, _REPEATS, each_s)
+            times = time_calls(run, _REPEATS, settings.seconds / len(settings.batch_sizes))
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
@@ -363,9 +365,7 @@ def _free_mib(device: torch.device) -> float:
     return Share.here().memory / MIB
 
 
-def _memory(
-    directory: Path, run: Callable[[], None], whole: WholeVideo, device: torch.device, settings: CostSettings
-) -> Memory:
+def _measure_device_memory(run: Callable[[], None], whole: WholeVideo, device: torch.device) -> Memory:
     if device.type == "cuda":
         torch.cuda.reset_peak_memory_stats(device)
         run()
@@ -374,16 +374,14 @@ def _memory(
         return Memory(of_clip, whole_video=torch.cuda.max_memory_allocated(device) / MIB)
     if device.type != "cpu":
         return Memory(None, note=f"devices of type {device.type!r} do not report their peak")
-    if not settings.measures_cpu_memory:
-        return Memory(None, note="which only medvid-run compare measures on a CPU")
-    return memory_of_child(directory)
+    return Memory(None, note="which only medvid-run compare measures on a CPU")
 
 
-def memory_of_child(directory: Path) -> Memory:
+def memory_of_child(directory: Path, threads: int) -> Memory:
     """Return the memory that a run's model takes on the CPU, measured in a fresh process."""
     code = "import sys; from medvid.system import lifetime; lifetime.collect_seldom()\n"
     code += "from medvid.experiments.compare import cost; cost.print_memory(*sys.argv[1:])"
-    words = [sys.executable, "-c", code, str(directory), str(torch.get_num_threads())]
+    words = [sys.executable, "-c", code, str(directory), str(threads)]
     alone = os.environ | {"WORLD_SIZE": "1", "LOCAL_RANK": "-1"}  # it must not join a launcher's processes
     done = subprocess.run(words, capture_output=True, text=True, check=False, env=alone)
     if done.returncode != 0:

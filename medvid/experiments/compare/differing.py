@@ -55,7 +55,7 @@ def tabulate_settings(differing: Mapping[str, Mapping[str, str]]) -> Table:
 
 
 def summarise_settings(differing: Mapping[str, Mapping[str, str]]) -> str:
-    """Return the names of the first few of these settings, for the console and the caption."""
+    """Return the names of the first few of these settings, for the console."""
     if len(differing) > _MOST_ON_CONSOLE:
         return f"in {', '.join(list(differing)[:_MOST_ON_CONSOLE])} and {len(differing) - _MOST_ON_CONSOLE} more"
     return f"only in {joined(list(differing))}" if differing else "in no setting"

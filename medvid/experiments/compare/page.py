@@ -34,6 +34,7 @@ def write_comparison(found: Comparison, out: Path, figures: Sequence[PaperFigure
         title=title,
         cases=describe_cases(found),
         variants=say_once({entry.name: filter(None, [entry.trained.variant]) for entry in found.rows}, "All rows"),
+        has_seeds=any(len(entry.runs) > 1 for entry in found.rows),
         notes=notes,
         tables=tables,
         figures=figures,

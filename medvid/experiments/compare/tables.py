@@ -6,16 +6,17 @@ Measurements and estimates are in separate tables, the estimate followed by its 
 import math
 import statistics
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from decimal import Decimal
 from typing import Any
 
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.analysis.uncertainty import OF_CLASSES
 from medvid.evaluation.results import Row, metric_of, read_baselines
+from medvid.experiments.compare.caption import mark_departure, write_caption
 from medvid.experiments.compare.compare import Comparison, Entry
 from medvid.experiments.compare.cost import Cost
-from medvid.experiments.compare.differing import summarise_settings, tabulate_settings
+from medvid.experiments.compare.differing import tabulate_settings
 from medvid.experiments.compare.operations import ENERGY_CAVEAT
 from medvid.experiments.showing import describe_data, say_once
 from medvid.formatting import UNDEFINED, counted, in_brackets, metric_name, number
@@ -145,6 +146,7 @@ def _list_headline_columns(found: Comparison) -> dict[str, list[str]]:
 def _tabulate_summary(found: Comparison) -> Table:
     """Return the table for a paper: the first metric with its difference and its classes, and the cost."""
     columns = _list_headline_columns(found)
+    columns["model"][: len(found.rows)] = map(mark_departure, found.rows)
     of_outputs = [name for name in found.main[1:] if metric_of(name) == metric_of(found.headline)]
     of_classes = next(filter(None, map(found.list_class_parts, (found.headline, *OF_CLASSES))), {})
     titles = {name: _name_class_column(found, name, label) for label, name in of_classes.items()}
@@ -159,7 +161,7 @@ def _tabulate_summary(found: Comparison) -> Table:
         f"{metric_name(found.headline)} on {found.first_run.data_name}",
         list(columns),
         list(zip(*columns.values(), strict=True)),
-        " ".join(_write_caption(found)),
+        " ".join(write_caption(found)),
         describe_doubts(shown, [found.headline]),
     )
 
@@ -175,24 +177,6 @@ def _summarise_cost(entry: Entry) -> dict[str, float | None]:
     parameters = entry.cost.parameters if entry.cost else entry.trained.record.get("model", {}).get("parameters")
     of_video = {name: OF_VIDEO[name](entry.cost) for name in ("GFLOP per frame", "frames/s")} if entry.cost else {}
     return of_video if parameters is None else {"parameters, M": parameters / 1e6, **of_video}
-
-
-def _write_caption(found: Comparison) -> Iterator[str]:
-    """Yield the sentences that a reader of the first table needs."""
-    run = found.first_run
-    tested = f"pooled over {counted(found.folds, 'fold')}" if found.folds else f"{run.record.get('split')} part"
-    seeds = sorted({len(entry.runs) for entry in found.rows})
-    repeated = "one seed" if seeds == [1] else f"mean ± standard deviation over {' or '.join(map(str, seeds))} seeds"
-    yield f"{describe_cases(found)}, {tested}; {repeated}."
-    yield "Brackets hold 95 % intervals over patients."
-    if compared := sum(bool(entry.differences) for entry in found.rows):
-        test = "a permutation test" + (" with Holm's correction" if compared > 1 else "")
-        yield f"Differences from {found.reference} are paired by patient; p is from {test}."
-    if found.differing_settings:
-        yield f"The rows differ {summarise_settings(found.differing_settings)}."
-    if cost := next((entry.cost for entry in found.rows if entry.cost), None):
-        machine = f"{cost.device}, {counted(cost.threads, 'thread')}{', not idle' if cost.was_busy else ''}"
-        yield f"Operations and speed are those of a whole video ({machine})."
 
 
 def _describe_training(run: FinishedRun) -> dict[str, Any]:
@@ -224,21 +208,29 @@ def _tabulate_training(found: Comparison) -> Table:
     after = " ".join(["Differences from the method.", *sentences]) if sentences else ""
     has_several = any(len(entry.runs) > 1 or entry.runs[0].trainings[1:] for entry in found.rows)
     lead = "These are the first runs. Other folds and seeds may differ in length." if has_several else ""
-    return Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, lead, after)
+    table = Table("Training", ["model", "published method", "clip", "steps", "minutes"], rows, lead, after)
+    return _drop_empty_columns(table, UNDEFINED)
+
+
+def _drop_empty_columns(table: Table, absent: str) -> Table:
+    """Return a table without the columns in which every row has the placeholder ``absent``."""
+    kept = [index for index in range(len(table.head)) if index == 0 or any(row[index] != absent for row in table.rows)]
+    head = [table.head[index] for index in kept]
+    return replace(table, head=head, rows=[[row[index] for index in kept] for row in table.rows])
 
 
 def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
-    """Yield the measured costs of the rows, then the estimated ones."""
+    """Yield the measured costs of the rows and, if a network spikes, the estimated ones."""
 
     def tabulate(title: str, columns: CostColumns, lead: str, after: str, absent: str = "n/a") -> Table:
         rows = [
             [label, *(format_quantity(of(cost), absent) for of in columns.values())] for label, cost in costs.items()
         ]
-        return Table(title, ["model", *columns], rows, lead, after)
+        return _drop_empty_columns(Table(title, ["model", *columns], rows, lead, after), absent)
 
     lead = (
         "One test video as prediction takes it, with empty caches: decoding, preprocessing, frozen encoders, every "
-        "window, and any temporal stage or decoder. GFLOP and the estimated energy count only PyTorch's networks, "
+        "window, and any temporal stage or decoder. Operations are counted only in PyTorch's networks, "
         "and so leave out decoding and classical methods, such as DIS flow. Time and memory include these."
     )
     yield tabulate("Cost of a video", OF_VIDEO, lead, "")
@@ -247,6 +239,8 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
     yield tabulate("Cost, measured", MEASURED, lead, " ".join(conditions))
 
     spike_rates = {label: cost.estimate.spike_rates for label, cost in costs.items() if cost.estimate.spike_rates}
+    if not spike_rates:
+        return
     silent = {label: list(rates.values()).count(0) for label, rates in spike_rates.items()}
     remarks = [
         f"{label}: {counted(count, 'layer')} never received a spike." for label, count in silent.items() if count

@@ -10,6 +10,7 @@ import torch
 from medvid.cohort.index import index_data
 from medvid.evaluation.pointing import pointing_of
 from medvid.prediction.predictor import Predictor
+from medvid.prediction.stages.adapting import choose_adaptation
 from medvid.settings.composition import compose
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.open_files import release_files
@@ -17,6 +18,7 @@ from medvid.system.private import open_private_folder
 from medvid_core.data.cases import Case, drop_masks
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
+from medvid_core.tasks import masks_of
 
 
 def find_own_case(directory: Path) -> tuple[ResolvedConfig, Case]:
@@ -30,6 +32,9 @@ def find_own_case(directory: Path) -> tuple[ResolvedConfig, Case]:
 
 class WholeVideo:
     """A call reads, prepares and predicts a run's first scored video, with empty caches.
+
+    A model of masks that is unsure of a video tries it again, turned or padded. These passes depend on the video and on
+    how well the model is trained, not on its architecture, so they are left out.
 
     Attributes:
         frames: of the recording.
@@ -53,7 +58,9 @@ class WholeVideo:
             began = time.perf_counter()
             (case,) = videos
             self.preparing_s = time.perf_counter() - began
-            deque(videos.predictor.masks(case, windows, self._prompts), maxlen=0)
+            if masks_of(videos.predictor.info.outputs):
+                adaptation = choose_adaptation(videos.predictor.info, case, windows, preview=None)
+                deque(videos.predictor.masks(case, windows.with_adaptation(adaptation), self._prompts), maxlen=0)
             videos.predictor.answers(case, windows)
             if windows.device.type == "cuda":  # masks stay there, so that nothing has waited for the last
                 torch.cuda.synchronize(windows.device)

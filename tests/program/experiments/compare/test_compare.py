@@ -619,7 +619,7 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     measured, estimated = by_title["Cost, measured"], by_title["Energy, estimated"]
     assert not any("estimate" in name or "MAC" in name for name in measured.head)
     assert [row[-2:] for row in measured.rows] == [["0.8", "0.4"], ["n/a", "n/a"]]
-    assert [row[8] for row in measured.rows] == ["n/a", "n/a"]  # memory, whose reason is said below
+    assert "memory, MiB" not in measured.head  # no row has it, and the reason is said below
     assert measured.after.count("no memory, it was killed") == 1
     assert measured.after.startswith("All rows: measured on x86_64, CPU, 2 threads, float32, torch 2; ")
     assert "cnn-mamba: energy: n/a on this machine: no counter." in measured.after
@@ -672,9 +672,43 @@ def test_the_first_table_has_the_difference_and_the_cost_under_a_short_caption(w
     assert [better[name] for name in ("parameters, M", "GFLOP per frame", "frames/s")] == ["1.5", "0.5", "250"]
     assert table.lead == (
         "50 cases of 25 patients, test part; one seed. Brackets hold 95 % intervals over patients. "
-        "Differences from cnn are paired by patient; p is from a permutation test. The rows differ only in model. "
+        "Differences from cnn are paired by patient; p is from a permutation test. The rows differ in network. "
         "Operations and speed are those of a whole video (x86_64, CPU, 2 threads, not idle)."
     )
+
+
+def test_rows_without_spikes_or_a_counter_have_no_energy(with_cost):
+    rows = tuple(dataclasses.replace(entry, cost=a_cost()) for entry in with_cost.rows)
+    tables = list_tables(dataclasses.replace(with_cost, rows=rows))
+    assert [table.title for table in tables[-2:]] == ["Cost of a video", "Cost, measured"]
+    assert not any("energy" in heading for table in tables for heading in table.head)
+
+
+PAPER = {"name": "paper", "source": "its paper", "differences": ["one", "two"]}
+
+
+@pytest.mark.parametrize(
+    ("record", "settings", "label", "sentence"),
+    [
+        ({"method": PAPER}, {"train.short_run": True}, "cnn (short run)", "a short run with a recipe of its own"),
+        ({"method": PAPER}, {"train.short_run": False}, "cnn (modified)", "2 differences from the method of its paper"),
+        ({"model": {"variant": "smaller"}}, {}, "cnn (modified)", "a variant, not the published network"),
+        ({"method": PAPER | {"differences": []}, "model": {"variant": "the method"}}, {}, "cnn", ""),
+    ],
+)
+def test_the_table_for_a_paper_marks_what_is_not_as_published(tmp_path, record, settings, label, sentence):
+    found = comparing.compare(read_groups([finish(tmp_path / "run", cases(0.9), record=record)]), RESAMPLES)
+    found.rows[0].trained.settings.update(settings)
+    table = list_tables(found)[0]
+    assert table.rows[0][0] == label
+    assert (f"cnn: {sentence}" in table.lead) == bool(sentence)
+
+
+def test_the_caption_names_no_setting(with_cost):
+    keys = ("optimizer.lr", "loss.name", "loss.edge", "train.accumulate")
+    differing = {key: {"cnn": "1", "other": "2"} for key in keys}
+    table = list_tables(dataclasses.replace(with_cost, differing_settings=differing))[0]
+    assert "The rows differ in loss, optimiser and other details of training." in table.lead
 
 
 def test_the_latex_keeps_the_cautions(tmp_path):
@@ -736,6 +770,7 @@ def test_methods_are_named_with_their_differences_and_the_length_of_each_row(tmp
     runs = []
     for name, own in {"cnn": [], "gru": ["it has no flow."]}.items():
         method = {"name": "paper", "source": "the lab's paper", "without_origins": ["frames are smaller.", *own]}
+        method["differences"] = method["without_origins"]
         runs.append(finish(tmp_path / name, cases(0.6), f"lab/{name}", record={"method": method, "seconds": 90}))
         (runs[-1] / StoredRun.LOG).write_text(json.dumps({"kind": "result", "step": 120}))
     table = next(

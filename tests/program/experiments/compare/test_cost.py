@@ -19,6 +19,7 @@ from medvid.experiments.compare.cost import (
 )
 from medvid.experiments.compare.operations import count_operations
 from medvid.experiments.compare.whole_video import WholeVideo
+from medvid.prediction.adapting import choosing
 from medvid.prediction.predictor import Predictor
 from medvid_core import load_model
 from medvid_core.data.batches import collate
@@ -151,7 +152,7 @@ def test_throughput_is_that_of_the_best_batch(sample, monkeypatch):
 
 def test_batches_that_outlast_their_time_are_not_tried(sample, monkeypatch):
     model = pauses({2: 1.9, 4: 3.7, 8: 7.0})
-    assert best_of(model, sample, monkeypatch, seconds=4 * 3.0)[0] == 2
+    assert best_of(model, sample, monkeypatch, seconds=4.0)[0] == 2
     assert set(model.sizes) == {2}
 
 
@@ -206,6 +207,23 @@ def test_a_frame_costs_a_whole_window_if_only_the_centre_is_used(medvid, tmp_pat
 
 
 @pytest.mark.slow
+def test_the_passes_that_an_unsure_model_repeats_are_no_cost(medvid, tmp_path, monkeypatch):
+    words = ("--model", "unet", "clip.adapt=true", "dataset.cases=8", "dataset.size=[32,32]")
+    *_, whole = count_whole_video(medvid, tmp_path / "run", *words)
+    predictor = whole._videos.predictor
+
+    def predict():
+        (case,) = whole._videos
+        list(predictor.masks(case, whole._videos.windows))
+
+    monkeypatch.setattr(choosing, "_estimate", lambda blocks, match: 2.0)
+    sure = count_operations(predictor.model, predict).executed
+    monkeypatch.setattr(choosing, "_estimate", lambda blocks, match: -1.0)
+    assert count_operations(predictor.model, predict).executed > sure
+    assert count_operations(predictor.model, whole).executed == sure
+
+
+@pytest.mark.slow
 def test_preprocessing_is_timed(medvid, tmp_path):
     words = ("--model", "two-stream", "dataset.patients=8", "preprocess.size=32")
     assert count_whole_video(medvid, tmp_path / "run", *words)[2].preparing_s > 0.01
@@ -215,7 +233,9 @@ def test_a_process_that_fails_leaves_no_figure(tmp_path, monkeypatch):
     """The reason takes the figure's place."""
     done = subprocess.CompletedProcess([], -9, stdout="", stderr="…\nKilled\n")
     monkeypatch.setattr(cost.subprocess, "run", lambda words, **options: done)
-    assert memory_of_child(tmp_path) == cost.Memory(None, note="the process that measured it ended with -9: Killed")
+    assert memory_of_child(tmp_path, threads=1) == cost.Memory(
+        None, note="the process that measured it ended with -9: Killed"
+    )
 
 
 def test_a_run_whose_configuration_is_gone_is_refused(tmp_path):
