@@ -1,6 +1,6 @@
 """Outside the checkout, medvid installs from wheels and from git, runs, and gives advice that works.
 
-The tests share one environment, since compiling PyTorch's bytecode is slow. Each starts without medvid in it.
+The tests share one environment, since compiling PyTorch's bytecode is slow. Each starts without medvid and MONAI.
 """
 
 import json
@@ -49,7 +49,7 @@ def user(environment, uv, call, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("UV", uv)
     monkeypatch.setenv("UV_CONSTRAINT", (environment.parent / "pins.txt").as_uri())
-    call(uv, "pip", "uninstall", "--python", environment, CORE, *PACKAGES, cwd=tmp_path)
+    call(uv, "pip", "uninstall", "--python", environment, CORE, *PACKAGES, "monai", cwd=tmp_path)
 
     def follow(advice, wheels=""):
         command = re.search(r"(?:Type|them): (.+ pip install .+)", advice)[1].replace("FOLDER_OF_WHEELS", f'"{wheels}"')
@@ -65,8 +65,10 @@ def user(environment, uv, call, tmp_path, monkeypatch):
 
 def test_a_model_from_wheels_trains(user, wheels):
     user.install("--find-links", wheels, "medvid-vivim")
+    assert user.python("-c", "import importlib.util; print(importlib.util.find_spec('monai'))").strip() == "None"
     user.medvid(*TINY)
     assert Path("run/report.html").stat().st_size > 10_000
+    assert "is in the package medvid-monai." in user.medvid("--model", "monai-dynunet", status=2)
 
 
 @pytest.mark.exhaustive

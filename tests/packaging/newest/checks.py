@@ -1,7 +1,11 @@
-"""What ``.ci/newest`` checks outside the clone, where the built wheels have got the newest libraries."""
+"""What ``.ci/newest`` checks outside the clone, where the built wheels have got the newest libraries.
+
+Checks with ``monai`` in their name or parameters run in an environment with medvid-monai, and the others without it.
+"""
 
 import importlib
 import importlib.metadata
+import importlib.util
 import json
 import math
 import pkgutil
@@ -16,6 +20,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from medvid import list_losses, list_metrics
 from medvid.cli.main import main
 from medvid_core import ModelSpec, plugins
 from medvid_core.io.tables import read_rows
@@ -77,6 +82,22 @@ def test_all_plugins_are_loaded():
     assert {"vivim", "unet", "snn", "sam2-video", "probe", "two-stream", "pulse"} <= set(MODELS)
 
 
+def test_a_model_of_the_missing_plugin_says_what_to_install():
+    assert importlib.util.find_spec("monai") is None
+    command = [sys.executable, "-m", "medvid", "--model", "monai-dynunet"]
+    refusal = subprocess.run(command, capture_output=True, text=True).stderr
+    assert "The model 'monai-dynunet' is in the package medvid-monai." in refusal
+
+
+def test_all_losses_and_metrics_of_monai():
+    losses = [name for name in list_losses() if name.startswith("monai-")]
+    metrics = [name for name in list_metrics() if name.startswith("monai-")]
+    assert losses
+    medvid(f"--model unet {QUICK} {FEW} loss=[{','.join(losses)}] metrics=[{','.join(metrics)}] --out run")
+    results = read_json("run/run.json")["results"]
+    assert all(math.isfinite(results[name]) for name in metrics)
+
+
 @pytest.mark.parametrize("model", MODELS)
 def test_a_model_takes_steps(model, train):
     record = read_json(train(model) / "run.json")
@@ -112,7 +133,9 @@ def test_stream(train):
     assert len(list(read_rows(Path("live/stream.csv")))) == 6
 
 
-@pytest.mark.parametrize("model", ["unet", "vivim", "cnn-mamba", "pulse"])
+@pytest.mark.parametrize(
+    "model", ["unet", "vivim", "cnn-mamba", "pulse", "monai-dynunet", "monai-segresnet", "monai-swinunetr"]
+)
 def test_export(model, train):
     medvid(f"export {train(model)} --out export")
     script = [PYTHON_WITHOUT_MEDVID, "-W", "error::DeprecationWarning", "export/predict.py"]
