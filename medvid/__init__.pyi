@@ -51,6 +51,7 @@ from .framework import list_models as list_models
 from .framework import on_host as on_host
 from .framework import read_images as read_images
 from .framework import send as send
+from .own.callbacks import StopTraining as StopTraining
 from .own.derivation import derive as derive
 from .own.layers import AsVolume as AsVolume
 from .own.layers import FrameByFrame as FrameByFrame

@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from medvid import run as runs
 from medvid.evaluation.staleness import Inputs, check_result
+from medvid.own.callbacks import CallbackError
 from medvid.own.components import Function, GivenLoss, bring_components, take_loss
 from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
+from medvid.own.training_parts import RATES, GivenOptimizer, Transform, bring_optimizer_and_transform
 from medvid.settings.launcher import refuse_sharding
 from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.settings.wording import in_python
@@ -51,6 +53,8 @@ def train(
     loss: GivenLoss | None = None,
     metrics: Sequence[Function] = (),
     callbacks: Sequence[object] = (),
+    optimizer: GivenOptimizer | None = None,
+    transform: Transform | None = None,
 ) -> StoredRun:
     """Train a model, evaluate it on held-out cases and write a report, as ``medvid-run train`` does.
 
@@ -75,7 +79,12 @@ def train(
         metrics: names, ``"auto"``, functions of ``(predicted, true)``, and metrics of scikit-learn and MONAI. The
             first chooses the best checkpoint.
         callbacks: functions that are called after each validation, with any of ``step``, ``summary``, ``rows`` and
-            ``run``; or objects with observer hooks.
+            ``run``; or objects with observer hooks. `StopTraining` ends the training early. Any other exception
+            saves the run, and then reaches you as it is.
+        optimizer: a name; or a class, a ``partial`` or a function that takes a list of parameters. Its learning rate
+            and weight decay count, unless your ``settings`` give others.
+        transform: changes each training clip, before the settings under ``augment`` do. It takes and returns
+            ``(video, mask)``, uint8 [T,3,H,W] and [T,H,W], as those of ``torchvision.transforms.v2`` do.
 
     Returns:
         The finished run, with its ``summary``, ``cases`` and ``notes``.
@@ -99,7 +108,9 @@ def train(
     with (
         bring_earlier(earlier, model) if earlier else bring_model(model) as name,
         bring_components(loss, metrics, callbacks) as chosen,
+        bring_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as parts,
     ):
+        chosen = [*chosen, *to_words(parts)]
         # A stopped run has its names already, and needs only the objects.
         if resume and chosen:
             _check_components(options["resume"], chosen)
@@ -110,10 +121,10 @@ def train(
 
 
 def _check_components(run: Path, chosen: Sequence[str]) -> None:
-    """Refuse to resume a run with a loss or metrics, given as settings, that it was not begun with."""
+    """Refuse to resume a run with components, given as settings, that it was not begun with."""
     given = parse_overrides(chosen)
-    settings = {key: value for key, value in given.items() if key != "metrics"}
-    advice = "A resumed run keeps its loss and its metrics. Give those that it began with, or start a new run."
+    settings = {key: value for key, value in given.items() if key not in ("metrics", *RATES)}  # those may have been set
+    advice = "A resumed run keeps its components. Give those that it began with, or start a new run."
     check_result(run, Inputs(settings=settings, metrics=given.get("metrics", ()), is_resumed=True, advice=advice))
 
 
@@ -188,6 +199,7 @@ def clips(
     *,
     split: Literal["train", "val", "test"] = "train",
     augment: bool | None = None,
+    transform: Transform | None = None,
     verbose: bool = False,
 ) -> Clips:
     """Return the clips that training would see, as a PyTorch data set for one's own loop.
@@ -201,7 +213,8 @@ def clips(
             whose settings and split apply. Other data than its own are read as in `evaluate`.
         settings: as for `train`, such as ``clip.frames``, ``augment.rotation_deg`` or ``split.seed``.
         split: ``train`` has the clips of an epoch, in its order; ``val`` and ``test`` cover their annotated frames.
-        augment: whether the settings under ``augment`` apply; None: only to ``train``.
+        augment: whether the settings under ``augment`` and ``transform`` apply; None: only to ``train``.
+        transform: as for `train`.
         verbose: as for `train`.
 
     Raises:
@@ -214,7 +227,8 @@ def clips(
     if model is None:
         raise ConfigError("The clips need a model. Give model='unet', a module or a run. See list_models().")
     name, words = as_text("data", data), to_words(settings)
-    with _in_python(verbose):
+    with _in_python(verbose), bring_optimizer_and_transform(None, transform, settings) as parts:
+        words += to_words(parts)
         named = os.path.expanduser(model) if isinstance(model, str) else model
         found = open_clips(name, named, split, words, split == "train" if augment is None else augment)
     if found._notes:
@@ -236,6 +250,7 @@ def run_as_command(
     """
     flags = [f"--{flag}" if value is True else f"--{flag}={value}" for flag, value in options.items() if value]
     arguments = Namespace(**{"command": command, "settings": settings, "from_python": True, **options})
+    callback_error: BaseException | None = None
     with said_once(is_command=False), _in_python(verbose) as lines, on_device(None if device is None else str(device)):
         refuse_sharding()
         with (
@@ -243,7 +258,12 @@ def run_as_command(
             open_console(command) as printer,
             surround_command(arguments, printer),
         ):
-            stored = StoredRun(work())
+            try:
+                stored = StoredRun(work())
+            except CallbackError as carrier:  # all processes have it, so they can leave together, as after a success
+                callback_error = carrier.error
+    if callback_error is not None:
+        raise callback_error
     stored.printed = "\n".join(lines)
     return stored
 

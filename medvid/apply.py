@@ -66,7 +66,7 @@ from medvid_core.tasks import masks_of
 
 @releasing_files()
 def predict(
-    model_or_run: torch.nn.Module | os.PathLike[str] | str,
+    model_or_run: torch.nn.Module | os.PathLike[str] | str | Sequence[os.PathLike[str] | str],
     path: Path | str | Sequence[Path | str],
     out: Path | str = "predictions",
     *,
@@ -98,8 +98,8 @@ def predict(
     A command that was stopped goes on where it was if it is repeated: with the same model, settings and videos.
 
     Args:
-        model_or_run: a model made by medvid, a run directory, a model file, or the folder of a cross-validation, whose
-            models are averaged.
+        model_or_run: a model made by medvid, a run directory, a model file, or anything else that `Predictor.load`
+            takes, such as several runs, whose models are averaged.
         path: what to predict on: one path or several, which may hold wildcards.
         out: folder to write to.
         video: whether to write ``<case>/overlay.webm`` as well.

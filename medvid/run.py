@@ -45,6 +45,7 @@ def train_settled(
         expect_processes: refuse to start with a different number of processes.
     """
     from medvid.training.batch_size import choose_batches
+    from medvid.training.callback_watch import CallbackWatch
     from medvid.training.checkpoint import shrink_checkpoints_when_done
     from medvid.training.cohort import load_cohort, prepare_cohort
     from medvid.training.criterion import rescore_earlier_best
@@ -81,9 +82,11 @@ def train_settled(
         method = choose_method(session)
 
         begin_run(start, session, [*precision_notes, *cohort.changes, *strategy.notes, *batch_notes])
-        trainer = build_trainer(start, session, strategy, method, trackers)
+        callbacks = CallbackWatch(session)
+        trainer = build_trainer(start, session, strategy, method, trackers, callbacks)
 
         with (
+            callbacks,
             supervise(start, session, trainer),
             open_output_cache(session.config, session.network, session.accelerator) as cache,
         ):

@@ -20,6 +20,7 @@ from medvid.experiments.train_many import runs_of
 from medvid.own.components import Function, GivenLoss, bring_components, bring_loss, take_loss
 from medvid.own.models import bring_for, bring_model, bring_trained
 from medvid.own.network import Network
+from medvid.own.training_parts import GivenOptimizer, Transform, bring_for_row, bring_optimizer_and_transform
 from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
 from medvid.training.request import TrainingRequest
 from medvid_core import plugins
@@ -41,6 +42,8 @@ def cross_validate(
     loss: GivenLoss | None = None,
     metrics: Sequence[Function] = (),
     callbacks: Sequence[object] = (),
+    optimizer: GivenOptimizer | None = None,
+    transform: Transform | None = None,
     weights: Place | None = None,
     accept_terms: bool = False,
     device: object = None,
@@ -58,11 +61,12 @@ def cross_validate(
     with (
         bring_for(weights, model, _as_folder(out)) if weights else bring_model(model, out=_as_folder(out)) as chosen,
         bring_components(loss, metrics, callbacks, _as_folder(out)) as words,
+        bring_optimizer_and_transform(optimizer, transform, settings, _as_folder(out)) as parts,
     ):
         request = TrainingRequest(
             model=chosen,
             data=as_text("data", data),
-            settings=[*to_words(settings), *words],
+            settings=[*to_words(settings), *words, *to_words(parts)],
             weights=as_path("weights", weights),
             yes=accept_terms,
             out=_as_folder(out),
@@ -120,6 +124,9 @@ def compare(
     weights: Place | None = None,
     loss: GivenLoss | None = None,
     metrics: Sequence[Function] = (),
+    callbacks: Sequence[object] = (),
+    optimizer: GivenOptimizer | None = None,
+    transform: Transform | None = None,
     accept_terms: bool = False,
     device: object = None,
     verbose: bool = False,
@@ -127,7 +134,8 @@ def compare(
     """Compare models on the same patients, as ``medvid-run compare`` does. The cost is measured briefly.
 
     ``models`` is a list, or maps the names of the rows to their models. These are trained on ``data`` with so many
-    ``seeds``, on one split or on the same ``folds``. A named row may be ``(model, {its own settings})``. Or all are
+    ``seeds``, on one split or on the same ``folds``. A named row may be ``(model, {its own settings})``, and these
+    may hold an ``optimizer`` and a ``transform``. Or all are
     finished runs or cross-validations, of which a named row may list one for each seed. The others are compared with
     the first. The other arguments are those of `train`.
 
@@ -136,11 +144,20 @@ def compare(
     """
     settings, loss = take_loss(settings, loss)
     with ExitStack() as stack:
-        words = stack.enter_context(bring_components(loss, metrics, out=_as_folder(out)))
-        runs, rows = _sort_rows(models, bool(data), _as_folder(out), stack)
+        words = stack.enter_context(bring_components(loss, metrics, callbacks, _as_folder(out)))
+        parts = stack.enter_context(bring_optimizer_and_transform(optimizer, transform, settings, _as_folder(out)))
+        runs, rows = _sort_rows(models, bool(data), _as_folder(out), stack, settings)
+        if (parts or callbacks) and not rows:
+            raise ConfigError("Finished runs are not trained again. Omit optimizer, transform and callbacks.")
+        for row in rows:
+            if "optimizer.lr" in parts and "optimizer.name" in row.settings and "optimizer.lr" not in row.settings:
+                raise ConfigError(
+                    f"The row {row.name} would train {row.settings['optimizer.name']} at the rates of your optimiser. "
+                    "Give that only to its rows, as in ('unet', {'optimizer': my_optimizer}), or set optimizer.lr."
+                )
         if loss is not None and not rows:
             raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
-        given = [*to_words(settings), *(words if rows else ())]
+        given = [*to_words(settings), *(words if rows else ()), *to_words(parts)]
         request = TrainingRequest(
             data=as_text("data", data), settings=given, weights=as_path("weights", weights), yes=accept_terms
         )
@@ -167,7 +184,9 @@ def compare(
         return Comparison(stored.path, stored.printed)
 
 
-def _sort_rows(models: object, has_data: bool, out: Path, stack: ExitStack) -> tuple[dict[str, list[Path]], list[Row]]:
+def _sort_rows(
+    models: object, has_data: bool, out: Path, stack: ExitStack, shared: GivenSettings
+) -> tuple[dict[str, list[Path]], list[Row]]:
     """Return the finished runs by the name of their row, and the rows to train; ``stack`` keeps their models."""
     if not isinstance(models, list | tuple | Mapping):
         raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
@@ -180,11 +199,12 @@ def _sort_rows(models: object, has_data: bool, out: Path, stack: ExitStack) -> t
     def bring_row(name: str, model: Network | str) -> str:
         return str(stack.enter_context(bring_model(model, out=out, row=runs_of(out, name) if name else None)))
 
-    def read_row_settings(name: str, settings: GivenSettings) -> dict[str, Any]:
-        settings, loss = take_loss(settings)
-        overrides = parse_overrides(to_words(settings))
+    def read_row_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
+        row = runs_of(out, name) if name else None
+        remaining, loss = take_loss(stack.enter_context(bring_for_row(settings, shared, out, row)))
+        overrides = parse_overrides(to_words(remaining))
         if loss is not None:
-            overrides["loss.name"] = stack.enter_context(bring_loss(loss, out, runs_of(out, name) if name else None))
+            overrides["loss.name"] = stack.enter_context(bring_loss(loss, out, row))
         return overrides
 
     runs: dict[str, list[Path]] = {}

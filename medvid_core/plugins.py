@@ -378,6 +378,9 @@ def registry() -> Registry:
     return load_registry()
 
 
+type _Handler = Callable[[BaseException], None]
+
+
 class Observers:
     """Calls the hooks that observe runs or show results; an observer that raises is reported once and not called again.
 
@@ -387,15 +390,22 @@ class Observers:
         loaded: the installed plugins; None if only ``own`` observe.
         own: observers of this run only, by name.
         enabled: false on all but the main process.
+        handlers: by the name of an observer, what takes its exceptions instead. Such an observer is called again.
     """
 
-    def __init__(self, loaded: Registry | None, own: Mapping[str, object] | None = None, enabled: bool = True) -> None:
+    def __init__(
+        self,
+        loaded: Registry | None,
+        own: Mapping[str, object] | None = None,
+        enabled: bool = True,
+        handlers: Mapping[str, _Handler] | None = None,
+    ) -> None:
         self._manager = _create_manager()
         for observer in (own or {}).values():
             check_hook_names(observer)
         installed = loaded.manager.list_name_plugin() if loaded else ()
         for name, plugin in (*installed, *(own or {}).items()) if enabled else ():
-            self._manager.register(_guarded(plugin, name), name)
+            self._manager.register(_guarded(plugin, name, (handlers or {}).get(name)), name)
 
     def notify(self, hook: str, **arguments: Any) -> None:
         """Call every implementation of ``hook`` that has not failed before.
@@ -406,12 +416,12 @@ class Observers:
         getattr(self._manager.hook, hook)(**arguments)
 
 
-def _guarded(plugin: object, name: str) -> ModuleType:
+def _guarded(plugin: object, name: str, handle: _Handler | None) -> ModuleType:
     """Return the hooks of a plugin, each guarded."""
     guarded = ModuleType(name)
     for hook, function, called in _list_hooks(plugin):
-        if called not in REPORTS:
-            function = _guard(function, name, hook)
+        if handle or called not in REPORTS:
+            function = _guard(function, name, hook, handle)
         elif not inspect.isgeneratorfunction(function):
             function = guard_report(f"Plugin {name}")(function)
         setattr(guarded, hook, function)
@@ -436,7 +446,7 @@ def guard_report(author: str) -> Iterator[None]:
         ) from error
 
 
-def _guard(function: Callable[..., Any], plugin: str, hook: str) -> Callable[..., Any]:
+def _guard(function: Callable[..., Any], plugin: str, hook: str, handle: _Handler | None) -> Callable[..., Any]:
     """Return an observer, or a wrapper of observers, that does nothing once it has raised."""
     failed = False
 
@@ -449,6 +459,8 @@ def _guard(function: Callable[..., Any], plugin: str, hook: str) -> Callable[...
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # panics in Rust code are not subclasses of Exception
+            if handle:
+                return handle(error)
             failed = True
             told = f"Plugin {plugin}: the observer {hook} raised {_first_line(error)}; it is not called again."
             warnings.warn(told, stacklevel=2)

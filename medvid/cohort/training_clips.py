@@ -7,7 +7,7 @@ from dataclasses import replace
 import torch
 from torch import nn
 
-from medvid.media.augmenting.clips import build_augmentation
+from medvid.media.augmenting.clips import SeededTransform, build_augmentation, has_augmentation
 from medvid.media.augmenting.settings import AugmentConfig
 from medvid.system.sharing import SharedList
 from medvid.system.workers import Share
@@ -15,16 +15,31 @@ from medvid_core.data.cases import Case
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import ClipItem
 from medvid_core.data.training_clips import TrainingClips
+from medvid_core.errors import ConfigError
 from medvid_core.optional_methods import find_methods
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 
 def build_training_clips(
-    cases: Sequence[Case], items: Sequence[ClipItem], clips: ClipPlan, augment: AugmentConfig, seed: int
+    cases: Sequence[Case],
+    items: Sequence[ClipItem],
+    clips: ClipPlan,
+    augment: AugmentConfig,
+    seed: int,
+    transform: SeededTransform | None = None,
 ) -> TrainingClips:
-    """Return the data set that loads the clips ``items`` of some cases, augmented as the settings say."""
-    augmentation = build_augmentation(augment, clips.config.patch)
+    """Return the data set that loads the clips ``items`` of some cases, augmented as the settings say.
+
+    Raises:
+        ConfigError: the ``transform`` would not reach the network.
+    """
+    if transform is not None and (not clips.pixels or (clips.features and not clips.augmented_features)):
+        raise ConfigError(
+            "With these settings, the network learns from cached features of the unchanged frames, which your "
+            "transform cannot reach. Leave it out, or train the whole network."
+        )
+    augmentation = build_augmentation(augment, clips.config.patch, transform)
     return TrainingClips(
         SharedList(cases), SharedList(items), clips, seed, augmentation, augment.variants, augment.skip_encoder
     )
@@ -34,7 +49,7 @@ def plan_training_clips(clips: ClipPlan, network: nn.Module, augment: AugmentCon
     """Return how training clips are made: as the network says, or else with cached features if the clips repeat."""
     training_clips = find_methods(network).training_clips
     own = None if training_clips is None else training_clips(clips)
-    if own or not build_augmentation(augment, clips.config.patch):
+    if own or not has_augmentation(augment, clips.config.patch):
         return own or clips.adapt_to(network)
     cached = clips.adapt_to(network) if augment.variants or augment.skip_encoder else clips
     of_augmented = getattr(cached.features, "read_augmented", None)

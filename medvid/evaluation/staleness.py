@@ -2,7 +2,7 @@
 
 | result | depends on | after a change, it is |
 | --- | --- | --- |
-| a run's weights | settings, initial weights, data, preprocessors, network, loss, callbacks, first metric | refused |
+| a run's weights | settings, initial weights, data, all code that trains, callbacks, first metric | refused |
 | a run's scores | its weights, the other metrics, the annotations of its test cases | scored again |
 | an evaluation on other data | the model, these data, the metrics | made again in another folder |
 

@@ -13,6 +13,7 @@ from medvid.cohort.training_clips import build_training_clips, plan_training_cli
 from medvid.evaluation.alarms import set_alarms
 from medvid.evaluation.metric_choice import find_directions, metric_names
 from medvid.evaluation.scorer import Scorer, without_further_metrics
+from medvid.own.transforms import build_transform
 from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.studies import merge_into_studies
 from medvid.settings.resolved import ResolvedConfig
@@ -108,7 +109,9 @@ class Session(RunContext):
     def build_dataset(self) -> TrainingClips:
         """Return the PyTorch data set of the training clips."""
         augment = restrict_mirroring(self.config.augment, self.info.outputs)
-        return build_training_clips(self.training_cases, self.items, self.training_clip_plan, augment, self.config.seed)
+        transform = build_transform(augment.transform, self.info)
+        plan = self.training_clip_plan
+        return build_training_clips(self.training_cases, self.items, plan, augment, self.config.seed, transform)
 
     def list_cases_to_score(self, part: str, with_omitted: bool = False) -> list[Case]:
         """Return the cases of the split named ``part``, with one case for each study if its videos share an answer."""

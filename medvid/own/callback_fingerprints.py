@@ -25,6 +25,9 @@ from medvid_core.errors import ConfigError
 
 _OPERATORS = ("BINARY_OP", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "UNARY_NEGATIVE", "UNARY_NOT", "LOAD_SMALL_INT")
 
+FAILED_CALLBACK = "failed_callback"
+"""The entry of a run's record that holds the index of the callback whose exception has stopped the run."""
+
 
 class CallbackFingerprint(msgspec.Struct, frozen=True):
     """What a run keeps of a callback.
@@ -79,16 +82,27 @@ def fingerprint_callbacks() -> list[Any]:
     return list(msgspec.to_builtins(_brought))
 
 
+def accept_repaired_callback(record: dict[str, Any]) -> None:
+    """In the record of a resumed run that a callback has stopped, put the callbacks with which it goes on."""
+    if record.pop(FAILED_CALLBACK, None) is not None:
+        record["callbacks"] = fingerprint_callbacks()
+
+
 def describe_changed_callbacks(record: Mapping[str, Any], is_resumed: bool) -> str:
     """Say how the callbacks of the running call differ from those in a run's record; empty if they do not.
 
     A run that ``is_resumed`` by itself may do without its callbacks, which have often been what stopped it. It may
-    also get others if it has no code that they could change. Neither holds for one that chooses the training method.
+    also get others if it has no code that they could change. In any run, a callback that has failed may be repaired or
+    left out. None of this holds for one that chooses the training method.
     """
     if "callbacks" not in record:  # releases up to 0.9.0
         return ""
     stored = read_stored(record["callbacks"], list[CallbackFingerprint])
     current = list(_brought)
+    if (failed := record.get(FAILED_CALLBACK)) in range(len(stored)) and not stored[failed].is_method:
+        if len(current) == len(stored) and not current[failed].is_method:
+            del current[failed]
+        del stored[failed]
     if is_resumed and not (current and record.get("fingerprints")):
         stored = [callback for callback in stored if callback.is_method]
         current = [callback for callback in current if callback.is_method]

@@ -1,4 +1,4 @@
-"""Let the ``callbacks`` of a call observe its runs."""
+"""Let the ``callbacks`` of a call observe its runs. `medvid.training.callback_watch` acts on what they raise."""
 
 import sys
 import warnings
@@ -14,6 +14,29 @@ from medvid_core.runs.record import Run
 from medvid_core.specs import read_signature
 
 _OFFERED = ("run", "step", "summary", "rows", "final")
+
+_observer_names: list[str] = []
+"""Those under which the callbacks of the running call are registered."""
+
+
+class StopTraining(Exception):  # noqa: N818  (like StopIteration, it is no error)
+    """Raise this in a callback to end the training early. The run then tests its best weights, and finishes as usual.
+
+    Its text, if it has one, goes into the notes of the run.
+    """
+
+
+class CallbackError(Exception):
+    """Carries a callback's ``error`` out of a run, past all the code that would take it for one of medvid's."""
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__(f"A callback raised {error!r}.")
+        self.error = error
+
+
+def get_observer_names() -> list[str]:
+    """Return the name under which each callback of the running call is registered, in their order."""
+    return list(_observer_names)
 
 
 class _AfterValidation:
@@ -38,16 +61,10 @@ class _AfterValidation:
         offered = {"run": run, "step": step, "summary": summary, "rows": rows, "final": final}
         with redirect_stdout(self.stdout), redirect_stderr(self.stderr):
             if "final" in self.wanted or not final:  # only then can it tell test cases from validation cases
-                self._call({name: offered[name] for name in self.wanted})
+                self.was_called = True
+                self.function(**{name: offered[name] for name in self.wanted})
             elif not self.was_called:
                 warnings.warn("Your callback was never called, as nothing was validated. Set split.val.", stacklevel=1)
-
-    def _call(self, arguments: Mapping[str, Any]) -> None:
-        self.was_called = True
-        try:
-            self.function(**arguments)
-        except Exception as error:  # a mistake in a plot must not cost the run
-            warnings.warn(f"Your callback raised {error!r}. The run goes on.", stacklevel=1)
 
 
 @contextmanager
@@ -58,7 +75,8 @@ def register_callbacks(callbacks: Sequence[object]) -> Iterator[None]:
         for callback in callbacks:
             observer = _AfterValidation(callback) if callable(callback) else callback
             check_hook_names(observer)
-            manager.register(observer)
+            _observer_names.append(str(manager.register(observer)))
+            stack.callback(_observer_names.pop)
             stack.callback(manager.unregister, observer)
             if not manager.get_hookcallers(observer):
                 raise ConfigError(

@@ -1,8 +1,8 @@
 """Recognise a user's or a plugin's code by what it computes, however an edit has reached it.
 
-A run's record keeps fingerprints of its network, its loss, its metrics and its preprocessors. They do not depend on
-what the run has learnt, so they hold from its first step on. A model file keeps those of its preprocessors, and one of
-its network with the stored weights. medvid's own components have none: its tests keep their results.
+A run's record keeps fingerprints of its network, loss, metrics, preprocessors, optimiser and transform. They do not
+depend on what the run has learnt, so they hold from its first step on. A model file keeps those of its preprocessors,
+and one of its network with the stored weights. medvid's own components have none: its tests keep their results.
 """
 
 import dataclasses
@@ -18,6 +18,7 @@ import torch
 from torch import nn
 
 from medvid.own import probes
+from medvid.own.optimizers import probe_optimizer
 from medvid.own.preprocessor_probes import list_preprocessors, probe_preprocessor
 from medvid.own.probing import copy_for_trial
 from medvid.own.sketches import Probe, Results, identify_build, isolate, run_probe, take_sketches
@@ -37,6 +38,7 @@ from medvid.own.stored_fingerprints import (
     list_computed,
     read_stored,
 )
+from medvid.own.transforms import probe_transform
 from medvid.settings.loss_terms import LossTerm, is_sum
 from medvid.system.packages import PACKAGES
 from medvid_core.config.sections import build_section
@@ -78,7 +80,9 @@ def is_editable(kind: str, name: str) -> bool:
     return normalise(registry().find(kind, name).distribution) not in (*PACKAGES, "medvid", "medvid-core")
 
 
-def fingerprint_code(info: ModelInfo, loss_terms: Sequence[LossTerm], metrics: Sequence[str]) -> dict[str, Any]:
+def fingerprint_code(
+    info: ModelInfo, loss_terms: Sequence[LossTerm], metrics: Sequence[str], optimizer: str = "", transform: str = ""
+) -> dict[str, Any]:
     """Return the entry ``fingerprints`` of a run's record, as plain data; empty if all components are medvid's."""
     network_print: Fingerprint | None = None
     if is_editable("model", info.name):
@@ -92,7 +96,12 @@ def fingerprint_code(info: ModelInfo, loss_terms: Sequence[LossTerm], metrics: S
     metric_prints = fingerprint_metrics(info.outputs, metrics)
     streams = dict.fromkeys(stream for term in loss_terms for stream in term.spec.streams)
     preprocessor_prints = _fingerprint_preprocessors(info, tuple(streams))
-    if not (network_print or loss_prints or metric_prints or preprocessor_prints):
+    brought_prints = {
+        kind: Fingerprint(name, (), take_sketches(_choose_probe(kind, name, info)), _identify_machine())
+        for kind, name in (("optimizer", optimizer), ("transform", transform))
+        if is_own(name)
+    }
+    if not (network_print or loss_prints or metric_prints or preprocessor_prints or brought_prints):
         return {}
     record = partial(RunFingerprints, model=info.to_dict(), network=network_print, preprocessors=preprocessor_prints)
     if is_sum(loss_terms):
@@ -100,7 +109,8 @@ def fingerprint_code(info: ModelInfo, loss_terms: Sequence[LossTerm], metrics: S
     else:
         label = loss_terms[0].label
         fingerprints = record(loss_config=configs[label], loss=loss_prints.get(label))
-    return {**msgspec.to_builtins(fingerprints, enc_hook=str), "metrics": metric_prints}
+    entries = msgspec.to_builtins(fingerprints, enc_hook=str) | msgspec.to_builtins(brought_prints)
+    return {**entries, "metrics": metric_prints}
 
 
 def fingerprint_metrics(outputs: tuple[OutputSpec, ...], names: Sequence[str]) -> dict[str, Any]:
@@ -127,6 +137,7 @@ def describe_unchecked_code(fingerprints: Mapping[str, Any]) -> Iterator[str]:
     components += [("loss", fingerprint) for fingerprint in stored.loss_terms.values()]
     components += [("metric", fingerprint) for fingerprint in stored.metrics.values()]
     components += [("preprocessor", fingerprint) for fingerprint in stored.preprocessors]
+    components += [("optimizer", stored.optimizer), ("transform", stored.transform)]
     for kind, fingerprint in components:
         if fingerprint and not list_computed(fingerprint.sketches):
             yield (
@@ -160,6 +171,9 @@ def find_changed_code(run: StoredRun, is_resumed: bool = False) -> list[CodeChan
         if loss and is_present("loss", loss.name) and _is_comparable("loss", loss, is_resumed):
             probe = partial(_probe_loss, info, loss.name, config, with_initial=not is_resumed)
             changes += _compare("loss", loss, probe, must_run=True)
+    for kind, brought in (("optimizer", stored.optimizer), ("transform", stored.transform)):
+        if brought and brought.probes == PROBES and brought.name in get_brought_names(kind):
+            changes += _compare(kind, brought, _choose_probe(kind, brought.name, info), must_run=True)
     return changes + find_changed_metrics(record["fingerprints"].get("metrics", {}), info.outputs, is_resumed)
 
 
@@ -298,6 +312,13 @@ def _probe_loss(
 def _probe_metric(name: str, outputs: tuple[OutputSpec, ...], perturbation: float) -> Results:
     yield from probes.probe_metric(registry().get(MetricSpec, name), outputs, perturbation)
     yield DIRECTION, str(registry().get(MetricSpec, name).higher_is_better)  # known once it is built
+
+
+def _choose_probe(kind: str, name: str, info: ModelInfo) -> Probe:
+    """Return the probe of a program's ``optimizer`` or ``transform``."""
+    if kind == "optimizer":
+        return partial(probe_optimizer, get_object(kind, name))
+    return partial(probe_transform, name, info)
 
 
 def _differs_among_processes(kind: str, name: str) -> bool:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from medvid.own.conventions import unwrap_partial
 from medvid.own.specs import choose_name, get_brought_names, is_own, number_name
 from medvid.settings.loss_terms import list_term_names
 from medvid.settings.parsing import read_config_file
@@ -17,7 +18,7 @@ from medvid_core.runs.stored import StoredRun
 
 
 def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Path | None = None) -> str:
-    """Return the name for a ``model`` or a ``loss``. Namesakes, such as two lambdas, are numbered.
+    """Return the name for a ``model``, ``loss``, ``optimizer`` or ``transform``. Namesakes are numbered.
 
     Args:
         kind: of the component.
@@ -25,7 +26,7 @@ def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Pa
         out: the folder of a cross-validation or a comparison. The component keeps the name that it has there.
         row: the folder of its row, if other rows have other components.
     """
-    plain = choose_name(component)
+    plain = choose_name(unwrap_partial(component) if kind in ("optimizer", "transform") else component)
     if not is_own(plain):
         return plain
     brought = get_brought_names(kind)
@@ -43,9 +44,10 @@ def choose_free_name(kind: str, component: Any, out: Path | None = None, row: Pa
 
 
 def _list_stored_names(kind: str, folder: Path | None) -> set[str]:
+    key = "augment.transform" if kind == "transform" else f"{kind}.name"
     runs = StoredRun.find(folder) if folder else []
     settings = (read_config_file(run.config_file) for run in runs if run.config_file)
-    names = [str(values.get(f"{kind}.name", "")) for values in settings]
+    names = [str(values.get(key, "")) for values in settings]
     if kind == "loss":
         names = [term for name in names for term in list_term_names(name)]
     return {name.rpartition("/")[2] for name in names}

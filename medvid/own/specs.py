@@ -26,7 +26,15 @@ _ADAPTERS = {
     "loss": "medvid.own.functions:FunctionLoss",
     "metric": "medvid.own.functions:build_metric",
 }
-_ARGUMENTS = {"model": "model=build", "loss": "loss=my_loss", "metric": "metrics=[my_metric]"}
+"""The kinds that have a spec. The settings name an optimiser or a transform without the registry."""
+
+_ARGUMENTS = {
+    "model": "model=build",
+    "loss": "loss=my_loss",
+    "metric": "metrics=[my_metric]",
+    "optimizer": "optimizer=my_optimizer",
+    "transform": "transform=my_transform",
+}
 
 _RECIPE = {"loss": "auto", "optimizer.lr": 2e-3, "schedule.name": "cosine", "schedule.unit": "step"}
 _CANDIDATE = Candidate(
@@ -91,10 +99,9 @@ def bring(kind: str, name: str, thing: Any) -> Iterator[str]:
     if not is_own(name) and (key[1] in registry().names(kind) or _objects.get(key, thing) != thing):
         raise ConfigError(f"Another {kind} is called {short!r}. Use that one by name, or give derive another name.")
     outer = dict(_objects)
-    spec = _make_spec(kind, short, thing)
-    _objects[key] = thing
-    if _specs.get(key) != spec:
+    if kind in _ADAPTERS and _specs.get(key) != (spec := _make_spec(kind, short, thing)):
         _specs[key] = spec
+    _objects[key] = thing
     try:
         yield short
     finally:

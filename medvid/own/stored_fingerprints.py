@@ -25,6 +25,9 @@ PROBES = 1
 NETWORK_ENTRY, PREPROCESSORS_ENTRY = "fingerprint", "preprocessor_fingerprints"
 """The keys of the fingerprints in the header of a model file."""
 
+OF_TRAINING = ("network", "loss", "optimizer", "transform")
+"""The kinds of components that decide what a run learns."""
+
 _CLAUSES = {
     LAYOUT: "has parameters of other names or shapes",
     EVALUATION: "computes something else",
@@ -88,11 +91,13 @@ class RunFingerprints(msgspec.Struct, frozen=True, omit_defaults=True):
     loss_terms: dict[str, Fingerprint] = {}
     metrics: dict[str, Fingerprint] = {}
     preprocessors: tuple[Fingerprint, ...] = ()
+    optimizer: Fingerprint | None = None
+    transform: Fingerprint | None = None
 
 
 @dataclass(frozen=True)
 class CodeChange:
-    """A ``network``, ``loss``, ``metric`` or ``preprocessor``, and the aspect in which it differs from a stored one."""
+    """A component, such as a ``network`` or a ``loss``, and the aspect in which it differs from a stored one."""
 
     kind: str
     name: str
@@ -103,7 +108,7 @@ class CodeChange:
 
 
 def have_same_code(
-    record: Mapping[str, Any], other_record: Mapping[str, Any], kinds: Sequence[str] = ("network", "loss")
+    record: Mapping[str, Any], other_record: Mapping[str, Any], kinds: Sequence[str] = OF_TRAINING
 ) -> bool:
     """Whether nothing in the records of two runs says that their components of these kinds differ.
 

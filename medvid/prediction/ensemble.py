@@ -1,4 +1,4 @@
-"""The models of a cross-validation's folds as one: their predictions are averaged."""
+"""Several models, such as those of a cross-validation's folds, as one: their predictions are averaged."""
 
 import copy
 import dataclasses
@@ -23,22 +23,24 @@ class Ensemble(nn.ModuleList):
 
     Args:
         models: made by medvid.
+        names: what an error calls them, such as their runs.
 
     Raises:
         CheckpointError: they do not fit together.
     """
 
-    def __init__(self, models: Sequence[nn.Module]) -> None:
+    def __init__(self, models: Sequence[nn.Module], names: Sequence[object] = ()) -> None:
         super().__init__(models)
         infos = [describe(model) for model in models]
         self.medvid = _merge_descriptions(infos)
         shared = _list_shared(self.medvid, self.medvid.weights)
-        for info in infos:
+        for index, info in enumerate(infos):
             for key, own in _list_shared(info, self.medvid.weights).items():
                 if own != shared[key]:
+                    subject = f"{names[0]} and {names[index]}" if names else "These models"
                     raise CheckpointError(
-                        f"These models cannot be averaged: they differ in {key} ({shared[key]} and {own}). Name one "
-                        "of their runs."
+                        f"{subject} cannot be averaged: they differ in {key} ({shared[key]} and {own}). Name only "
+                        "runs that agree in this."
                     )
 
     def __copy__(self) -> Ensemble:

@@ -1,5 +1,6 @@
-"""Load what to evaluate or to predict with: a run, a model file, or all models of a cross-validation."""
+"""Load what to evaluate or to predict with: a run, a model file, or several, such as a cross-validation's."""
 
+import os
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -9,14 +10,20 @@ from torch import nn
 from medvid.cohort.folds import Folds
 from medvid.hub.published import choose_model_file
 from medvid.own.fingerprints import require_same_network
+from medvid.own.models import bring_trained, read_model_name
+from medvid.own.network import Network
+from medvid.own.specs import DISTRIBUTION, is_own
 from medvid.prediction.agreement import recall_agreement
-from medvid.prediction.ensemble import Ensemble
+from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.runs.weights import initial_weights
 from medvid.system.hashes import hash_of
+from medvid_core.errors import CheckpointError
 from medvid_core.io import checkpoint
 from medvid_core.models.build import MODEL_FILE, describe, load_model, model_file
 from medvid_core.models.info import ModelInfo
+from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import CommandSpec, load_module
 
 
 @dataclass(frozen=True)
@@ -26,20 +33,25 @@ class Loaded:
     Attributes:
         model: a model, or an `Ensemble`.
         file: its model file; for an ensemble, the first.
-        home: the folder of the run, of the file, or of the cross-validation.
-        runs: run directories of an ensemble; empty for a single model.
+        home: the folder of the run, of the file, or of the cross-validation; for other ensembles, of the first model.
+        files: the model files of an ensemble; empty for a single model.
     """
 
     model: nn.Module
     file: Path
     home: Path
-    runs: tuple[Path, ...] = ()
+    files: tuple[Path, ...] = ()
+
+    @property
+    def runs(self) -> tuple[Path, ...]:
+        """The folders of an ensemble's runs; empty for a single model."""
+        return tuple(StoredRun.of_model(file).path for file in self.files)
 
     @property
     def initial_weights(self) -> dict[str, str]:
         """The name and terms of the weights that the model started from; for an ensemble, those of all its members."""
         if self.runs and isinstance(self.model, Ensemble):
-            members = zip(self.model, (run / MODEL_FILE for run in self.runs), strict=True)
+            members = zip(self.model, self.files, strict=True)
             return combine_initial_weights([_read_initial_weights(model, file) for model, file in members])
         return _read_initial_weights(self.model, self.file)
 
@@ -67,17 +79,60 @@ def load(path: Path | str) -> Loaded:
     Raises:
         CheckpointError: there is no model, or one that cannot be used. DataError: a record is damaged.
     """
-    runs = tuple(run.path for run in StoredRun(path).runs)
-    if runs:
-        ensemble = Ensemble([_load_unedited(model_file(run)) for run in runs])
-        loaded = Loaded(ensemble.eval(), runs[0] / MODEL_FILE, Path(path), runs)
-    else:
-        file = choose_model_file(path)
-        loaded = Loaded(_load_unedited(file), file, StoredRun.of_model(file).path)
-    tested = [StoredRun(run) for run in runs or [loaded.home]] if loaded.file.name == MODEL_FILE else []
+    if files := tuple(model_file(run.path) for run in StoredRun(path).runs):
+        return _recall_tests(_join([_load_unedited(file) for file in files], files, Path(path)))
+    file = choose_model_file(path)
+    return _recall_tests(Loaded(_load_unedited(file), file, StoredRun.of_model(file).path))
+
+
+def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> Loaded:
+    """Load several things that `load` takes as one ensemble, in which each of their models counts once.
+
+    ``model`` is what `medvid.train` took, for those that have a program's own network.
+
+    Raises:
+        CheckpointError: one cannot be used, or they do not fit together.
+    """
+    if not paths:
+        raise CheckpointError("The list of models is empty. Give at least one run or model file.")
+    members: dict[Path, nn.Module] = {}
+    for path in paths:
+        name = read_model_name(path)
+        with bring_trained(path, model if name.startswith(DISTRIBUTION) or is_own(name) else None):
+            loaded = load(path)
+        for file, member in zip(loaded.files or [loaded.file], list_members(loaded.model), strict=True):
+            if any(map(file.samefile, members)):
+                raise CheckpointError(f"{file} is in the ensemble twice. Give each model once.")
+            members[file] = member
+    if len(paths) == 1:
+        return loaded
+    files = tuple(members)
+    return _recall_tests(_join(list(members.values()), files, StoredRun.of_model(files[0]).path))
+
+
+def _join(models: Sequence[nn.Module], files: tuple[Path, ...], home: Path) -> Loaded:
+    return Loaded(Ensemble(models, files).eval(), files[0], home, files)
+
+
+def _recall_tests(loaded: Loaded) -> Loaded:
+    """Add to the description of a model how its measurements have agreed with drawn masks."""
+    tested = [StoredRun.of_model(file) for file in loaded.files or [loaded.file] if file.name == MODEL_FILE]
     agreement = recall_agreement(loaded.model, tested, loaded.home)
     loaded.model.medvid = replace(describe(loaded.model), agreement=agreement)  # type: ignore[assignment]
     return loaded
+
+
+def locate_model(source: os.PathLike[str] | str) -> Path:
+    """Return the path of a run or a file. A published model, ``hf://OWNER/NAME``, is fetched into the user's cache."""
+    if not isinstance(source, os.PathLike | str):
+        raise CheckpointError(
+            f"An ensemble is a list of runs, files or addresses, but it has a {type(source).__name__}. "
+            "Save a module with save_model first."
+        )
+    if isinstance(source, str) and source.startswith("hf:"):
+        command = registry().get(CommandSpec, "pull")  # its error names the package to install
+        return Path(load_module(command.module).fetch_model(source))
+    return Path(source)
 
 
 def _load_unedited(file: Path) -> nn.Module:

@@ -44,7 +44,7 @@ from medvid.prediction.cautions import (
 )
 from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.prediction.gate import Withheld
-from medvid.prediction.loading import Loaded, load, unused_calibrations
+from medvid.prediction.loading import Loaded, load, load_ensemble, locate_model, unused_calibrations
 from medvid.prediction.order import read_orders
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks, read_stills
 from medvid.prediction.pipeline import predict_case, segment_case, thin_and_adapt
@@ -119,7 +119,7 @@ class Predictor:
     """A trained model that is ready to answer. Get one from `load`, and call it with the frames of a video.
 
     Attributes:
-        model: on its device and in evaluation mode; for a cross-validation, a list of the models of its folds. Dropout
+        model: on its device and in evaluation mode; for an ensemble, a list of its models. Dropout
             layers on which you call ``train()`` stay on.
         accelerator: the processes that share the videos, and the device of this one.
         progress: shows lines and bars.
@@ -148,7 +148,7 @@ class Predictor:
     @classmethod
     def load(
         cls,
-        source: nn.Module | Loaded | os.PathLike[str] | str,
+        source: nn.Module | Loaded | os.PathLike[str] | str | Sequence[os.PathLike[str] | str],
         progress: Progress | bool = False,
         *,
         device: torch.device | str | None = None,
@@ -159,7 +159,8 @@ class Predictor:
         """Load a model, move it to its device, and choose how it is computed there.
 
         Args:
-            source: a run or its folder; a model file; the folder of a cross-validation, whose models are averaged; or a
+            source: a run or its folder; a model file; the folder of a cross-validation, whose models are averaged; the
+                address of a published model, ``hf://OWNER/NAME``; a list of these, which are averaged too; or a
                 module made by medvid, which is itself moved and set to evaluation.
             progress: shows lines and bars; true: on standard error.
             device: where this process computes, on its own; None: as for the commands, see ``MEDVID_DEVICE``.
@@ -175,9 +176,11 @@ class Predictor:
             raise ConfigError(f"The device has no keyword. Write Predictor.load(run, device={str(progress)!r}).")
         require_choice("precision", precision, ("float32", "bf16"))
         processes = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
-        path = Path(source) if isinstance(source, os.PathLike | str) else None
+        path = locate_model(source) if isinstance(source, os.PathLike | str) else None
         given: object = source
-        if path is not None:
+        if isinstance(source, list | tuple):
+            given = load_ensemble([locate_model(member) for member in source], model)
+        elif path is not None:
             with bring_trained(path, model):
                 given = load(path)
         loaded = given if isinstance(given, Loaded) else None
@@ -281,7 +284,7 @@ class Predictor:
 
     @property
     def is_ensemble(self) -> bool:
-        """Whether the answers are means over the models of a cross-validation."""
+        """Whether the answers are means over several models, such as those of a cross-validation."""
         return isinstance(self.model, Ensemble)
 
     @property
@@ -291,7 +294,7 @@ class Predictor:
 
     @property
     def stored(self) -> Loaded:
-        """The model's ``file``, the folder ``home`` of its run, and the ``runs`` of a cross-validation."""
+        """The model's ``file``, the folder ``home`` of its run, and the ``runs`` of an ensemble."""
         if self.loaded is None:
             raise ConfigError("This model has no files. Save it with save_model, and name the file.")
         return self.loaded
@@ -317,13 +320,19 @@ class Predictor:
             decides: whether thresholds are applied to the answers.
         """
         of_mean = self.model.notes() if isinstance(self.model, Ensemble) else []
-        of_files = [*of_mean, *self.unused_calibrations()] if decides else warn_if_unfinished(self.path)
+        of_files = [*of_mean, *self.unused_calibrations()] if decides else self._list_unfinished()
         of_alarms = list(describe_alarms(self.info)) if decides else []
         return calibration_notes(self.info, answers) + of_files + of_alarms + on_stage(self._found)
 
     def unused_calibrations(self) -> list[str]:
         """Return notes on which model a named run stands for, if it is unfinished or holds calibrated ones too."""
-        return [*warn_if_unfinished(self.path), *unused_calibrations(self.path)]
+        return [*self._list_unfinished(), *unused_calibrations(self.path)]
+
+    def _list_unfinished(self) -> list[str]:
+        of_members = (
+            [f"{run}: {note}" for run in self.stored.runs for note in warn_if_unfinished(run)] if self.loaded else []
+        )
+        return [*warn_if_unfinished(self.path), *of_members]
 
     def cautions(self, answers: str = "", *, decides: bool = True) -> tuple[str, ...]:
         """Return why any answer of the model may be wrong; the arguments are those of `notes`."""
@@ -347,7 +356,7 @@ class Predictor:
     def leave_lineage(self, folder: Path) -> None:
         """Note beside the model's masks whom it has learnt from. A student of these masks is not tested on them."""
         if self.loaded is not None and masks_of(self.info.outputs) and self.accelerator.is_main_process:
-            files = [run / StoredRun.MODEL for run in self.loaded.runs] or [self.loaded.file]
+            files = self.loaded.files or [self.loaded.file]
             try:
                 lineage = Lineage.join([Lineage.of_masks(str(folder)), *map(Lineage.of_weights, files)])
             except DataError as error:

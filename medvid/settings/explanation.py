@@ -79,6 +79,7 @@ def _find_inapplicable(composed: ResolvedConfig) -> set[str]:
         "augment.blur_sigma": augment.blur > 0,
         "augment.gamma_range": bool(augment.gamma or augment.scanner),
         "augment.colour_per_frame": any((augment.brightness, augment.contrast, augment.saturation, augment.sharpness)),
+        "augment.transform": bool(augment.transform),
         "split.fold": bool(config.split.file),
         "optimizer.betas": optimizer in ("adam", "adamw", "muon"),
         "optimizer.momentum": optimizer in ("sgd", "madgrad", "muon"),

@@ -110,7 +110,8 @@ class OptimizerConfig:
 
     Attributes:
         name: ``adam``, ``adamw``, ``sgd`` with momentum, ``madgrad`` from the timm library, or ``muon``, which
-            orthogonalises the updates of weight matrices and leaves the other parameters to AdamW.
+            orthogonalises the updates of weight matrices and leaves the other parameters to AdamW. An optimiser that
+            you give in Python has a name that begins with ``own-``.
         lr: learning rate at the start of the schedule.
         lr_scale: learning-rate factors by parameter name: ``{frames.encoder: 0.1}`` applies to names that begin like
             this, ``{"*.bias": 2}`` to names that end like this. If several patterns match, the longest is used.
@@ -131,8 +132,14 @@ class OptimizerConfig:
     momentum: float = 0.9
     clip_norm: float = 0.0
 
+    @property
+    def is_own(self) -> bool:
+        """Whether a program has brought the optimiser."""
+        return self.name.startswith("own-")
+
     def __post_init__(self) -> None:
-        require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad", "muon"))
+        if not self.is_own:
+            require_choice("optimizer.name", self.name, ("adam", "adamw", "sgd", "madgrad", "muon"))
         check_setting(0 < self.lr < math.inf, "optimizer.lr", self.lr, "above 0")
         factors = self.lr_scale.values()  # not checked to be numbers yet: a nested mapping comes through
         numbers = all(isinstance(factor, int | float) and 0 < factor < math.inf for factor in factors)

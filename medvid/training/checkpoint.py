@@ -7,6 +7,7 @@ holds the progress, the parameters of the loss, and what fitting has changed in 
 """
 
 import os
+import pickle
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,6 +18,7 @@ from safetensors import safe_open
 from torch import Tensor, nn
 
 from medvid.fitting.session import Session
+from medvid.own.optimizers import STATE_ENTRY, unpack_state
 from medvid.runs.records import forget_after
 from medvid.runs.weights import hash_tensors
 from medvid.training.pretrained import OWN_WEIGHTS, read_weights
@@ -52,7 +54,8 @@ def restore_session(session: Session) -> None:
         vars(session.state).update(vars(restored(State, values)))
     except TypeError as error:
         raise CheckpointError(f"{path} is damaged or of another version: {error}.") from error
-    stopped_early = 0 < session.config.train.patience <= session.state.without_improvement
+    is_out_of_patience = 0 < session.config.train.patience <= session.state.without_improvement
+    stopped_early = is_out_of_patience or session.state.is_ended_early
     if "best" in peek(path) and session.state.step < session.batches.last_step and not stopped_early:
         raise CheckpointError(
             f"{run.directory} has finished after {session.state.step} steps, and has kept neither its last weights nor "
@@ -89,23 +92,35 @@ def load_training(
             average.load_state_dict(_unprefixed("average", tensors))
         if loss is not None and (of_loss := _unprefixed("loss", tensors)):  # earlier releases stored none
             loss.load_state_dict(of_loss)
-        slots: dict[int, dict[str, Tensor]] = {}
-        for name, tensor in _unprefixed("optimizer", tensors).items():
-            number, _, slot = name.partition("/")
-            slots.setdefault(int(number), {})[slot] = tensor
-        optimizer.load_state_dict({**optimizer.state_dict(), "state": slots})
-        for parameter, state in optimizer.state.items():  # PyTorch accepts any state for a parameter number
-            for slot, value in state.items():
-                if value.ndim and value.shape != parameter.shape:
-                    raise ValueError(f"{slot} of shape {tuple(value.shape)} for weights {tuple(parameter.shape)}")
-                if value.ndim:  # in the order of the weights in memory, which fused optimisers take for granted
-                    state[slot] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
-    except (RuntimeError, ValueError, KeyError) as error:
+        _load_optimizer(optimizer, tensors)
+    except (RuntimeError, ValueError, KeyError, pickle.UnpicklingError) as error:
         raise CheckpointError(f"{path} does not fit this run's model and optimiser: {error}") from error
     state = header.get("state")
     if not isinstance(state, dict):
         raise CheckpointError(f"{path} is damaged: its header holds no state.")
     return state
+
+
+def _load_optimizer(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -> None:
+    """Load the state of an optimiser from a checkpoint. ValueError: it is that of other weights."""
+    is_own = STATE_ENTRY in tensors
+    if is_own:
+        optimizer.load_state_dict(unpack_state(tensors[STATE_ENTRY]))
+    else:
+        slots: dict[int, dict[str, Tensor]] = {}
+        for name, tensor in _unprefixed("optimizer", tensors).items():
+            number, _, slot = name.partition("/")
+            slots.setdefault(int(number), {})[slot] = tensor
+        optimizer.load_state_dict({**optimizer.state_dict(), "state": slots})
+    for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
+        state = optimizer.state.get(parameter, {})
+        for slot, value in state.items():
+            if not isinstance(value, Tensor) or not value.ndim:
+                continue
+            if value.shape == parameter.shape:  # in the order of the weights in memory, as fused optimisers need it
+                state[slot] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
+            elif not is_own:  # PyTorch accepts any state for a parameter number
+                raise ValueError(f"{slot} of shape {tuple(value.shape)} for weights {tuple(parameter.shape)}")
 
 
 @contextmanager

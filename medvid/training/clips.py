@@ -29,6 +29,7 @@ from medvid.media.augmenting.settings import AugmentConfig
 from medvid.media.thinning import thin_videos
 from medvid.own.models import CLIPS_INFO, bring_model
 from medvid.own.network import Network
+from medvid.own.transforms import build_transform, check_transform
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.runs.weights import as_weights
 from medvid.settings.composition import compose
@@ -194,7 +195,9 @@ def _samples(
     items = epoch_items(composed, cases, info, {})
     cases = harmonise_all(info, cases)
     changes = restrict_mirroring(config.augment, info.outputs) if augment else AugmentConfig()
-    samples = build_training_clips(thin_videos(info, cases), items, plan, changes, config.seed)
+    check_transform(changes.transform, info)
+    transform = build_transform(changes.transform, info)
+    samples = build_training_clips(thin_videos(info, cases), items, plan, changes, config.seed, transform)
     _keep_frames(samples, composed.config)
     return samples
 

@@ -23,7 +23,7 @@ from medvid.cohort.unlabelled import count_patients
 from medvid.fitting.session import Session
 from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
-from medvid.own.callback_fingerprints import fingerprint_callbacks
+from medvid.own.callback_fingerprints import accept_repaired_callback, fingerprint_callbacks
 from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, fingerprint_metrics
 from medvid.own.recipes import record_recipe
 from medvid.runs.experiment import describe_experiment
@@ -64,6 +64,7 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
     notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     if not is_new:
         restore_session(session)
+        accept_repaired_callback(session.run.record)
         _update_metric_fingerprints(session)
     first_notes = _write_first_record(session, is_new)
     if session.begun is not None:
@@ -82,7 +83,8 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
 def _fingerprint_code(session: Session) -> list[str]:
     """Put the fingerprints of code that can be edited into the record, which is not written yet; return notes."""
     metrics = [metric.name for metric in session.scorer.metrics]
-    if fingerprints := fingerprint_code(session.info, session.composed.loss_terms, metrics):
+    names = session.config.optimizer.name, session.config.augment.transform
+    if fingerprints := fingerprint_code(session.info, session.composed.loss_terms, metrics, *names):
         session.run.record["fingerprints"] = fingerprints
     if recipe := record_recipe(session.composed.model):
         session.run.record["derived_model"] = recipe

@@ -10,6 +10,8 @@ from torch import nn
 
 from medvid.fitting.muon import Muon
 from medvid.own.changes import Changes, get_changes
+from medvid.own.optimizers import build_own_optimizer
+from medvid.own.specs import get_object
 from medvid.settings.training import OptimizerConfig, ScheduleConfig
 from medvid.system.packages import install_command
 from medvid_core.errors import ConfigError, did_you_mean
@@ -57,6 +59,8 @@ def build_optimizer(
     if of_loss := [each for each in loss_parameters if each.requires_grad or loss_has_stages]:
         described.append({"params": of_loss, "lr_scale": 1.0, "weight_decay": 0.0})
     described += _group_parameters(config, late, changes)  # last, because checkpoints know parameters by their number
+    if config.is_own:
+        return build_own_optimizer(get_object("optimizer", config.name), described)
     if config.name == "madgrad":
         try:
             from timm.optim.madgrad import MADGRAD

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from medvid.cohort.lineage import Lineage
 from medvid.fitting.session import Session
+from medvid.own.callbacks import CallbackError
 from medvid.reports.show import show_start
 from medvid.settings.launcher import check_launcher
 from medvid.settings.resolved import ResolvedConfig
@@ -137,6 +138,9 @@ def _record_outcome(start: Start, session: Session, trainer: Trainer) -> Iterato
         status = "done"
     except ReportError:
         status = "done"
+        raise
+    except CallbackError:
+        status = "stopped"
         raise
     except KeyboardInterrupt as error:
         status = "stopped"

@@ -62,7 +62,9 @@ def replay_steps(session: Session, trainer: Trainer) -> Iterator[Trainer]:
     micro_batches = MicroBatchReplay(trainer, report)
     updates = UpdateReplay(micro_batches, report)
     try:
-        yield replace(trainer, run_micro_batch=micro_batches, run_update=updates)
+        # A graph would skip whatever a program's optimiser does in Python.
+        run_update = trainer.run_update if session.config.optimizer.is_own else updates
+        yield replace(trainer, run_micro_batch=micro_batches, run_update=run_update)
     finally:
         micro_batches.release()
         updates.release()

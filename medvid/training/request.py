@@ -217,4 +217,4 @@ def list_data_settings(run: Path, data: str | None, given: Settings) -> list[str
         kept.append("train.lesions")
     for section in {"loss", "metrics", "augment"} - chosen:
         kept += [key for key in stored if key.partition(".")[0] == section and key in asked]
-    return [as_word(key, stored[key]) for key in kept]
+    return [as_word(key, stored[key]) for key in kept if key != "augment.transform"]  # the call gives that itself

@@ -17,6 +17,9 @@ from medvid.media.thinning import thin_videos
 from medvid.own.changes import refuse_idle_change
 from medvid.own.copying import copy_module
 from medvid.own.loss_sum import copy_loss, list_functions
+from medvid.own.optimizers import check_optimizer
+from medvid.own.specs import get_object
+from medvid.own.transforms import check_transform
 from medvid.prediction.abilities import find_abilities
 from medvid.prediction.adapting.reading import harmonise_all
 from medvid.settings.compatibility import require_tasks
@@ -52,6 +55,7 @@ def check_data(composed: ResolvedConfig) -> ModelInfo:
     info = model_info(composed, data.index.outputs, data.splits["train"])
     _require_fitting_loss(composed, info)
     refuse_idle_change(build_model(info), composed.model)  # also, what it needs may not be installed
+    check_transform(composed.config.augment.transform, info)
     return info
 
 
@@ -88,6 +92,9 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
     model, info, begun = initial_network(start, cohort.info)
     if not is_trial:  # a plan may time networks that it does not choose
         refuse_idle_change(model, composed.model)
+        check_transform(config.augment.transform, info)
+        if config.optimizer.is_own:
+            check_optimizer(get_object("optimizer", config.optimizer.name), accelerator.device)
     layers = [name for name, _ in model.named_modules()]
     if (layer := config.study.features) not in layers:
         raise ConfigError(f"study.features={layer}: the model has no such layer.{did_you_mean(layer, layers)}")

@@ -15,10 +15,12 @@ from medvid.media.thinning import thin_videos
 from medvid.own.divergence import LossWatch, advise_on_divergence
 from medvid.own.loss_sum import list_functions
 from medvid.own.network import copy_scheduled_attributes
+from medvid.own.optimizers import pack_state
 from medvid.reports.live import LiveReport
 from medvid.settings.run import RunConfig
 from medvid.system.devices import cuda_kernels
 from medvid.system.progress import announce_first_call
+from medvid.training.callback_watch import CallbackWatch
 from medvid.training.criterion import count_failures
 from medvid.training.dividing import BatchDivider
 from medvid.training.feeding.folder import frame_caches
@@ -111,7 +113,12 @@ def build_lone_trainer(session: Session, method: TrainingMethod) -> Trainer:
 
 
 def build_trainer(
-    start: Start, session: Session, strategy: DataParallel, method: TrainingMethod, trackers: Mapping[str, object]
+    start: Start,
+    session: Session,
+    strategy: DataParallel,
+    method: TrainingMethod,
+    trackers: Mapping[str, object],
+    callbacks: CallbackWatch,
 ) -> Trainer:
     """Wrap the network for the processes, and return all that the loop needs. Any checkpoint must be loaded."""
     train = session.config.train
@@ -120,6 +127,7 @@ def build_trainer(
     report = LiveReport(session) if session.run.main else None
     pace = watch_pace(start, session.note)
     own = {name: each for name, each in (("medvid:pace", pace), ("medvid:report", report)) if each}
+    observers = {**trackers, **own, "medvid:callbacks": callbacks}
     scorer = without_further_metrics(session.scorer, session.config.metrics)
     first, *others = scorer.metrics
     metrics = (count_failures(first, lone.higher_is_better), *others)
@@ -145,13 +153,15 @@ def build_trainer(
         loss=loss,
         validation_cases=session.list_cases_to_score("val"),
         scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
-        observers=Observers(session.registry, {**trackers, **own}, enabled=session.run.main),
+        observers=Observers(session.registry, observers, enabled=session.run.main, handlers=callbacks.handlers),
         workers=count_workers(session, lone.dataset.clips),
         listeners=[find_methods(listener) for listener in listeners],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
         run_accumulation=WholeBatchLoss(session) if list_functions(session.loss) else lone.run_accumulation,
         explain_divergence=explain_divergence,
+        pack_optimizer=pack_state if session.config.optimizer.is_own else lone.pack_optimizer,
         after_saving=after_saving,
+        between_steps=callbacks.obey,
     )
 
 

@@ -14,6 +14,7 @@ augment:
   variants: 0
   skip_encoder: 0.0
   contraction: 0.0
+  transform: ""
 
 clip:
   windows: 0

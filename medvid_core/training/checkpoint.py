@@ -5,7 +5,7 @@ A checkpoint holds the weights, the optimiser's state, the moving average and, i
 the same cases a run resumes bit for bit.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,12 @@ def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {f"{prefix}/{name}": tensor for name, tensor in tensors.items()}
 
 
+def flatten_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Tensor]:
+    """Return the state of an optimiser as tensors ``optimizer/<parameter number>/<name>``."""
+    state = optimizer.state_dict()["state"]
+    return {f"optimizer/{n}/{name}": torch.as_tensor(value) for n in state for name, value in state[n].items()}
+
+
 def save_training(
     path: Path,
     model: nn.Module,
@@ -29,20 +35,20 @@ def save_training(
     average: nn.Module | None,
     state: Mapping[str, Any],
     loss: nn.Module | None = None,
+    pack_optimizer: Callable[[torch.optim.Optimizer], dict[str, Tensor]] = flatten_optimizer,
 ) -> None:
     """Write everything a run needs to resume.
 
     Args:
         path: the checkpoint file.
         model: the network, unwrapped.
-        optimizer: its state is flattened to tensors ``optimizer/<parameter number>/<name>``.
+        optimizer: the optimiser.
         average: the moving average of the network, if any.
         state: step number and other plain values, stored in the header.
         loss: the module that holds the loss's parameters and buffers, if any.
+        pack_optimizer: returns the entries that hold the state of the optimiser.
     """
-    tensors = _prefixed("model", model.state_dict())
-    for number, slots in optimizer.state_dict()["state"].items():
-        tensors |= {f"optimizer/{number}/{name}": torch.as_tensor(value) for name, value in slots.items()}
+    tensors = _prefixed("model", model.state_dict()) | pack_optimizer(optimizer)
     for prefix, module in (("average", average), ("loss", loss)):
         tensors |= {} if module is None else _prefixed(prefix, module.state_dict())
     if find_methods(model).has_stages:

@@ -52,7 +52,8 @@ def train_loop(trainer: Trainer, build_feeder: Callable[[Trainer], BatchFeeder] 
     schedule = _Schedule(trainer)
     trainer.model.train()
     try:
-        while state.step < last_step and not _should_stop_early(trainer):
+        trainer.between_steps(trainer, schedule.log_steps)
+        while state.step < last_step and not (state.is_ended_early or _should_stop_early(trainer)):
             lr = trainer.learning_rate(state.step)
             micro_batches = feeder.load_next_step()
             values, stop_requested = train_step(trainer, micro_batches, lr, trainer.stop.asked)
@@ -61,11 +62,12 @@ def train_loop(trainer: Trainer, build_feeder: Callable[[Trainer], BatchFeeder] 
             schedule.save_if_due(stop_requested)
             if stop_requested:
                 _stop_together(trainer)
+            trainer.between_steps(trainer, schedule.log_steps)
     except KeyboardInterrupt, RuntimeError:
         if trainer.stop.interrupted:  # the caller saves the weights, which must not have diverged
             schedule.log_steps()
         raise
-    if state.step < last_step:
+    if state.step < last_step and not state.is_ended_early:
         trainer.progress.say(f"Early stop: {trainer.train.patience} evaluations without improvement.")
 
 

@@ -49,6 +49,7 @@ class State:
         damaged: the training cases that could not be read, as case id → reason. Training ignores their clips.
         unavailable: those of them that the file system has failed to deliver. They count again once they can be read.
         validation_due: whether the run was stopped before it finished the validation that follows ``step``.
+        is_ended_early: whether `Trainer.between_steps` has made ``step`` the last.
     """
 
     step: int = 0
@@ -60,6 +61,7 @@ class State:
     damaged: dict[str, str] = field(default_factory=dict)
     validation_due: bool = False
     unavailable: tuple[str, ...] = ()
+    is_ended_early: bool = False
 
 
 class Strategy:
@@ -154,7 +156,9 @@ class Trainer(RunContext):
         run_accumulation: calls the function that adds up their gradients. It may give it another loss.
         run_micro_batch: calls `medvid_core.training.step.backpropagate`, or replays a CUDA graph of it.
         run_update: does the same for `medvid_core.training.step.update_weights`.
+        pack_optimizer: returns the entries of a checkpoint that hold the state of the optimiser.
         after_saving: is called whenever a checkpoint has been written.
+        between_steps: is called before the first step and after each, with a function that logs the queued steps.
         explain_divergence: says why the loss or the gradient of a step, counted from 1, is not finite.
     """
 
@@ -185,7 +189,9 @@ class Trainer(RunContext):
     run_accumulation: Callable[..., dict[str, Tensor]] = operator.call
     run_micro_batch: Callable[..., dict[str, Tensor]] = operator.call
     run_update: Callable[..., Tensor] = operator.call
+    pack_optimizer: Callable[[torch.optim.Optimizer], dict[str, Tensor]] = checkpoint.flatten_optimizer
     after_saving: Callable[[], None] = lambda: None
+    between_steps: Callable[[Trainer, Callable[[], None]], None] = lambda trainer, log_steps: None
     explain_divergence: Callable[[int], str] = lambda _: "Training has diverged."
 
     @property
@@ -206,5 +212,8 @@ class Trainer(RunContext):
             network, optimizer, average = self.strategy.gather_checkpoint(self)
             if self.run.main:
                 path = self.run.directory / StoredRun.LAST
-                checkpoint.save_training(path, network, optimizer, average, vars(self.state), self.loss_module)
+                state = vars(self.state)
+                checkpoint.save_training(
+                    path, network, optimizer, average, state, self.loss_module, self.pack_optimizer
+                )
         self.after_saving()

@@ -15,7 +15,7 @@ import numpy.typing as npt
 
 from medvid.formatting import as_float
 from medvid.own.specs import shorten_name
-from medvid.own.stored_fingerprints import have_same_code
+from medvid.own.stored_fingerprints import OF_TRAINING, have_same_code
 from medvid.runs.flaws import Flaw, read_flaws
 from medvid.settings.defaults import default_settings
 from medvid.settings.parsing import read_config_file
@@ -119,7 +119,7 @@ class FinishedRun:
         """The name of its model, without that of the distribution, and without a checksum."""
         return shorten_name(self.info.name)
 
-    def has_code_of(self, other: FinishedRun, kinds: Sequence[str] = ("network", "loss")) -> bool:
+    def has_code_of(self, other: FinishedRun, kinds: Sequence[str] = OF_TRAINING) -> bool:
         """Whether nothing says that the components of these kinds compute something else in another run."""
         return have_same_code(self.trainings[0].record, other.trainings[0].record, kinds)
 

@@ -3,6 +3,7 @@
 OpenCV and NumPy compute them on bytes, and a grey video has a single channel meanwhile.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -25,9 +26,20 @@ _MARGIN = 0.25
 """The border that is augmented with a patch, as a share of its side, so that rotating leaves no empty corners."""
 
 
-def build_augmentation(config: AugmentConfig, patch: tuple[int, ...] = ()) -> RandomChanges | None:
+type SeededTransform = Callable[[Clip, int], None]
+"""Changes a clip in place, and depends only on a seed."""
+
+
+def has_augmentation(config: AugmentConfig, patch: tuple[int, ...] = ()) -> bool:
+    """Whether ``augment.…`` or ``clip.patch`` changes clips."""
+    return bool(config.changes_clips or config.pad or config.transform or patch)
+
+
+def build_augmentation(
+    config: AugmentConfig, patch: tuple[int, ...] = (), transform: SeededTransform | None = None
+) -> RandomChanges | None:
     """Return the augmentation that ``augment.…`` and ``clip.patch`` ask for, or None if there is none."""
-    return RandomChanges(config, patch) if config.changes_clips or config.pad or patch else None
+    return RandomChanges(config, patch, transform) if has_augmentation(config, patch) else None
 
 
 @dataclass(frozen=True)
@@ -37,10 +49,12 @@ class RandomChanges:
     Attributes:
         config: the settings ``augment.…``.
         patch: the height and width of the random part of the frames that is kept; empty for whole frames.
+        transform: what ``augment.transform`` names. It comes first, so it gets whole frames, as bytes.
     """
 
     config: AugmentConfig
     patch: tuple[int, ...] = ()
+    transform: SeededTransform | None = None
 
     @property
     def pad(self) -> int:
@@ -49,11 +63,13 @@ class RandomChanges:
 
     @property
     def suits_batches(self) -> bool:
-        """Whether a GPU can apply all the changes to whole batches: the clip keeps its size and stays uint8."""
-        return not (self.patch or self.config.pad or self.config.noise)
+        """Whether a GPU can apply all the changes to whole batches: they are medvid's, and keep the size and uint8."""
+        return not (self.transform or self.patch or self.config.pad or self.config.noise)
 
     def change(self, clip: Clip, seed: int) -> None:
         """Apply the same random changes to the video, the mask, the other streams and the points."""
+        if self.transform is not None:
+            self.transform(clip, seed)
         random = drawing.make_generator(seed)
         if not self.patch:
             _change(clip, self.config, random)

@@ -91,6 +91,7 @@ class AugmentConfig:
             features. It suits a network whose trained layers also read the frames. Other clips follow ``variants``.
         contraction: if above 0, ``deform`` imitates a heartbeat: a structure loses up to this share of its width,
             and the tissue around it thickens.
+        transform: the name of the function that you give as ``transform=`` in Python, which sets this key.
     """
 
     preset: str = "custom"
@@ -120,6 +121,7 @@ class AugmentConfig:
     variants: int = 0
     skip_encoder: float = 0.0
     contraction: float = 0.0
+    transform: str = ""
 
     @property
     def moves_clips(self) -> bool:
@@ -158,4 +160,8 @@ class AugmentConfig:
             rising = len(pair) == 2 and 0 < pair[0] <= pair[1] <= most and pair[1] < math.inf
             check_setting(rising, f"augment.{name}", pair, allowed)
         check_setting(self.noise >= 0, "augment.noise", self.noise, "0 or more")
+        is_brought = self.transform.startswith("own-") or not self.transform
+        check_setting(
+            is_brought, "augment.transform", self.transform, "left out. Give a function as transform= in Python"
+        )
         check_setting(self.pad >= 0, "augment.pad", self.pad, "0 or more")

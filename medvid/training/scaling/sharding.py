@@ -35,6 +35,8 @@ class Sharded(DataParallel):
         super().__init__(session)
         blocks = find_blocks(session, "train.shard")
         self.classes = sorted({type(block).__name__ for block in blocks})
+        if session.config.optimizer.is_own:
+            raise ConfigError("train.shard cannot divide the state of your own optimiser. Leave one of them out.")
         if self.train.precision == "fp16":
             raise ConfigError("train.shard does not scale gradients, as fp16 needs. Use train.precision=bf16.")
         if self.accelerator.device.type == "cpu" and torch.accelerator.is_available():  # FSDP would choose it unasked

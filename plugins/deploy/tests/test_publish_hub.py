@@ -14,6 +14,7 @@ import pytest
 from huggingface_hub import constants
 
 import medvid_core
+from medvid import Predictor
 from medvid.cli.main import main
 
 FILES = ["README.md", "medvid.json", "model.safetensors"]
@@ -175,3 +176,23 @@ def test_troubles_with_the_hub_get_a_sentence(hub, refused, monkeypatch):
     hub.server_close()
     assert "Check the connection" in refused("pull", "hf://lab/heart")
     assert os.listdir("runs") == []
+
+
+@pytest.mark.filterwarnings("ignore:.*is subject to the terms")
+def test_a_predictor_fetches_each_commit_of_an_address_once(hub, tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    main(PUSH)
+    (commit,) = hub.commits
+    with pytest.warns(UserWarning, match="terms of its training data"):
+        file = Predictor.load("hf://lab/heart").stored.file
+    assert file.read_bytes() == hub.commits[commit]["model.safetensors"]
+    hub.fetched.clear()
+    assert Predictor.load("hf://lab/heart").stored.file == file
+    hub.commits["f" * 40] = hub.commits[commit] | {"model.safetensors": b"damaged"}
+    assert Predictor.load([f"hf://lab/heart@{commit}", "model.safetensors"]).is_ensemble
+    assert not hub.fetched
+    with pytest.raises(medvid_core.CheckpointError, match="checksum is wrong"):
+        Predictor.load("hf://lab/heart")
+    file.write_bytes(b"damaged")
+    with pytest.raises(medvid_core.CheckpointError, match=r"is damaged\. Remove"):
+        Predictor.load(f"hf://lab/heart@{commit}")

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import medvid
-from medvid_core.errors import CheckpointError, DataError, ReportError
+from medvid_core.errors import CheckpointError, DataError
 from medvid_core.hookspecs import hookimpl
 from medvid_core.io import checkpoint
 from medvid_core.runs.stored import StoredRun
@@ -80,7 +80,7 @@ def test_neither_a_failed_report_nor_a_refusal_to_resume_leaves_copies(tmp_path)
         def medvid_scored(self, scored):
             raise ValueError("no page")
 
-    with pytest.raises(ReportError):
+    with pytest.raises(ValueError, match="no page"):
         medvid.train("unet", settings=HEARTS, out=tmp_path / "run", callbacks=[Broken()])
     run = StoredRun(tmp_path / "run")
     assert list_files(run) == [run.LAST, run.MODEL]

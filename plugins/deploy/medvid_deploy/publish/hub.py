@@ -7,12 +7,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from huggingface_hub import CommitOperationAdd, HfApi
+from huggingface_hub import CommitOperationAdd, HfApi, ModelInfo
 from huggingface_hub.errors import HfHubHTTPError
 
 from medvid_core.errors import ConfigError, MedvidError, trouble
 from medvid_core.io.files import scratch
 from medvid_deploy.publish.bundle import FILES, require_files
+
+_COMMIT = r"[0-9a-f]{40}"
 
 
 @dataclass(frozen=True)
@@ -63,19 +65,35 @@ def download(source: Repository, folder: Path) -> str:
     Raises:
         CheckpointError: as in `require_files`. MedvidError: the hub refuses, or cannot be reached.
     """
-    api = HfApi()
-    with _explained(source, api), scratch(folder) as fetched:
-        try:
-            found = api.model_info(source.name, revision=source.revision, files_metadata=True)
-        except HfHubHTTPError as error:
-            if error.response.status_code != 401:
-                raise
-            api = HfApi(token=False)  # an expired token is refused even for public models
-            found = api.model_info(source.name, revision=source.revision, files_metadata=True)
+    with _explained(source, HfApi()), scratch(folder) as fetched:
+        api, found = _look_up(source)
         require_files({file.rfilename: file.size or 0 for file in found.siblings or ()}, source)
         for name in FILES:
             shutil.move(api.hf_hub_download(source.name, name, revision=found.sha, local_dir=fetched), folder / name)
     return str(found.sha)
+
+
+def find_commit(source: Repository) -> str:
+    """Return the commit that a repository's revision stands for. MedvidError: the hub refuses, or cannot be reached."""
+    if re.fullmatch(_COMMIT, source.revision or ""):
+        return str(source.revision)
+    with _explained(source, HfApi()):
+        commit = str(_look_up(source)[1].sha)
+    if not re.fullmatch(_COMMIT, commit):  # it becomes the name of a folder
+        raise MedvidError(f"The hub names no valid commit for {source}. Try again later.")
+    return commit
+
+
+def _look_up(source: Repository) -> tuple[HfApi, ModelInfo]:
+    """Return a client that may read a repository, and what the hub says about that."""
+    api = HfApi()
+    try:
+        return api, api.model_info(source.name, revision=source.revision, files_metadata=True)
+    except HfHubHTTPError as error:
+        if error.response.status_code != 401:
+            raise
+    api = HfApi(token=False)  # an expired token is refused even for public models
+    return api, api.model_info(source.name, revision=source.revision, files_metadata=True)
 
 
 @contextmanager

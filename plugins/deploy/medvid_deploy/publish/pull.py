@@ -4,11 +4,15 @@ Three files are taken and checked; nothing is executed or installed. The new fol
 """
 
 import argparse
+import warnings
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 from medvid.formatting import printable
+from medvid.system.cache_folder import default_root
 from medvid.system.packages import install_command
-from medvid_core.errors import CheckpointError, MedvidError, quoted
+from medvid_core.errors import CheckpointError, ConfigError, MedvidError, PluginError, quoted
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -19,7 +23,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``pull``."""
-    from medvid_core.plugins import normalise, registry
     from medvid_deploy.publish import bundle, hub
 
     source = hub.repository(arguments.source)
@@ -31,8 +34,7 @@ def run(arguments: argparse.Namespace) -> None:
             bundle.copy(Path(arguments.source), folder)
         commit = f", commit {hub.download(source, folder)}" if source else ""
         manifest = bundle.verify(folder, arguments.source)
-        installed = set(map(normalise, registry().distributions))
-        missing = [f"{name}>={since}" for name, since in manifest.requires.items() if normalise(name) not in installed]
+        missing = _list_missing_plugins(manifest.requires)
         if not missing:
             _check_description(folder, arguments.source)
     lines = [
@@ -45,6 +47,45 @@ def run(arguments: argparse.Namespace) -> None:
     if missing:
         lines.append(f"needs    plugins, which are code. If you trust them: {install_command(*missing)}")
     print(printable("\n".join([*lines, f"use it   medvid-run predict {quoted(out)} VIDEO"])))
+
+
+def fetch_model(address: str) -> Path:
+    """Return the folder of a published model in the user's cache, checked as by ``pull``. Each commit is fetched once.
+
+    Raises:
+        MedvidError: it cannot be fetched, is damaged, or needs a plugin that is not installed.
+    """
+    from medvid_deploy.publish import bundle, hub
+
+    source = hub.repository(address)
+    assert source is not None
+    commit = hub.find_commit(source)
+    out = default_root().with_name("models") / source.name.replace("/", "--") / commit
+    if not out.is_dir():
+        try:
+            with bundle.new_folder(out, "Remove it.") as folder:
+                hub.download(replace(source, revision=commit), folder)
+                bundle.verify(folder, address)
+        except ConfigError, OSError:
+            if not out.is_dir():  # or else another process of the job was quicker
+                raise
+    try:
+        manifest = bundle.verify(out, address)
+    except (CheckpointError, OSError) as error:
+        raise CheckpointError(f"The copy of {address} is damaged. Remove {out}, and it is fetched again.") from error
+    if missing := _list_missing_plugins(manifest.requires):
+        raise PluginError(f"{address} needs plugins, which are code. If you trust them: {install_command(*missing)}")
+    _check_description(out, address)
+    for restriction in manifest.restrictions:
+        warnings.warn(f"{address} is subject to the terms of {restriction}", stacklevel=2)
+    return out
+
+
+def _list_missing_plugins(required: Mapping[str, str]) -> list[str]:
+    from medvid_core.plugins import normalise, registry
+
+    installed = set(map(normalise, registry().distributions))
+    return [f"{name}>={since}" for name, since in required.items() if normalise(name) not in installed]
 
 
 def _check_description(folder: Path, source: str) -> None:

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from medvid import open_dataset
+from medvid import Predictor, open_dataset
 from medvid.prediction.ensemble import Ensemble
 from medvid.prediction.loading import load
 from medvid.prediction.pipeline import predict_case, segment_case
@@ -150,3 +150,22 @@ def test_a_folder_of_folds_is_loaded_as_one(tmp_path):
     assert loaded.home == tmp_path
     assert StoredRun(tmp_path / "fold0").runs == ()
     assert load(tmp_path / "fold0").home == tmp_path / "fold0"
+
+
+def test_a_list_of_models_is_an_ensemble_if_they_fit(tmp_path):
+    frames = torch.randint(256, (4, 32, 32), dtype=torch.uint8)
+    files = [tmp_path / f"{name}.safetensors" for name in "abc"]
+    for file, output in zip(files, (OTHERS[0], OTHERS[0], OTHERS[1]), strict=True):
+        save_model(create_model("cnn", outputs=[output], preset="tiny"), file)
+    alone = [Predictor.load(file)(frames).scored.predicted["view"] for file in files[:2]]
+    assert (alone[0] != alone[1]).any()
+    torch.testing.assert_close(Predictor.load(files[:2])(frames).scored.predicted["view"], sum(alone) / 2)
+    assert not Predictor.load(files[:1]).is_ensemble
+    for members, said in (
+        (files, r"a\.safetensors and .*c\.safetensors cannot be averaged: they differ in outputs .*signs"),
+        ([files[0], files[0]], "twice"),
+        ([], "is empty"),
+        ([files[0], nn.Identity()], "save_model first"),
+    ):
+        with pytest.raises(CheckpointError, match=said):
+            Predictor.load(members)

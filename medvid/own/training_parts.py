@@ -1,0 +1,82 @@
+"""Turn the arguments ``optimizer`` and ``transform`` of a call into settings."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from medvid.own.naming import choose_free_name
+from medvid.own.optimizers import OptimizerFactory, read_rates
+from medvid.own.specs import bring
+from medvid.settings.parsing import GivenSettings, parse_overrides, to_words
+from medvid_core.config.values import flatten
+from medvid_core.errors import ConfigError
+
+type GivenOptimizer = OptimizerFactory | str
+type Transform = Callable[..., Any]
+
+RATES = ("optimizer.lr", "optimizer.weight_decay")
+"""The settings that an optimiser brings with it."""
+
+
+@contextmanager
+def bring_optimizer_and_transform(
+    optimizer: GivenOptimizer | None,
+    transform: Transform | None,
+    given_settings: GivenSettings,
+    out: Path | None = None,
+    row: Path | None = None,
+) -> Iterator[dict[str, Any]]:
+    """Bring them until the block ends, and yield the settings that are to be added to the given ones.
+
+    See `choose_free_name` for ``out`` and ``row``.
+
+    Raises:
+        ConfigError: one of them is of the wrong kind, or a setting contradicts it.
+    """
+    given = {} if optimizer is None else parse_overrides(to_words(given_settings))
+    settings: dict[str, Any] = {}
+    with ExitStack() as stack:
+        if "optimizer.name" in given:
+            raise ConfigError("The optimiser is given twice. Leave out either optimizer.name or your own.")
+        if isinstance(optimizer, str):
+            settings["optimizer.name"] = optimizer
+        elif optimizer is not None:
+            settings |= _adopt_rates(optimizer, given)
+            name = choose_free_name("optimizer", optimizer, out, row)
+            settings["optimizer.name"] = stack.enter_context(bring("optimizer", name, optimizer))
+        if transform is not None:
+            if not callable(transform) or isinstance(transform, type):
+                raise ConfigError(
+                    f"{transform!r} is not a transform. Give a function of (video, mask), or an instance, such as "
+                    "v2.RandomHorizontalFlip(). Join several with v2.Compose."
+                )
+            name = choose_free_name("transform", transform, out, row)
+            settings["augment.transform"] = stack.enter_context(bring("transform", name, transform))
+        yield settings
+
+
+@contextmanager
+def bring_for_row(
+    row_settings: Mapping[str, Any], shared_settings: GivenSettings, out: Path, row: Path | None
+) -> Iterator[dict[str, Any]]:
+    """Bring the ``optimizer`` and ``transform`` in the settings of a comparison's row, and yield these by name."""
+    others = flatten(row_settings)
+    optimizer = others.pop("optimizer", None)
+    transform = others.pop("transform", None)
+    given = {key: value for key, value in parse_overrides(to_words(shared_settings)).items() if key in RATES}
+    given |= {key: value for key, value in others.items() if key.startswith("optimizer.")}
+    with bring_optimizer_and_transform(optimizer, transform, given, out, row) as settings:
+        yield others | settings
+
+
+def _adopt_rates(optimizer: OptimizerFactory, given: Mapping[str, Any]) -> dict[str, float]:
+    """Return the optimiser's own rates as settings, except those that are given. A recipe's suit another optimiser."""
+    rates = read_rates(optimizer)
+    for key in ("optimizer.betas", "optimizer.momentum"):
+        if key in given:
+            raise ConfigError(f"{key} is for medvid's optimisers. Give it to your own, with functools.partial.")
+    if rates.weight_decay is None and given.get("optimizer.weight_decay"):
+        raise ConfigError("Your optimiser has no weight_decay. Leave optimizer.weight_decay out.")
+    values = rates.lr, rates.weight_decay or 0.0
+    return {key: value for key, value in zip(RATES, values, strict=True) if key not in given}

@@ -1,0 +1,290 @@
+"""Apply a program's transform to training clips, check what it returns, and try it on made-up clips."""
+
+import pickle
+import random
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import cloudpickle
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from medvid.own.conventions import list_arguments
+from medvid.own.probing import leave_no_trace, quote_error
+from medvid.own.sketches import Results, draw_noise, sum_buckets
+from medvid.own.specs import get_object
+from medvid.own.stored_fingerprints import VALUES
+from medvid_core.cases import UNLABELLED
+from medvid_core.data.loader import Clip
+from medvid_core.errors import ConfigError
+from medvid_core.models.info import ModelInfo
+from medvid_core.tasks import masks_of
+
+_CONTRACT = "It gets (video, mask), uint8 [T,3,H,W] and [T,H,W], and returns both."
+
+_TRIAL_PIXELS = 2**22
+"""A trial transforms about so many pixels, but at least 8 and at most 48 clips."""
+
+_DARK, _BRIGHT = 30, 220
+_VISIBLE = 40
+"""The grey levels of a marker in two trial clips. A smaller difference after a transform no longer locates it."""
+
+_STRAY_FRACTION = 0.25
+_LEAST_SHIFT_PX = 1.5
+"""A marker has moved if so many of its pixels lie elsewhere, and its centre is so far away."""
+
+
+@dataclass(frozen=True)
+class ClipTransform:
+    """A program's transform, seeded and checked. The loader's workers get a copy, even of a lambda.
+
+    Attributes:
+        function: takes and returns ``(video, mask)``, or the video alone.
+        highest_class: the largest number that a mask may hold; 0 if no masks are predicted.
+    """
+
+    function: Callable[..., Any]
+    highest_class: int
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        try:
+            return _unpickle_transform, (cloudpickle.dumps(self.function), self.highest_class)
+        except Exception as error:
+            raise ConfigError(
+                f"Your transform cannot be copied to the processes that load clips: {quote_error(error)}. Take that "
+                "out of it, or set train.workers=0."
+            ) from error
+
+    @cached_property
+    def takes_mask(self) -> bool:
+        """Whether the function has a second argument for the mask. One with a default must be named like it."""
+        arguments = list_arguments(self.function)
+        if any(argument.kind is argument.VAR_POSITIONAL for argument in arguments):
+            return True
+        positional = [argument for argument in arguments if argument.kind <= argument.POSITIONAL_OR_KEYWORD]
+        return any(second.default is second.empty or "mask" in second.name for second in positional[1:2])
+
+    def __call__(self, clip: Clip, seed: int) -> None:
+        """Transform a clip's video and mask in place.
+
+        Raises:
+            ConfigError: the result is not such a clip, or pixels have moved away from points or other streams.
+        """
+        others = [*clip.points, *clip.streams]
+        if others:
+            self._require_pixels_in_place(clip.video, seed, others)
+        video, mask = self.apply_seeded(clip.video, clip.mask, seed)
+        unlabelled = (clip.mask == UNLABELLED).flatten(1).all(1)  # a rotation would fill their corners with background
+        clip.video = video
+        clip.mask = mask.masked_fill(unlabelled[:, None, None], UNLABELLED)
+
+    def apply_seeded(self, video: Tensor, mask: Tensor, seed: int) -> tuple[Tensor, Tensor]:
+        """Call `apply` with random numbers that depend only on a seed."""
+        with _seed_generators(seed):
+            return self.apply(video, mask)
+
+    def apply(self, video: Tensor, mask: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the transformed video and mask as uint8, in the shapes that they had."""
+        from torchvision import tv_tensors  # it takes a second to import
+
+        own_video = tv_tensors.Video(video.clone())  # the frame cache may share its tensors
+        if not self.takes_mask:
+            return _check_video(self.function(own_video), video.shape), mask
+        returned = self.function(own_video, tv_tensors.Mask(mask.clone()))
+        if not isinstance(returned, tuple | list) or len(returned) != 2:
+            raise ConfigError(f"Your transform returns {_describe(returned)}. {_CONTRACT}")
+        new_video = _check_video(returned[0], video.shape)
+        return new_video, _check_mask(returned[1], mask.shape, self.highest_class) if self.highest_class else mask
+
+    def locate_marker(self, video: Tensor, marker: Tensor, seed: int) -> tuple[Tensor, Tensor]:
+        """Return where the pixels under a marker, bool [T,H,W], end up in the video, and where its mask does.
+
+        The video is transformed with a dark marker and with a bright one. Their difference shows the marker, whatever
+        has happened to the colours.
+        """
+        videos = []
+        for level in (_DARK, _BRIGHT):
+            transformed, mask = self.apply_seeded(video.masked_fill(marker[:, None], level), marker.byte(), seed)
+            videos.append(transformed.short())
+        difference = (videos[1] - videos[0]).abs().amax(1)
+        return difference > max(_VISIBLE, int(difference.max()) // 2), (mask != 0) & (mask != UNLABELLED)
+
+    def _require_pixels_in_place(self, video: Tensor, seed: int, others: Sequence[str]) -> None:
+        marker = _make_marker(len(video), video.shape[-2:])
+        in_video, _ = self.locate_marker(_make_trial_video(len(video), video.shape[-2:]), marker, seed)
+        if _has_moved(in_video, marker):
+            raise ConfigError(
+                f"Your transform moves pixels, but cannot move {', '.join(others)} with them. Let it change only "
+                "colours, and use the settings augment.… to move clips."
+            )
+
+
+def _unpickle_transform(function: bytes, highest_class: int) -> ClipTransform:
+    return ClipTransform(pickle.loads(function), highest_class)
+
+
+def build_transform(name: str, info: ModelInfo) -> ClipTransform | None:
+    """Return the transform that ``augment.transform`` names, if any. PluginError: the call has not brought it."""
+    if not name:
+        return None
+    output = masks_of(info.outputs)
+    return ClipTransform(get_object("transform", name), 0 if output is None else max(1, len(output.classes) - 1))
+
+
+@contextmanager
+def _seed_generators(seed: int) -> Iterator[None]:
+    """Seed the global generators of PyTorch, NumPy and Python until the block ends."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    own_seed = int(np.random.SeedSequence(seed).generate_state(1)[0])  # medvid's own changes draw from the seed itself
+    try:
+        with torch.random.fork_rng([]):
+            torch.default_generator.manual_seed(own_seed)
+            np.random.seed(own_seed)
+            random.seed(own_seed)
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+
+
+def _describe(value: object) -> str:
+    if isinstance(value, Tensor | np.ndarray):
+        return f"an array of shape {list(value.shape)}"
+    return "None" if value is None else f"a {type(value).__name__}"
+
+
+def _as_tensor(value: object, role: str) -> Tensor:
+    if isinstance(value, np.ndarray):
+        return torch.from_numpy(value.copy())  # that of np.flip has negative strides
+    if not isinstance(value, Tensor):
+        raise ConfigError(f"Your transform returns {_describe(value)} as the {role}. Return a tensor or an array.")
+    return value.detach().as_subclass(Tensor).cpu()
+
+
+def _check_video(returned: object, shape: torch.Size) -> Tensor:
+    video = _as_tensor(returned, "video")
+    if video.shape not in (shape, (shape[0], 1, *shape[2:])):
+        raise ConfigError(
+            f"Your transform returns a video of shape {list(video.shape)} for one of {list(shape)}. Keep the shape, "
+            "since the network is tested at that size. To train at another, set clip.size, clip.patch or clip.frames."
+        )
+    if video.dtype != torch.uint8:
+        lowest = float(video.min())
+        highest = float(video.max())
+        if not (video.is_floating_point() and -0.5 / 255 < lowest <= highest < 1 + 0.5 / 255):
+            raise ConfigError(
+                f"Your transform returns a video of {video.dtype} from {lowest:.3g} to {highest:.3g}. Return uint8, or "
+                "floats that are clamped to [0, 1]. Leave Normalize out: medvid normalises for the model afterwards."
+            )
+        video = (255 * video.float()).round().to(torch.uint8)
+    return video.expand(shape).contiguous()
+
+
+def _check_mask(returned: object, shape: torch.Size, highest_class: int) -> Tensor:
+    mask = _as_tensor(returned, "mask")
+    if mask.shape != shape:
+        raise ConfigError(
+            f"Your transform returns a mask of shape {list(mask.shape)} for one of {list(shape)}. Keep the shape."
+        )
+    classes = mask.to(torch.uint8)
+    is_wrong = (classes != mask) | ((classes > highest_class) & (classes != UNLABELLED))
+    if is_wrong.any():
+        raise ConfigError(
+            f"Your transform returns a mask with the value {mask[is_wrong][0].item():g}. Masks hold the classes 0 to "
+            f"{highest_class}, and {UNLABELLED} where nothing is labelled. Do not scale them, and resample them with "
+            "the nearest neighbour."
+        )
+    return classes.contiguous()
+
+
+def check_transform(name: str, info: ModelInfo) -> None:
+    """Refuse a transform that fails, does not follow its seed, or separates frames from their masks or their times."""
+    if (transform := build_transform(name, info)) is None:
+        return
+    video = _make_trial_video(info.frames, info.size)
+    marker = _make_marker(info.frames, info.size)
+    with leave_no_trace():
+        for seed in range(_count_trials(info)):
+            try:
+                in_video, in_mask = transform.locate_marker(video, marker, seed)
+                first, second = (transform.apply_seeded(video, marker.byte(), seed) for _ in range(2))
+            except ConfigError:
+                raise
+            except Exception as error:
+                raise ConfigError(
+                    f"Your transform fails on a made-up clip: {quote_error(error)}. {_CONTRACT} For a transform of "
+                    "another library, write a function of this form that calls it."
+                ) from error
+            if not all(map(torch.equal, first, second, strict=True)):
+                raise ConfigError(
+                    "Your transform gives different results for one seed, so a run could not resume exactly. Draw "
+                    "from the global generators of torch, numpy.random or random, or seed your own from them in each "
+                    "call."
+                )
+            if in_video.any() and not in_video[0].any():
+                raise ConfigError(
+                    "Your transform moves frames in time, but their labels and times cannot follow. Keep their order, "
+                    "and choose frames with the settings clip.…."
+                )
+            if transform.highest_class and _has_moved(in_video[:1], in_mask[:1]):
+                raise ConfigError(
+                    f"Your transform does not move the masks with the frames. {_CONTRACT} Move both in the same way, "
+                    "as torchvision.transforms.v2 does if it gets both in one call."
+                )
+
+
+def probe_transform(name: str, info: ModelInfo, perturbation: float) -> Results:
+    """Yield what a transform makes of a made-up clip, in several draws."""
+    transform = build_transform(name, info)
+    assert transform is not None
+    video = _make_trial_video(info.frames, info.size)
+    if perturbation:  # another processor may round a few pixels the other way
+        video ^= draw_noise("rounded pixels", video.shape) > 3
+    mask = video[:, 0] % (transform.highest_class + 1)
+    video_changes = []
+    mask_changes = []
+    for draw in range(_count_trials(info)):
+        new_video, new_mask = transform.apply(video, mask)
+        video_changes.append(sum_buckets([(str(draw), new_video.float() - video)]))
+        mask_changes.append(sum_buckets([(str(draw), new_mask.float() - mask)]))
+    yield f"{VALUES}: clips", (torch.stack(video_changes), torch.stack(mask_changes))
+
+
+def _count_trials(info: ModelInfo) -> int:
+    return min(48, max(8, _TRIAL_PIXELS // (info.frames * info.size[0] * info.size[1])))
+
+
+def _make_trial_video(frames: int, size: Sequence[int]) -> Tensor:
+    """Return coloured blotches of all grey levels, uint8 [T,3,H,W]."""
+    blotches = F.interpolate(draw_noise("blotches", (frames, 3, 16, 16)), tuple(size))
+    return (128 + 64 * blotches).clamp(0, 255).to(torch.uint8)
+
+
+def _make_marker(frames: int, size: Sequence[int]) -> Tensor:
+    """Return a small rectangle in the first frame, away from all axes of symmetry, as bool [T,H,W]."""
+    height, width = size
+    marker = torch.zeros(frames, height, width, dtype=torch.bool)
+    top = height // 8
+    left = 5 * width // 16
+    marker[0, top : top + max(1, height // 10), left : left + max(1, width // 10)] = True
+    return marker
+
+
+def _has_moved(pixels: Tensor, region: Tensor) -> bool:
+    """Whether some pixels [T,H,W] have left a region, in any frame: both their outline and their centre have.
+
+    Blurring changes only the former, and erasing a part only the latter.
+    """
+    widened = F.max_pool2d(region.any(0)[None].float(), 3, stride=1, padding=1).bool()
+    if (pixels & ~widened).sum() <= _STRAY_FRACTION * pixels.sum():
+        return False
+    if not region.any():  # a crop has cut it off, and may have left a sliver of the pixels
+        return bool(pixels[:, 2:-2, 2:-2].any())
+    centres = [points.nonzero()[:, 1:].float().mean(0) for points in (pixels, region)]
+    return bool(torch.dist(*centres) > _LEAST_SHIFT_PX)
