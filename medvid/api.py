@@ -145,7 +145,8 @@ def evaluate(
     """Score a trained model case by case, as ``medvid-run evaluate`` does.
 
     Args:
-        run: a `StoredRun`, a run directory, a model file, or the folder of a cross-validation.
+        run: a `StoredRun`, a run directory, a model file, or the folder of a cross-validation. On its own data, each
+            fold is scored on its test cases, and the folds are pooled; on other cases, their mean is scored.
         data: a data set by name, or a folder or file; None for the data of the run.
         settings: as for `train`, but only those that training has not fixed, such as ``metrics`` or ``evaluate.at``.
         split: which cases; None for ``test`` if the run or the data say which cases these are, else ``all``.
@@ -164,8 +165,7 @@ def evaluate(
         MedvidError: the model, the data or the settings cannot be used.
         KeyboardInterrupt: the evaluation was stopped; the same call goes on from there.
     """
-    from medvid.evaluation.evaluator import score_model
-    from medvid.reports.show import show_scored
+    from medvid.experiments.cv.evaluating import EvaluationRequest, evaluate_stored
 
     if split not in (None, "train", "val", "test", "all"):
         raise ConfigError(f"There is no split {split!r}. Give 'train', 'val', 'test' or 'all'.")
@@ -182,10 +182,8 @@ def evaluate(
     options = {"run_or_file": stored, "data": name, "split": split, "by": columns, "out": folder}
 
     def work() -> Path:
-        scored = score_model(
-            stored, name, split, folder, words, show_scored, columns, numbered=True, precision=precision
-        )
-        return scored.folder
+        request = EvaluationRequest(stored, name, split, folder, words, columns, numbered=True, precision=precision)
+        return evaluate_stored(request)
 
     with bring_trained(stored, model), bring_components(None, metrics) as chosen:
         words += chosen

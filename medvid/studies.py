@@ -157,7 +157,7 @@ def compare(
                 )
         if loss is not None and not rows:
             raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
-        given = [*to_words(settings), *(words if rows else ()), *to_words(parts)]
+        given = [*to_words(settings), *words, *to_words(parts)]
         request = TrainingRequest(
             data=as_text("data", data), settings=given, weights=as_path("weights", weights), yes=accept_terms
         )

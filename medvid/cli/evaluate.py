@@ -36,16 +36,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``evaluate``."""
-    from medvid.evaluation.evaluator import score_model
-    from medvid.reports.show import show_scored
+    from medvid.experiments.cv.evaluating import EvaluationRequest, evaluate_stored
 
-    score_model(
+    request = EvaluationRequest(
         arguments.run_or_file,
         arguments.data,
         arguments.split,
         arguments.out,
         arguments.settings,
-        show_scored,
         arguments.by,
         precision=arguments.precision,
     )
+    evaluate_stored(request)

@@ -80,6 +80,7 @@ def score_model(
     by: Sequence[str] = (),
     numbered: bool = False,
     precision: str = "float32",
+    is_step: bool = False,
 ) -> Scored:
     """Score a model and write ``cases.csv`` and ``summary.json``.
 
@@ -95,6 +96,7 @@ def score_model(
         by: columns by which the result is also broken down, written as ``by_<column>.csv``.
         numbered: whether to take ``NAME-1``, ``NAME-2``, … if the folder beside the model holds an evaluation.
         precision: see `Predictor.load`.
+        is_step: whether the caller joins several evaluations. It then calls `forget` once it has written their result.
 
     Raises:
         ConfigError: a model file without its run needs ``data``; or model and data have no common class; or a
@@ -120,8 +122,8 @@ def score_model(
     check_processes_have_same_data(accelerator, plan.index.cases)
     name = _name_folder(plan, loaded, precision)
     if numbered and out is None:
-        out = from_main(accelerator, lambda: _first_free(loaded.home / name))
-    with reserved(accelerator, out or loaded.home / name, check=_require_free) as folder:
+        out = from_main(accelerator, lambda: find_free_folder(loaded.home / name))
+    with reserved(accelerator, out or loaded.home / name, check=require_free) as folder:
         try:
             scored = _score(plan, predictor, folder, measured)
             with _keep_own_log(folder, accelerator):
@@ -135,7 +137,7 @@ def score_model(
                 except Exception:  # the first evaluation stands in any case
                     _write(scored, accelerator, show)
                     raise
-                _write(scored, accelerator, show)
+                _write(scored, accelerator, show, is_step)
         except KeyboardInterrupt as error:
             raise StoppedError("Stopped. What was scored is kept: the same command goes on from there.") from error
     return scored
@@ -424,7 +426,7 @@ def _print_mapping(lines: Sequence[str], progress: Progress) -> None:
         progress.say(f"mapped   {line}", stdout=True)
 
 
-def _write(scored: Scored, accelerator: Accelerator, show: Callable[[Scored], None]) -> None:
+def _write(scored: Scored, accelerator: Accelerator, show: Callable[[Scored], None], is_step: bool = False) -> None:
     """In the main process, write tables and record, print and show the result, and tell the plugins."""
     if not accelerator.is_main_process:
         return
@@ -432,13 +434,15 @@ def _write(scored: Scored, accelerator: Accelerator, show: Callable[[Scored], No
     scored.write_summary()
     summary = scored.record["results"]
     width = max(28, *map(len, summary))
-    for name, value in summary.items():
-        scored.progress.say(f"{name:<{width}} {value:.4f}", "script", stdout=True)
+    if not is_step:
+        for name, value in summary.items():
+            scored.progress.say(f"{name:<{width}} {value:.4f}", "script", stdout=True)
     if Flaw.MODEL_LABELLED in read_flaws(scored.record):
         scored.progress.say(f"caution  {MODEL_LABELLED_NOTE}", stdout=True)  # where the scores go
     show(scored)
     Observers(registry()).notify("medvid_scored", scored=scored)
-    forget(scored.folder)  # last: until then, the same command goes on
+    if not is_step:
+        forget(scored.folder)  # last: until then, the same command goes on
     scored.progress.say(f"wrote    {scored.folder}", "script")
 
 
@@ -459,13 +463,13 @@ def _name_folder(plan: EvaluationPlan, loaded: Loaded, precision: str) -> str:
     return "-".join(words)
 
 
-def _first_free(usual: Path) -> Path:
+def find_free_folder(usual: Path) -> Path:
     """Return the first of ``usual``, ``usual-1``, … that holds no evaluation, or a stopped one."""
     folders = (usual.with_name(f"{usual.name}-{number}") if number else usual for number in itertools.count())
     return next(each for each in folders if (each / UNFINISHED).exists() or not StoredRun(each).kind)
 
 
-def _require_free(folder: Path) -> None:
+def require_free(folder: Path) -> None:
     """Refuse an output folder that is not empty.
 
     Raises:

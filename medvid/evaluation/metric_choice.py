@@ -7,10 +7,12 @@ from medvid.cohort.contents import Content
 from medvid.components import build_metric
 from medvid.settings.compatibility import require_tasks
 from medvid.settings.origins import COMMAND_LINE, Giver, read_origins
+from medvid.settings.parsing import read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.data.cases import Case
 from medvid_core.metrics.base import CaseMetric, Metric
 from medvid_core.plugins import registry
+from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import MetricSpec, OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
@@ -54,6 +56,16 @@ def find_directions(names: Sequence[str]) -> dict[str, bool]:
     """Return whether higher is better for some metrics, under the names that tables give them."""
     specs = (registry().get(MetricSpec, name) for name in names)
     return {spec.name: spec.higher_is_better for spec in specs}
+
+
+def list_run_metrics(
+    composed: ResolvedConfig, outputs: Sequence[OutputSpec], cases: Sequence[Case], run: StoredRun | None = None
+) -> Sequence[str]:
+    """Return the metrics of a run, in order. One that has begun keeps its first, unless the settings name another."""
+    names = metric_names(composed.config.metrics, outputs, cases)
+    if run and run.is_run and read_config_file(run / run.CONFIG)["metrics"][0] == composed.config.metrics[0]:
+        return choose_first_metric(names, composed, outputs, (), run.training_record)
+    return choose_first_metric(names, composed, outputs, cases, {})
 
 
 def choose_first_metric(

@@ -25,6 +25,10 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import masks_of
 
 
+class OwnCasesError(DataError):
+    """The data are those of the model's training, and it has learnt from every case."""
+
+
 @dataclass(frozen=True)
 class Selection:
     """The cases to score.
@@ -114,6 +118,8 @@ def select_cases(
         found = [case for case in cases if part in ("all", parts.get(case.case_id))]
         notes += _describe_changed_part(known, cases, part)
         keeps_learnt = composed.config.split.allows_shared or part != "test"
+        if not found and split == "test" and loaded.runs:
+            raise _explain_nothing_left(loaded, is_own=True)
         if not found and split is None:  # nothing of the run's test is there, but new patients may be
             part = "all"
             found = list(cases)
@@ -172,7 +178,7 @@ def refuse_future_namesakes(training: ResolvedConfig, composed: ResolvedConfig, 
 
 def _explain_nothing_left(loaded: Loaded, is_own: bool) -> DataError:
     elsewhere = f" Results on unseen cases are in {loaded.home / 'cv.md'}." if loaded.runs else ""
-    return DataError(
+    return (OwnCasesError if is_own else DataError)(
         f"{loaded.home} was trained or validated on every one of these recordings, on copies of them, or on their "
         f"patients: the result would be too optimistic.{elsewhere} Score other data (--data), or these anyway "
         f"({'--split all' if is_own else 'split.keep_shared=true'})."

@@ -2,8 +2,8 @@
 
 | result | depends on | after a change, it is |
 | --- | --- | --- |
-| a run's weights | settings, initial weights, data, all code that trains, callbacks, first metric | refused |
-| a run's scores | its weights, the other metrics, the annotations of its test cases | scored again |
+| a run's weights | settings of training, initial weights, data, code, the metric that chose them | refused |
+| a run's scores | its weights, the metrics, the settings of scoring, the annotations of its test cases | scored again |
 | an evaluation on other data | the model, these data, the metrics | made again in another folder |
 
 Data are recognised by their content, so their folder may move. What a run has not recorded is not compared.
@@ -33,14 +33,17 @@ from medvid.cohort.pseudonyms import KEY_FILE, key_fingerprint
 from medvid.cohort.recordings import CaseFiles, some_frames
 from medvid.cohort.unlabelled import add_unlabelled, uses_unlabelled
 from medvid.evaluation.analysis.finished import read_settings
+from medvid.evaluation.metric_choice import list_run_metrics
 from medvid.media.fan import fan_mask
 from medvid.own.callback_fingerprints import describe_changed_callbacks
 from medvid.own.fingerprints import find_changed_code, find_changed_metrics, fingerprint_metrics
 from medvid.own.recipes import describe_changed_recipe
 from medvid.own.specs import is_own, shorten_name
 from medvid.own.stored_fingerprints import LAYOUT
-from medvid.runs.records import read_identities, read_unlabelled
+from medvid.runs.records import IS_SCORING, read_identities, read_unlabelled, read_validation_metric
+from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.loss_terms import parse_loss
+from medvid.settings.parsing import quoted_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.hashes import hash_of
 from medvid_core.data.cases import Case, Index, drop_masks
@@ -91,14 +94,15 @@ class Inputs:
     Attributes:
         settings: values by dotted key.
         initial_weights: see `PlanAndWeights.begun_from`; empty for random ones.
-        composed: all settings of a run. With them, its code, every byte of its videos and its unlabelled videos are
-            compared too.
+        composed: all settings of a run. With them, its code, its settings of scoring, every byte of its videos and
+            its unlabelled videos are compared too.
         data: the cases.
         splits: the ids of the training, validation and test cases.
         metrics: those that an evaluation computes, or some of a run's that are given again, by name.
         outputs: those that an evaluation scores.
         is_resumed: whether one run is resumed by itself. It may then lose cases, and it scores its test cases anew.
             The runs of a series are joined with others, so only the annotations of their test cases may change.
+        is_ranked: whether the run's validation chooses among the points of a grid.
         advice: the sentence that ends a refusal; by default, that for a run of a series.
     """
 
@@ -110,6 +114,7 @@ class Inputs:
     metrics: Sequence[str] = ()
     outputs: tuple[OutputSpec, ...] = ()
     is_resumed: bool = False
+    is_ranked: bool = False
     advice: str = ""
 
 
@@ -129,13 +134,56 @@ def check_result(directory: Path, inputs: Inputs) -> bool:
     if change := next(_describe_changed_data(run, inputs), ""):
         raise DataError(f"{directory} {change} {advice}")
     changes = find_changed_code(run, inputs.is_resumed) if inputs.composed else []
-    first_metric = next(iter(run.record.get("metrics", ())), "")  # it has chosen the checkpoint
     for edit in changes:
-        if edit.kind != "metric" or edit.name == first_metric:
+        if edit.kind != "metric" or edit.name == _find_choosing_metric(run, inputs):
             if inputs.is_resumed and (edit.kind, edit.aspect) == ("network", LAYOUT):  # what it has learnt does not fit
                 advice = "Undo the change, or start a new run."
             raise ConfigError(f"{directory} {_describe_edit(edit.name)} Now {edit}. {advice}")
-    return not changes and _has_same_test_annotations(run, inputs)
+    changed_scoring = list_changed_scoring(run, inputs.composed) if inputs.composed and not inputs.is_resumed else {}
+    if "metrics" in changed_scoring and (change := _describe_changed_first_metric(run, inputs)):
+        raise ConfigError(f"{directory} {change} Or train again: {advice[0].lower()}{advice[1:]}")
+    is_stale = changes or changed_scoring or run.record.get(IS_SCORING)
+    return not is_stale and _has_same_test_annotations(run, inputs)
+
+
+def list_changed_scoring(run: StoredRun, composed: ResolvedConfig) -> dict[str, Any]:
+    """Return those settings of scoring that are not the run's, with their new values."""
+    stored = read_settings(run.path)
+    settings = composed.settings
+    return {key: settings[key] for key in SCORING_KEYS if stored[key] != settings[key]}
+
+
+def _find_choosing_metric(run: StoredRun, inputs: Inputs) -> str:
+    """Return the metric that has chosen a run's weights; empty if any other would have given the same."""
+    validations = {line["step"] for line in run.log if line.get("kind") == "evaluation"}
+    if inputs.is_resumed or inputs.is_ranked:
+        has_chosen = True
+    elif not (run / run.LOG).is_file():
+        has_chosen = run.finished and bool(run.splits.get("val"))
+    elif run.finished:
+        has_chosen = len(validations) > 1 and not run.record.get("keeps_last")
+    else:  # later values will be compared with the best so far
+        has_chosen = bool(validations)
+    return read_validation_metric(run.record) if has_chosen else ""
+
+
+def _describe_changed_first_metric(run: StoredRun, inputs: Inputs) -> str:
+    """Say that the metrics no longer begin with the one that has chosen the weights, and how to keep these."""
+    assert inputs.composed is not None
+    assert inputs.data is not None
+    chooser = _find_choosing_metric(run, inputs)
+    first = list_run_metrics(inputs.composed, inputs.data.outputs, inputs.data.index.cases, run)[0]
+    if not chooser or _shorten(first) == _shorten(chooser):
+        return ""
+    metrics = [chooser, *(name for name in inputs.composed.config.metrics if _shorten(name) != _shorten(chooser))]
+    if any(map(is_own, metrics)):
+        remedy = f"give the metrics {', '.join(map(shorten_name, metrics))}"
+    else:
+        remedy = f"set {quoted_setting('metrics', metrics)}"
+    return (
+        f"was trained with the first metric {shorten_name(chooser)}, not {shorten_name(first)}, and that metric has "
+        f"chosen its weights. To score these without training, {remedy}."
+    )
 
 
 def _has_same_test_annotations(run: StoredRun, inputs: Inputs) -> bool:

@@ -1,18 +1,19 @@
 """Continue a series of runs in a folder that already holds some of them.
 
-The stored runs are joined with new ones, so they must have the same settings, weights and data. Two things may have
-changed in between: where the files are, and the defaults of medvid.
+The stored runs are joined with new ones, so they must have the same settings, weights and data. Three things may have
+changed in between: where the files are, the defaults of medvid, and how the runs are scored.
 """
 
-from collections.abc import Callable, Mapping, Set
+from collections.abc import Callable, Mapping, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from medvid.cohort.recognition import SAME_IDS
 from medvid.evaluation.analysis.finished import read_settings
-from medvid.evaluation.staleness import CurrentData, Inputs, check_result
+from medvid.evaluation.staleness import CurrentData, Inputs, check_result, list_changed_scoring
 from medvid.settings.composition import compose
+from medvid.settings.evaluation import SCORING_KEYS, VALIDATION_KEYS
 from medvid.settings.origins import DEFAULT, Giver, read_origins
 from medvid.settings.parsing import as_word, read_config_file
 from medvid.settings.resolved import ResolvedConfig
@@ -45,19 +46,23 @@ def restore_original_defaults(
     stored_origins = read_origins(StoredRun(first_run).record)
     current = configs[first_run].settings
     current_origins = configs[first_run].origins
-    ignored_keys = _list_ignored_keys(first_run, configs[first_run])
+    given_keys = {
+        key
+        for key in current
+        if not (stored_origins.get(key, DEFAULT).is_automatic and current_origins.get(key, DEFAULT).is_automatic)
+    }
+    ignored_keys = _list_ignored_keys(first_run, configs[first_run]) | given_keys.intersection(SCORING_KEYS)
     changed_keys = sorted(key for key in current.keys() - ignored_keys if stored.get(key) != current[key])
     if not changed_keys:
         return dict(configs)
 
-    given = {}
-    for key in sorted(changed_keys, key=lambda key: key not in stored):  # a stored value makes the better message
-        origins = (stored_origins.get(key, DEFAULT), current_origins.get(key, DEFAULT))
-        if not all(origin.is_automatic for origin in origins):
-            given[key] = current[key]
-    check_result(first_run, Inputs(settings=given))
-    kept = few([f"{key}={stored[key]}" for key in changed_keys if key in stored])
-    say(f"note     defaults have changed since {first_run} began, and its settings are kept: {kept}")
+    stored_first = sorted(changed_keys, key=lambda key: key not in stored)  # a stored value makes the better message
+    check_result(first_run, Inputs(settings={key: current[key] for key in stored_first if key in given_keys}))
+    if "metrics" in changed_keys and stored["metrics"][: len(current["metrics"])] == current["metrics"]:
+        changed_keys.remove("metrics")  # the others are those of other rows
+    if changed_keys:
+        kept = few([f"{key}={stored[key]}" for key in changed_keys if key in stored])
+        say(f"note     defaults have changed since {first_run} began, and its settings are kept: {kept}")
 
     def restore(composed: ResolvedConfig) -> ResolvedConfig:
         """Start from the first run's settings, and keep what sets this run apart from it, such as its fold."""
@@ -71,11 +76,25 @@ def restore_original_defaults(
     return {directory: restore(composed) for directory, composed in configs.items()}
 
 
+def add_metrics(configs: Mapping[Path, ResolvedConfig], names: Sequence[str]) -> dict[Path, ResolvedConfig]:
+    """Return the settings of some runs with further metrics after their own."""
+    return {
+        directory: replace(composed, config=replace(composed.config, metrics=(*composed.config.metrics, *names)))
+        for directory, composed in configs.items()
+    }
+
+
 def compose_for_resuming(directory: Path, composed: ResolvedConfig) -> ResolvedConfig:
-    """Return the settings of a stopped run, with the locations, workers and precision that the command gives today."""
+    """Return the settings of a stored run, with the locations, workers, precision and scoring of today's command.
+
+    Until its training has ended, a run is validated as it began, or its values could not be compared.
+    """
+    run = StoredRun(directory)
     settings = composed.settings
-    keys = (*_MACHINE_KEYS, *_list_float32_overrides(directory, composed))
-    return _compose_stored(directory, {key: settings[key] for key in keys})
+    scoring_keys = [key for key in list_changed_scoring(run, composed) if run.finished or key not in VALIDATION_KEYS]
+    keys = (*_MACHINE_KEYS, *_list_float32_overrides(directory, composed), *scoring_keys)
+    resumed = _compose_stored(directory, {key: settings[key] for key in keys})
+    return replace(resumed, origins=resumed.origins | {key: composed.origins[key] for key in scoring_keys})
 
 
 def _compose_stored(directory: Path, overrides: Mapping[str, Any]) -> ResolvedConfig:
@@ -112,7 +131,8 @@ def list_inputs(
     """Return all that the run of a series in this folder must agree with; ``splits`` are its case ids by split."""
     keys: Set[str] = set()
     if StoredRun(directory).is_run:
-        keys = read_settings(directory).keys() & composed.settings.keys() - _list_ignored_keys(directory, composed)
+        free_keys = _list_ignored_keys(directory, composed).union(SCORING_KEYS)
+        keys = read_settings(directory).keys() & composed.settings.keys() - free_keys
     return Inputs(
         settings={key: composed.settings[key] for key in sorted(keys)},
         initial_weights=settled.begun_from() or {},

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from medvid.cohort.index import index_data, open_data
 from medvid.cohort.splits import fixes_parts
-from medvid.evaluation.staleness import CurrentData, check_result, check_video_files
-from medvid.experiments.continuing import compose_for_resuming, list_inputs, restore_original_defaults
+from medvid.evaluation.metric_choice import list_run_metrics, metric_names
+from medvid.evaluation.staleness import CurrentData, check_result, check_video_files, list_changed_scoring
+from medvid.experiments.continuing import add_metrics, compose_for_resuming, list_inputs, restore_original_defaults
 from medvid.formatting import counted
 from medvid.run import train_settled
 from medvid.runs.records import require_resumable
@@ -18,13 +19,14 @@ from medvid.settings.origins import DEFAULT
 from medvid.settings.parsing import as_word, parse_overrides, quoted_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.default_loss import compose_for_outputs
+from medvid.training.rescoring import score_again
 from medvid.training.setup import check_data
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.models.info import ModelInfo
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import ModelSpec, OutputSpec
+from medvid_core.specs import MetricSpec, ModelSpec, OutputSpec
 
 Say = Callable[[str], None]
 CheckModel = Callable[[ModelInfo, ResolvedConfig], object]
@@ -59,13 +61,18 @@ def train_or_resume(
         if not StoredRun(directory).is_run:
             say(f"training run {name}")
             train_settled(composed, PlanAndWeights(settled.weights, settled.source), out=directory)
-        elif StoredRun(directory).finished and scores_hold:
-            say(f"kept     run {name}: {directory}")
-        else:
-            is_finished = StoredRun(directory).finished
-            rescoring = f"scoring  run {name} again, as a metric or the annotation of a test case has changed"
-            say(rescoring if is_finished else f"resuming run {name}")
+            return
+        if not StoredRun(directory).finished:
+            say(f"resuming run {name}")
             train_settled(compose_for_resuming(directory, composed), PlanAndWeights(), resume=directory)
+            scores_hold = not list_changed_scoring(StoredRun(directory), composed)
+        elif scores_hold:
+            say(f"kept     run {name}: {directory}")
+        if not scores_hold:
+            changed = ", ".join(list_changed_scoring(StoredRun(directory), composed))
+            cause = f"with other {changed}" if changed else "as a metric or the annotation of a test case has changed"
+            say(f"scoring  run {name} again, {cause}")
+            score_again(directory, compose_for_resuming(directory, composed))
     except StoppedError as error:
         advice = "Resume with the same command: what is finished is kept."
         raise StoppedError(f"Stopped in {directory}. {advice}") from error
@@ -109,7 +116,8 @@ def train_rows(
         for row in rows
     ]
     configs = [restore_original_defaults(of_row, say) for of_row in asked]
-    check_rows(rows, configs, check_model)
+    outputs = check_rows(rows, configs, check_model)
+    configs = list(map(add_metrics, configs, list_missing_metrics(configs, outputs), strict=True))
     runs = [(row, *run) for row, of_row in zip(rows, configs, strict=True) for run in of_row.items()]
     scores_hold: dict[Path, bool] = {}
     has_new_runs = not all(StoredRun(directory).is_run for _, directory, _ in runs)
@@ -136,8 +144,8 @@ def check_rows(
     rows: Sequence[Contender],
     configs: Sequence[Mapping[Path, ResolvedConfig]],
     check_model: CheckModel,
-) -> None:
-    """Refuse rows that cannot be trained or compared. ``configs`` has the runs of each row, by folder."""
+) -> Sequence[OutputSpec]:
+    """Return what the rows predict, or refuse them. ``configs`` has the runs of each row, by folder."""
     outputs = {}
     for row, of_row in zip(rows, configs, strict=True):
         composed = next(iter(of_row.values()))
@@ -145,6 +153,26 @@ def check_rows(
         check_model(info, replace(composed, weights_file=row.settled.weights))
         outputs[row.name] = info.outputs
     _check_same_outputs(outputs)
+    return outputs[rows[0].name]
+
+
+def list_missing_metrics(
+    configs: Sequence[Mapping[Path, ResolvedConfig]], outputs: Sequence[OutputSpec]
+) -> list[list[str]]:
+    """Return for each row the metrics that only other rows have, from their recipes, their methods or the data."""
+    runs = [next(iter(of_row.items())) for of_row in configs]
+    if len({(composed.config.metrics, composed.config.train.method) for _, composed in runs}) == 1:
+        return [[] for _ in runs]
+    cases = index_data(runs[0][1]).cases
+    of_rows = []
+    for directory, composed in runs:
+        names = list_run_metrics(composed, outputs, cases, StoredRun(directory))
+        of_rows.append({registry().name_of("metric", registry().get(MetricSpec, name)) for name in names})
+    of_all = set().union(*of_rows)
+    # As "auto", the slow metrics that the data allow are not computed in each validation.
+    has_auto = any("auto" in composed.config.metrics for _, composed in runs)
+    automatic = set(metric_names(["auto"], outputs, cases)) if has_auto else set()
+    return [sorted({"auto" if name in automatic else name for name in of_all - names}) for names in of_rows]
 
 
 def compose_first(rows: Sequence[Contender], data: str | None) -> ResolvedConfig:

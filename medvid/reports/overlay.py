@@ -48,6 +48,7 @@ from medvid_core.metrics import ScoredCase
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of
 
+FOLDER = "overlays"
 FRAMES = 64
 """Maximum number of frames per video in the report, which keeps it small."""
 LONGEST = 512
@@ -226,7 +227,7 @@ def write_overlays(scored: Scored) -> list[dict[str, Any]]:
     best, worst = best_and_worst(rows, metric, scored.metrics[metric], scorer.settings.overlays, scorer.others)
     by_id, values = {case.case_id: case for case in scored.cases}, {row["case_id"]: row.get(metric) for row in rows}
     others = {row["case_id"]: row.scored for row in rows if row.scored is not None}
-    directory = scored.folder / "overlays"
+    directory = scored.folder / FOLDER
     directory.mkdir(parents=True, exist_ok=True)
     index: list[dict[str, Any]] = []
     kinds = ["best"] * len(best) + ["worst"] * len(worst)

@@ -1,7 +1,7 @@
 """Read the files of a run that only the program needs, and prepare them for resuming."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from medvid_core.errors import DataError
@@ -10,6 +10,12 @@ from medvid_core.io.json import read_json
 from medvid_core.io.tables import read_rows
 from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun, is_unreleased
+
+VALIDATED_WITH = "validated_with"
+"""In the record of a run that was scored again: the first ``metric`` and the settings of scoring of its training."""
+
+IS_SCORING = "is_scoring"
+"""In the record of a finished run while its tables are replaced."""
 
 
 def require_resumable(run: StoredRun) -> StoredRun:
@@ -35,6 +41,11 @@ def read_omitted(run: StoredRun) -> frozenset[str]:
 def read_identities(run: StoredRun) -> dict[str, Any]:
     """Return what a run remembers of its recordings, for `Memory.from_dict`; empty if it is older than such records."""
     return read_json(run / run.IDENTITIES)
+
+
+def read_validation_metric(record: Mapping[str, Any]) -> str:
+    """Return the first metric of a run's training, to which the best value in its record belongs."""
+    return str(record.get(VALIDATED_WITH, {}).get("metric") or next(iter(record.get("metrics", ())), ""))
 
 
 def count_frames_holding(run: StoredRun, classes: Sequence[str]) -> list[int]:

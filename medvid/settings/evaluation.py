@@ -4,6 +4,17 @@ from dataclasses import dataclass
 
 from medvid_core.config.settings import check_setting, require_choice
 
+VALIDATION_KEYS = ("evaluate.at", "evaluate.prompt", "clip.overlap")
+"""The settings of scoring that also act on validation."""
+
+SCORING_KEYS = (
+    "metrics",
+    *VALIDATION_KEYS,
+    *("evaluate.batch_size", "evaluate.overlays", "evaluate.prevalence", "evaluate.consecutive"),
+    *("evaluate.frames_alone", "evaluate.changed_cases"),
+)
+"""The settings with which a trained run can be scored again. ``evaluate.model_labelled`` also decides the split."""
+
 
 @dataclass
 class EvaluateConfig:

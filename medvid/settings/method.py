@@ -197,7 +197,9 @@ def _list_published_values(composed: ResolvedConfig, method: PublishedMethod) ->
                 yield f"{section}.{field}", value
     if composed.config.train.unlabelled or composed.config.train.unlabelled_data:
         yield "train.unlabelled", published.get("train.unlabelled")
-    yield "metrics", published.get("metrics")
+    metrics = published.get("metrics")
+    if composed.config.metrics[0] != (metrics if isinstance(metrics, str) else metrics[0]):  # it chooses the checkpoint
+        yield "metrics", metrics
     yield "evaluate.at", published.get("evaluate.at")
 
 

@@ -103,6 +103,18 @@ def fit_after_training(trained: Session, strategy: Strategy, cache: OutputCache)
     if trained.state.best_step != trained.batches.last_step:
         cache.forget()
     session = replace(trained, network=cache.network, scorer=replace(trained.scorer, run_network=cache.run))
+    cases, is_sampled = choose_scored_cases(session)
+    record_epochs(session)
+    fit_parts(session, cache)
+    _check_positions(session, cases)
+    _save_model(session)
+    _check_model_file(session)
+    _describe_best(session)
+    return Fitted(session, cases, is_sampled, cache)
+
+
+def choose_scored_cases(session: Session) -> tuple[list[Case], bool]:
+    """Return the cases of the run's result, and whether they are only a few of the training cases."""
     run = session.run
     part = session.reported_split
     cases = session.list_cases_to_score(part)
@@ -113,13 +125,7 @@ def fit_after_training(trained: Session, strategy: Strategy, cache: OutputCache)
         choice = ", with some of each rare class" if session.scorer.others else ""
         command = f"medvid-run evaluate {quoted(run.directory)} --split {part}"
         session.note(f"only {total - omitted} of {total} {part} cases are scored{choice}. For all: {command}")
-    record_epochs(session)
-    fit_parts(session, cache)
-    _check_positions(session, cases)
-    _save_model(session)
-    _check_model_file(session)
-    _describe_best(session)
-    return Fitted(session, cases, is_sampled, cache)
+    return cases, is_sampled
 
 
 def evaluate(fitted: Fitted, observers: Observers) -> Results:

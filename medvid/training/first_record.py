@@ -28,6 +28,7 @@ from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, f
 from medvid.own.recipes import record_recipe
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
+from medvid.runs.records import IS_SCORING
 from medvid.runs.weights import initial_weights
 from medvid.settings.method import summarise_method
 from medvid.settings.origins import DEFAULT
@@ -65,7 +66,8 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
     if not is_new:
         restore_session(session)
         accept_repaired_callback(session.run.record)
-        _update_metric_fingerprints(session)
+        session.run.record.pop(IS_SCORING, None)  # its status says from now on that it has not finished
+        update_metric_fingerprints(session)
     first_notes = _write_first_record(session, is_new)
     if session.begun is not None:
         say_import(session.progress, session.begun, is_published=bool(start.source))
@@ -92,21 +94,21 @@ def _fingerprint_code(session: Session) -> list[str]:
     return list(describe_unchecked_code(fingerprints))
 
 
-def _update_metric_fingerprints(session: Session) -> None:
-    """Record the metrics with which a resumed run is scored: all but the first may have been edited."""
-    if fingerprints := session.run.record.get("fingerprints"):
-        names = [metric.name for metric in session.scorer.metrics]
-        fingerprints["metrics"] = fingerprint_metrics(session.info.outputs, names)
+def update_metric_fingerprints(session: Session) -> None:
+    """Record the metrics with which a stored run is scored from now on: they may be others, or have been edited."""
+    record = session.run.record
+    metrics = fingerprint_metrics(session.info.outputs, [metric.name for metric in session.scorer.metrics])
+    if metrics or record.get("fingerprints"):
+        record["fingerprints"] = {"model": session.info.to_dict(), **record.get("fingerprints", {}), "metrics": metrics}
 
 
 @collector_paused()
 def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     """Write configuration, splits and the record, and show the header. Return the notes in the record."""
     run, config, data = session.run, session.config, session.data
-    parts = {part: [case.case_id for case in cases] for part, cases in data.splits.items()}
+    parts = _list_case_ids(session)
     unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
-    omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
-    others = unlabelled | ({"omitted": sorted(data.omitted)} if omitted else {})
+    others = unlabelled | ({"omitted": sorted(data.omitted)} if data.omitted else {})
     files = (
         _fingerprint_files(session) if is_new else {}
     )  # in all processes, as they may not wait long for the main one
@@ -115,8 +117,6 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     if run.main and data.index.paths:
         session.progress.say(write_paths(run.directory, data.index.paths))
     parameters = list(session.network.parameters())
-    by_model, masks = count_masks(data.splits["train"])
-    shared = run.record.get("dataset", {}).get("shared", list(data.shared))
     method = describe_followed_method(session)
     variant = summarise_method(method) if method else session.info.variant
     # A resumed run has shown its notes before, so only its log repeats them.
@@ -142,30 +142,12 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
         },
         **({"method": method} if method else {}),
         **({"experiment": experiment} if (experiment := describe_experiment(run.directory)) else {}),
-        dataset={
-            "name": config.dataset.name,
-            "root": config.data_root,
-            "synthetic": data.index.synthetic,
-            "cases": {part: len(cases) for part, cases in data.splits.items()},
-            **({"omitted": omitted} if omitted else {}),
-            "classes": list(session.info.outputs[0].classes),
-            "outputs": [output.to_dict() for output in session.info.outputs],
-            # a resumed run does not look at masks again
-            "skipped": {**(run.record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
-            **({"shared": shared} if shared else {}),
-            "fingerprint": data.fingerprint or fingerprint(data.index),
-            **_fingerprint_splits(session, parts),
-            "has_random_split": not config.split.file and not fixes_parts(data.index.cases),
-            "recordings": recordings(data.index),
-            "test_fingerprint": fingerprint_test(data, session.info.outputs),
-            **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
-            **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
-        },
+        dataset=describe_dataset(session),
         key_fingerprint="" if data.index.synthetic else key_fingerprint(),
         weights=initial_weights(session.info.weights, run.record),
         scan=session.backend,
         preprocess=session.prepared,
-        metrics={metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics},
+        metrics=describe_metrics(session),
         **describe_environment(session.registry, session.accelerator.device, session.accelerator.num_processes),
         # a resumed run keeps the command that began it
         command=run.record.get("command", get_command_line()),
@@ -180,6 +162,45 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
     if session.state.step:
         session.progress.say(f"resumes  at step {session.state.step}")
     return notes
+
+
+def describe_metrics(session: Session) -> dict[str, bool]:
+    """Return the entry ``metrics`` of the record: for each, whether higher is better."""
+    return {metric.name: session.higher_is_better(metric.name) for metric in session.scorer.metrics}
+
+
+def describe_dataset(session: Session) -> dict[str, object]:
+    """Return the entry ``dataset`` of the record."""
+    record = session.run.record
+    config = session.config
+    data = session.data
+    parts = _list_case_ids(session)
+    omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
+    by_model, masks = count_masks(data.splits["train"])
+    shared = record.get("dataset", {}).get("shared", list(data.shared))
+    return {
+        "name": config.dataset.name,
+        "root": config.data_root,
+        "synthetic": data.index.synthetic,
+        "cases": {part: len(cases) for part, cases in data.splits.items()},
+        **({"omitted": omitted} if omitted else {}),
+        "classes": list(session.info.outputs[0].classes),
+        "outputs": [output.to_dict() for output in session.info.outputs],
+        # a resumed run does not look at masks again
+        "skipped": {**(record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
+        **({"shared": shared} if shared else {}),
+        "fingerprint": data.fingerprint or fingerprint(data.index),
+        **_fingerprint_splits(session, parts),
+        "has_random_split": not config.split.file and not fixes_parts(data.index.cases),
+        "recordings": recordings(data.index),
+        "test_fingerprint": fingerprint_test(data, session.info.outputs),
+        **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
+        **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
+    }
+
+
+def _list_case_ids(session: Session) -> dict[str, list[str]]:
+    return {part: [case.case_id for case in cases] for part, cases in session.data.splits.items()}
 
 
 def _fingerprint_splits(session: Session, parts: Mapping[str, Sequence[str]]) -> dict[str, str]:

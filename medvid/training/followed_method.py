@@ -4,10 +4,13 @@ from dataclasses import replace
 from typing import Any
 
 from medvid.fitting.session import Session
+from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.method import Length, build_published_clips, describe_method, summarise_method
 from medvid.training.epoch import plan_batches
 from medvid.training.inputs import epoch_items
 from medvid_core.data.sampling import steps_per_epoch
+
+_OF_SCORING = tuple(f"{key}=" for key in SCORING_KEYS)
 
 
 def describe_followed_method(session: Session) -> dict[str, Any] | None:
@@ -29,6 +32,18 @@ def record_epochs(session: Session) -> None:
     if "method" in record:
         method = record["method"] | {"epochs": [_count_epochs(session, session.state.step)]}
         session.run.update(method=method, model=record["model"] | {"variant": summarise_method(method)})
+
+
+def record_scoring_of_method(session: Session) -> None:
+    """Say in the method of a run that is scored again how today's scoring differs from the paper's."""
+    record = session.run.record
+    if "method" not in record or (current := describe_method(session.composed)) is None:
+        return
+    method = dict(record["method"])
+    for key in method.keys() & {"differences", "without_origins"}:
+        of_training = [difference for difference in method[key] if not difference.startswith(_OF_SCORING)]
+        method[key] = of_training + [difference for difference in current[key] if difference.startswith(_OF_SCORING)]
+    session.run.update(method=method, model=record["model"] | {"variant": summarise_method(method)})
 
 
 def _count_epochs(session: Session, steps: int) -> float:

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from medvid.cohort.index import open_data
-from medvid.evaluation.metric_choice import build_metrics, choose_first_metric, metric_names
+from medvid.evaluation.metric_choice import build_metrics, list_run_metrics
 from medvid.evaluation.pointing import pointing_of
 from medvid.evaluation.scorer import Scorer
 from medvid.fitting.session import Session
@@ -112,9 +112,7 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
     # the factors of a short run may name layers that the user has left out
     optional = composed.method.short.settings.get("optimizer.lr_scale", ()) if composed.method else ()
     is_selection = config.train.trainable != "all"
-    record = StoredRun(start.directory).training_record if start.past else {}
-    named = metric_names(config.metrics, info.outputs, cases)
-    metrics = choose_first_metric(named, composed, info.outputs, () if start.past else cases, record)
+    metrics = list_run_metrics(composed, info.outputs, cases, StoredRun(start.directory) if start.past else None)
     return Learner(
         network=model,
         info=info,

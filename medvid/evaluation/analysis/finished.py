@@ -13,10 +13,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from medvid.evaluation.metric_choice import find_directions
 from medvid.formatting import as_float
 from medvid.own.specs import shorten_name
 from medvid.own.stored_fingerprints import OF_TRAINING, have_same_code
 from medvid.runs.flaws import Flaw, read_flaws
+from medvid.runs.records import IS_SCORING, VALIDATED_WITH, read_validation_metric
 from medvid.settings.defaults import default_settings
 from medvid.settings.parsing import read_config_file
 from medvid_core.errors import CheckpointError, DataError
@@ -41,6 +43,7 @@ class FinishedRun:
         splits: part → case ids.
         info: the model.
         rows: the text of ``cases.csv`` for the scored cases, by case id.
+        evaluation: the folder of its tables, if these are not its own; see `with_scores`.
     """
 
     directory: Path
@@ -49,6 +52,12 @@ class FinishedRun:
     splits: Mapping[str, Sequence[str]]
     info: ModelInfo
     rows: Mapping[str, Cells]
+    evaluation: Path | None = dataclasses.field(default=None, kw_only=True)
+
+    @property
+    def tables(self) -> StoredRun:
+        """The reader of the folder that holds its scores."""
+        return StoredRun(self.evaluation or self.directory)
 
     @property
     def stored(self) -> StoredRun:
@@ -92,6 +101,11 @@ class FinishedRun:
     @property
     def best_validation(self) -> float:
         """The first metric on the validation cases, with the weights that were kept; NaN if there are none."""
+        is_first = read_validation_metric(self.record) == next(iter(self.metrics), "")
+        return self._best_value if is_first else math.nan
+
+    @property
+    def _best_value(self) -> float:
         return as_float((self.record.get("best") or {}).get("value"))
 
     @functools.cached_property
@@ -100,10 +114,10 @@ class FinishedRun:
 
         That happens without validation cases, or if all validations were equal: then the first was kept, not the best.
         """
-        if math.isnan(self.best_validation) or not self.splits.get("val"):
+        if math.isnan(self._best_value) or not self.splits.get("val"):
             return None
         log = self.stored.log
-        scores = [line.get(next(iter(self.metrics))) for line in log if line.get("kind") == "evaluation"]
+        scores = [line.get(read_validation_metric(self.record)) for line in log if line.get("kind") == "evaluation"]
         if len(scores) > 1 and len(set(scores)) == 1:
             return None
         epochs = {line["step"]: int(line["epoch"]) + 1 for line in log if line.get("kind") == "train"}
@@ -137,20 +151,45 @@ class FinishedRun:
     def tested(self) -> list[str]:
         """The ids of the cases on which the result is based."""
         if self.record.get("studies"):  # the splits name their videos
-            return [row["case_id"] for row in self.stored.table()]
+            return [row["case_id"] for row in self.tables.table()]
         return list(self.splits.get(str(self.record.get("split")), ()))
 
     @functools.cached_property
     def scored(self) -> Mapping[str, ScoredCase]:
         """The predictions for the scored cases other than masks, by case id."""
-        return {case.case_id: case for case in read_with_alarms(self.directory, self.info.outputs, self.record)}
+        return {case.case_id: case for case in read_with_alarms(self.tables.path, self.info.outputs, self.record)}
 
     def read_evaluation(self, folder: Path) -> FinishedRun:
         """Return this run with the record, the outputs and the cases of an evaluation in place of its own."""
         stored = StoredRun(folder)
         outputs = tuple(map(OutputSpec.from_dict, stored.record["dataset"]["outputs"]))
         info = dataclasses.replace(self.info, outputs=outputs)
-        return dataclasses.replace(self, directory=folder, record=stored.record, info=info, rows=_read_rows(stored))
+        rows = _read_rows(stored)
+        return dataclasses.replace(self, directory=folder, record=stored.record, info=info, rows=rows, evaluation=None)
+
+    def with_scores(self, folder: Path) -> FinishedRun:
+        """Return this run as if its training had ended with the evaluation of its own cases in a folder."""
+        evaluated = self.read_evaluation(folder)
+        scores = evaluated.record
+        flaws = {flaw: notes for flaw, notes in read_flaws(self.record).items() if flaw != Flaw.MODEL_LABELLED}
+        record = {
+            **self.record,
+            **{key: scores.get(key, {}) for key in ("results", "live", "baselines", "studies", "alarm_thresholds")},
+            "metrics": find_directions(scores["metrics"]),
+            "flaws": flaws | read_flaws(scores),
+            "notes": list(dict.fromkeys([*self.record.get("notes", ()), *scores["notes"]])),
+            "fingerprints": {**self.record.get("fingerprints", {}), "metrics": {}},  # today's code has scored it
+            VALIDATED_WITH: {"metric": read_validation_metric(self.record)},
+        }
+        settings = {
+            **self.settings,
+            **{f"evaluate.{key}": value for key, value in scores["evaluate"].items()},
+            "clip.overlap": scores["overlap"],
+            "metrics": scores["metrics"],
+        }
+        return dataclasses.replace(
+            evaluated, directory=self.directory, record=record, settings=settings, evaluation=folder
+        )
 
     def number(self, case_id: str, column: str) -> float:
         """Return a number of a case's row; NaN where undefined."""
@@ -171,6 +210,8 @@ def read_finished(directory: Path) -> FinishedRun:
             model file is damaged.
     """
     run = StoredRun(directory).require_finished()
+    if run.record.get(IS_SCORING):
+        raise DataError(f"{run} was stopped while its tables were replaced. Repeat the command that scored it again.")
     _, header = checkpoint.read(run.model_file)
     if not isinstance(header.get("model"), dict):
         raise CheckpointError(f"{run.model_file} is not a model file.")

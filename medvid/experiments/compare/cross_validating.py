@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 from medvid.evaluation.staleness import Inputs, check_result, check_video_files
-from medvid.experiments.continuing import list_inputs, restore_original_defaults
+from medvid.experiments.continuing import add_metrics, list_inputs, restore_original_defaults
 from medvid.experiments.cv.cv import check_split, train_and_pool
 from medvid.experiments.cv.folds import agree_on_folds, find_fold_runs
 from medvid.experiments.cv.grid import Point
@@ -17,6 +17,7 @@ from medvid.experiments.train_many import (
     check_rows,
     compose_first,
     compose_row,
+    list_missing_metrics,
     list_seeds,
     runs_of,
 )
@@ -60,14 +61,19 @@ def cross_validate_rows(
         for of_row in searches
     ]
     configs = [restore_original_defaults(asked, lambda line: None) for asked in first_folds]
-    check_rows(rows, configs, check_model)
+    missing_metrics = list_missing_metrics(configs, check_rows(rows, configs, check_model))
+    configs = list(map(add_metrics, configs, missing_metrics, strict=True))
     for row, of_row in zip(rows, configs, strict=True):  # so that no row is trained before a later one is refused
         for directory, composed in of_row.items():
             check_result(directory, list_inputs(directory, composed, row.settled, divided.data, {}))
             for fold in find_fold_runs(directory.parent):  # these have learnt from the test cases of the first
                 check_result(fold.path, Inputs(data=divided.data))
     check_video_files(out, divided.data.index.cases)
-    jobs = [(row, *job) for row, of_row in zip(rows, searches, strict=True) for job in of_row.items()]
+    jobs = [
+        (row, folder, replace(search, further_metrics=metrics))
+        for row, of_row, metrics in zip(rows, searches, missing_metrics, strict=True)
+        for folder, search in of_row.items()
+    ]
     jobs.sort(key=lambda job: not job[0].is_derived)
     for number, (row, folder, search) in enumerate(jobs, 1):
         progress.say(f"row      {number} of {len(jobs)}, {row.name} with seed {search.compose_with().config.seed}")

@@ -61,14 +61,13 @@ class OtherData:
         directory = run.directory
         steadiness = ["temporal-consistency"] if _outlines_ventricle(run.info) else []
         settings = [as_word("metrics", list(dict.fromkeys([*run.record["metrics"], *steadiness]))), *self.settings]
-        model = (str(directory.resolve()), *(each.stored.model_file.stat().st_mtime_ns for each in run.trainings))
-        name = f"{directory.resolve().parent.name}-{directory.name}-{hash_of([model, settings])[:8]}"
+        name = name_evaluation(run, settings)
         index = self.check(run.info)
         data = CurrentData(index, without_masks(index.outputs))  # masks are compared by their files
         named = parse_overrides(settings)["metrics"]
         metrics = metric_names([named] if isinstance(named, str) else named, run.info.outputs, index.cases)
         inputs = Inputs(data=data, metrics=metrics, outputs=run.info.outputs)
-        folder, is_kept = from_main(create_accelerator(), lambda: _choose_folder(out / FOLDER / name, inputs))
+        folder, is_kept = from_main(create_accelerator(), lambda: choose_folder(out / FOLDER / name, inputs))
         if not is_kept:
             with _advising_test_settings():
                 score_model(directory, self.place, None, folder, settings, show_scored)
@@ -95,7 +94,14 @@ def _outlines_ventricle(info: ModelInfo) -> bool:
     return True
 
 
-def _choose_folder(usual: Path, inputs: Inputs) -> tuple[Path, bool]:
+def name_evaluation(run: FinishedRun, settings: Sequence[str]) -> str:
+    """Return the name of the folder in which these model files are evaluated with these settings."""
+    directory = run.directory.resolve()
+    model = (str(directory), *(training.stored.model_file.stat().st_mtime_ns for training in run.trainings))
+    return f"{directory.parent.name}-{run.directory.name}-{hash_of([model, settings])[:8]}"
+
+
+def choose_folder(usual: Path, inputs: Inputs) -> tuple[Path, bool]:
     """Return the first of ``usual``, ``usual-1``, … without scores of other inputs, and whether it is finished."""
     folders = (usual.with_name(f"{usual.name}-{number}") if number else usual for number in itertools.count())
     folder = next(folder for folder in folders if check_result(folder, inputs))

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from medvid.evaluation.analysis.contrast import common_metrics
+from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import prepare_scoring
 from medvid.evaluation.plan import plan_evaluation
 from medvid.experiments.compare.compare import Comparison, Entry
@@ -20,6 +21,8 @@ from medvid.prediction.predictor import Predictor
 from medvid.prediction.prompts import Prompts
 from medvid.reports.overlay import draw_still, frames_of
 from medvid.reports.render.plots import in_legend, open_paper_figure, wrap
+from medvid.settings.evaluation import VALIDATION_KEYS
+from medvid.settings.parsing import as_word
 from medvid.system.reuse import indexed_once
 from medvid_core.data.cases import UNLABELLED, Case
 from medvid_core.data.readers import image_size, read_case_masks
@@ -128,18 +131,20 @@ class _Painter:
         by_run: dict[Path, list[str]] = {}
         for case_id in case_ids:
             by_run.setdefault(entry.directory if self.other else entry.find_run(case_id), []).append(case_id)
-        part = str(entry.runs[0].record.get("split"))
         try:
-            return {name: picture for run, own in by_run.items() for name, picture in self._paint_run(run, part, own)}
+            painted = (self._paint_run(run, entry.runs[0], own) for run, own in by_run.items())
+            return {name: picture for of_run in painted for name, picture in of_run}
         except Exception as error:  # it may come from the user's network
             raise DataError(f"The cases cannot be predicted again by {entry.name}: {error}") from error
 
-    def _paint_run(self, run: Path, part: str, case_ids: Sequence[str]) -> Iterator[tuple[str, Bytes]]:
+    def _paint_run(self, run: Path, scored: FinishedRun, case_ids: Sequence[str]) -> Iterator[tuple[str, Bytes]]:
         predictor = Predictor.load(run, device=self.device)
         if self.other:
             plan = plan_evaluation(predictor.stored, self.other.place, None, self.other.settings, ())
         else:
-            plan = plan_evaluation(predictor.stored, None, part, (), ())
+            is_rescored = scored.trainings[0].evaluation is not None
+            settings = [as_word(key, scored.settings[key]) for key in VALIDATION_KEYS] if is_rescored else []
+            plan = plan_evaluation(predictor.stored, None, str(scored.record.get("split")), settings, ())
         plan = replace(plan, cases=[case for case in plan.cases if case.case_id in case_ids])
         scorer, cases, _ = prepare_scoring(plan, predictor)
         if len(cases) < len(case_ids):

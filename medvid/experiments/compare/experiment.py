@@ -13,6 +13,7 @@ from medvid.experiments.compare.elsewhere import FOLDER, OtherData, read_evaluat
 from medvid.experiments.compare.figures import write_figures
 from medvid.experiments.compare.grouping import check_metrics_unchanged, read_groups
 from medvid.experiments.compare.page import say_result, write_comparison
+from medvid.experiments.compare.rescoring import Rescoring
 from medvid.experiments.compare.rows import find_table, list_contenders, parse_row, plan_contenders, tabulate_models
 from medvid.experiments.compare.untrained import compare_untrained
 from medvid.experiments.cv.options import CvOptions
@@ -20,6 +21,8 @@ from medvid.experiments.cv.tracking import track_result
 from medvid.experiments.showing import say_once
 from medvid.experiments.train_many import check_folders, check_resamples, compose_first, runs_of, train_rows
 from medvid.runs.experiment import group_runs
+from medvid.settings.evaluation import SCORING_KEYS
+from medvid.settings.parsing import parse_overrides
 from medvid.statistics.intervals import RESAMPLES
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserved
@@ -88,7 +91,8 @@ def train_and_compare(request: TrainingRequest, options: CompareOptions, out: Pa
             else:
                 runs = train_rows(rows, request.data, options.seeds, folder, progress.say, check_model)
         accelerator.wait_for_everyone()  # the main process writes the records
-        groups = read_groups(runs)
+        rescoring = Rescoring(() if options.models else request.settings, folder, progress.say)
+        groups = read_groups(runs, rescoring.apply)
         finished = [run for group in groups.values() for run in group]
         if not options.models:  # otherwise they have just been checked
             check_metrics_unchanged(finished)
@@ -140,9 +144,11 @@ def _check(request: TrainingRequest, options: CompareOptions) -> None:
             "compare takes either finished runs (medvid-run compare RUN RUN … --out DIR) or models to train "
             "(medvid-run compare --models A,B --out DIR)."
         )
-    if options.runs and (request.settings or request.data or options.seeds != 1 or options.folds is not None):
+    sets_training = not parse_overrides(request.settings).keys() <= set(SCORING_KEYS)
+    if options.runs and (sets_training or request.data or options.seeds != 1 or options.folds is not None):
         raise ConfigError(
-            "Finished runs have their settings and data; --data, --folds, --seeds and key=value are for --models."
+            "Finished runs have their settings and data; --data, --folds, --seeds and key=value are for --models. "
+            f"They can only be scored with other {', '.join(SCORING_KEYS)}."
         )
     if options.folds is not None and options.folds < 2:
         raise ConfigError(f"--folds {options.folds} cannot be used: it must be at least 2.")

@@ -1,6 +1,6 @@
 """Read finished runs into the rows of a comparison, and refuse those that cannot be compared."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PureWindowsPath
 
 import numpy as np
@@ -41,8 +41,10 @@ NOT_OF_THE_RECIPE = (
 """Runs that differ only in these settings are repetitions of each other."""
 
 
-def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str, list[FinishedRun]]:
-    """Read the runs or cross-validations of each row.
+def read_groups(
+    runs: Sequence[Path] | Mapping[str, Sequence[Path]], rescore: Callable[[FinishedRun], FinishedRun] = lambda run: run
+) -> dict[str, list[FinishedRun]]:
+    """Read the runs or cross-validations of each row, and ``rescore`` each.
 
     Those of a plain list, or under the empty name, are grouped and named by their settings.
 
@@ -53,6 +55,7 @@ def read_groups(runs: Sequence[Path] | Mapping[str, Sequence[Path]]) -> dict[str
         raise ConfigError("There is nothing to compare. Name finished runs, or models with --models.")
     named = runs if isinstance(runs, Mapping) else {"": runs}
     groups = {name: list(map(read_run_or_folds, _drop_empty_folders(paths))) for name, paths in named.items()}
+    groups = {name: list(map(rescore, group)) for name, group in groups.items()}
     check_comparable([run for group in groups.values() for run in group])
     rows: dict[str, list[FinishedRun]] = {}
     for name, group in groups.items():
@@ -143,7 +146,10 @@ def _describe_other_terms(one: FinishedRun, other: FinishedRun) -> str:
     of_other = list_terms(other)
     for term, value in list_terms(one).items():
         if value != of_other[term]:
-            return f"they differ in {term} ({value} and {of_other[term]}). Train both with the same.{keys}"
+            remedy = (
+                "Add evaluate.at=source to score both alike" if term == "evaluate.at" else "Train both with the same"
+            )
+            return f"they differ in {term} ({value} and {of_other[term]}). {remedy}.{keys}"
     return ""
 
 

@@ -6,13 +6,13 @@ cases it is tested on; if several settings are tried, they are chosen on those v
 
 import math
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from medvid.evaluation.analysis.finished import FinishedRun, read_finished
+from medvid.evaluation.analysis.finished import FinishedRun, read_finished, read_settings
 from medvid.evaluation.staleness import Inputs, check_result, check_video_files
-from medvid.experiments.continuing import list_inputs, restore_original_defaults
+from medvid.experiments.continuing import add_metrics, list_inputs, restore_original_defaults
 from medvid.experiments.cv.folds import Divided, agree_on_folds, require_test_result
 from medvid.experiments.cv.grid import Point, choose_point, score_point
 from medvid.experiments.cv.options import CvOptions, Search, settle_search, usual_folder
@@ -22,10 +22,11 @@ from medvid.experiments.cv.tracking import track_result
 from medvid.experiments.train_many import Say, say_reused, train_or_resume
 from medvid.formatting import counted
 from medvid.runs.experiment import group_runs
-from medvid.runs.records import require_resumable
+from medvid.runs.records import VALIDATED_WITH, require_resumable
+from medvid.settings.evaluation import VALIDATION_KEYS
 from medvid.settings.explanation import explain_settings
 from medvid.settings.origins import COMMAND_LINE
-from medvid.settings.parsing import as_word, read_config_file
+from medvid.settings.parsing import as_word, quoted_setting, read_config_file
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import reserved
@@ -71,7 +72,8 @@ class _Job:
         """Return `check_result` of the run of a fold, or with None, of the final model."""
         splits = self.divided.folds.ids(fold)
         inputs = list_inputs(directory, composed, self.search.settled, self.divided.data, splits)
-        scores_hold = check_result(directory, inputs)
+        is_ranked = len(self.search.points) > 1 and fold is not None
+        scores_hold = check_result(directory, replace(inputs, is_ranked=is_ranked))
         require_test_result(directory, self.divided, fold)
         return scores_hold
 
@@ -105,7 +107,7 @@ def cross_validate(request: TrainingRequest, options: CvOptions) -> Path:
     folder = request.out or usual_folder(configs[0].model.name, configs[0].dataset.name)
     with reserved(accelerator, folder) as out, group_runs(out):
         if found := train_and_pool(search, options, out, progress):
-            say_result(progress, found)
+            say_result(progress, found, out)
             track_result(configs[0].config.train.trackers, out, found.pooled, [found.joined])
     return out
 
@@ -179,7 +181,9 @@ def _train_folds(job: _Job) -> dict[Point, list[FinishedRun]]:
         )
     runs = {job.locate(point, fold): (point, fold) for point in points for fold in job.fold_numbers}
     asked = {directory: job.compose(point, f"split.fold={fold}") for directory, (point, fold) in runs.items()}
-    configs = restore_original_defaults(asked, job.say)
+    configs = add_metrics(restore_original_defaults(asked, job.say), job.search.further_metrics)
+    if len(points) > 1:
+        _check_validated_alike(configs)
     scores_hold = {}
     for directory, (_, fold) in runs.items():
         if configs[directory].config.train.batch_size == "auto":
@@ -197,6 +201,21 @@ def _train_folds(job: _Job) -> dict[Point, list[FinishedRun]]:
         name = ", ".join(filter(None, (f"{number} of {len(runs)}", point.name, f"fold {fold}")))
         job.train(directory, configs[directory], fold, name, scores_hold[directory])
     return {point: [read_finished(job.locate(point, fold)) for fold in job.fold_numbers] for point in points}
+
+
+def _check_validated_alike(configs: Mapping[Path, ResolvedConfig]) -> None:
+    """Refuse to train further runs of a grid whose validation could not be compared with that of the stored ones."""
+    runs = list(map(StoredRun, configs))
+    if all(run.is_run for run in runs):
+        return
+    for run in (run for run in runs if run.is_run):
+        validated_with = read_settings(run.path) | run.record.get(VALIDATED_WITH, {})
+        for key in VALIDATION_KEYS:
+            if validated_with[key] != configs[run.path].settings[key]:
+                raise ConfigError(
+                    f"{run} was validated with {quoted_setting(key, validated_with[key])}, and validation chooses among the "
+                    f"points. Finish the grid with that setting, and change {key} afterwards."
+                )
 
 
 def _train_final(job: _Job, point: Point, folds: Sequence[FinishedRun]) -> Final | None:

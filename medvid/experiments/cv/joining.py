@@ -10,12 +10,14 @@ from typing import Any
 
 import numpy as np
 
-from medvid.evaluation.analysis.contrast import common_metrics
+from medvid.evaluation.analysis.contrast import Scores, cases_of, common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun, read_finished
 from medvid.evaluation.best_threshold import BestOfCurve, at_best_thresholds
 from medvid.evaluation.results import average_rows, metric_of, read_baselines
 from medvid.runs.flaws import Flaw, read_flaws
+from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.method import summarise_method
+from medvid.statistics.intervals import RESAMPLES
 from medvid_core.arrays import Floats
 from medvid_core.errors import DataError
 from medvid_core.metrics import ScoredCase
@@ -102,12 +104,30 @@ def read_run_or_folds(directory: Path) -> FinishedRun:
     if stored.is_run or not stored.runs:
         return read_finished(directory)
     folds = [read_finished(run.path) for run in stored.runs]
+    for key in SCORING_KEYS:
+        if any(fold.settings[key] != folds[0].settings[key] for fold in folds):
+            raise DataError(
+                f"The folds of {directory} differ in {key}, as it was stopped while they were scored again. Repeat its "
+                "command, which goes on from there."
+            )
+    return _join_with_results(folds, directory, {row["metric"]: row["value"] for row in stored.summary})
+
+
+def replace_folds(joined: JoinedFolds, folds: Sequence[FinishedRun]) -> JoinedFolds:
+    """Return what `read_run_or_folds` has given, with folds that have been scored again."""
+    pooled = join_folds(folds, joined.directory)
+    metrics = common_metrics([pooled, *folds])
+    values = Scores(cases_of([pooled], metrics), metrics, pooled.metrics, RESAMPLES).estimate_values()
+    return _join_with_results(folds, joined.directory, {name: value.value for name, value in values.items()})
+
+
+def _join_with_results(folds: Sequence[FinishedRun], directory: Path, results: Mapping[str, float]) -> JoinedFolds:
     joined = join_folds(folds, directory)
     baselines = [read_baselines(run.record) for run in folds]
     common = [name for name in baselines[0] if all(name in each for each in baselines)]
     record: dict[str, Any] = {
         **joined.record,
-        "results": {row["metric"]: row["value"] for row in stored.summary},
+        "results": results,
         "baselines": {name: average_rows(name, [each[name] for each in baselines]).numbers for name in common},
         "flaws": {flaw: notes for run in folds for flaw, notes in read_flaws(run.record).items()},
     }
@@ -128,10 +148,10 @@ def _score_at_one_threshold(folds: Sequence[FinishedRun]) -> dict[str, dict[str,
     scores = {}
     curves = []
     for run in folds if metrics else ():
-        stored = read_curves(run.directory)
+        stored = read_curves(run.tables.path)
         for case_id, row in run.rows.items():
             if case_id not in stored:
-                table = run.directory / StoredRun.CURVES
+                table = run.tables / StoredRun.CURVES
                 raise DataError(f"{table} lacks the case {case_id!r}. {run.stored.how_to_rescore}")
             scores[case_id] = {name: run.number(case_id, name) for name in row if metric_of(name) in metrics}
             curves.append(stored[case_id])

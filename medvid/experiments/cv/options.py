@@ -54,11 +54,13 @@ class Search:
         compose_with: returns the settings that all points share, with further ``key=value`` words.
         points: of the grid; a single one if no setting has several values.
         settled: the weights and the plan.
+        further_metrics: those that other rows of a comparison have.
     """
 
     compose_with: Callable[..., ResolvedConfig]
     points: Sequence[Point]
     settled: PlanAndWeights
+    further_metrics: Sequence[str] = ()
 
     def compose(self, point: Point, *words: str) -> ResolvedConfig:
         """Return the configuration of a point, with further ``key=value`` words."""

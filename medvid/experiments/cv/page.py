@@ -1,5 +1,7 @@
 """The files of a cross-validation, with its page, and its last lines on the console."""
 
+from pathlib import Path
+
 from markupsafe import Markup
 
 from medvid.evaluation.analysis.uncertainty import OF_CLASSES
@@ -89,8 +91,8 @@ def _list_runs(found: CrossValidation) -> list[tuple[str, str]]:
     ]
 
 
-def say_result(progress: Progress, found: CrossValidation) -> None:
-    """Show the first metric and each class, where the result may deceive, and the next command."""
+def say_result(progress: Progress, found: CrossValidation, models: Path) -> None:
+    """Show the first metric and each class, where the result may deceive, and how to predict with the ``models``."""
     headline = found.headline
     of_classes = next(filter(None, map(found.list_class_parts, (headline, *OF_CLASSES))), {})
     names = [headline, *list(of_classes.values())[:MOST_ROWS]]
@@ -105,4 +107,4 @@ def say_result(progress: Progress, found: CrossValidation) -> None:
     say_cautions(progress, [*found.notes, *make_remarks("caution", cautions)])
     out = found.joined.directory
     progress.say(f"wrote    {out / 'cv.html'}")
-    progress.say(f"predict  medvid-run predict {quoted(out)} VIDEO")
+    progress.say(f"predict  medvid-run predict {quoted(models)} VIDEO")

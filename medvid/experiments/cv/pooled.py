@@ -13,6 +13,7 @@ from pathlib import Path
 import numpy as np
 
 from medvid.cohort.folds import Folds
+from medvid.evaluation.analysis.breakdown import Breakdown
 from medvid.evaluation.analysis.contrast import Scores, cases_of, common_metrics
 from medvid.evaluation.analysis.finished import FinishedRun, read_pixels
 from medvid.evaluation.analysis.measurements import Measurement, measurements_of
@@ -106,6 +107,7 @@ class CrossValidation(Results[Row]):
         grid: the combinations of settings that were tried; empty if there was only one.
         chosen: the name of the best of them.
         final: the model trained on all cases; None if there is none.
+        breakdowns: the pooled result by the values of some columns.
     """
 
     joined: JoinedFolds
@@ -124,6 +126,7 @@ class CrossValidation(Results[Row]):
     grid: Sequence[PointScore] = ()
     chosen: str = ""
     final: Final | None = None
+    breakdowns: Sequence[Breakdown] = ()
 
 
 def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: int) -> CrossValidation:
@@ -207,9 +210,9 @@ def count_confusions(joined: FinishedRun, patient_answers: Sequence[ScoredCase] 
         task = task_of(output)
         if task.belongs_to == "pixel":
             counts = np.sum(
-                [each for run in joined.trainings for each in read_pixels(run.directory, output).values()], 0
+                [each for run in joined.trainings for each in read_pixels(run.tables.path, output).values()], 0
             )
-            frames = np.sum([count_frames_holding(run.stored, output.mask_classes) for run in joined.trainings], 0)
+            frames = np.sum([count_frames_holding(run.tables, output.mask_classes) for run in joined.trainings], 0)
             yield Confusion(output, "pixels", counts, class_results(counts, output.mask_classes, frames))
         elif task.belongs_to == "frame" and task.exclusive:
             counts = confusion_of(output, cases)

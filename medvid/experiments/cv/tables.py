@@ -14,6 +14,7 @@ from medvid.experiments.cv.pooled import FOLD_BASELINES, Confusion, CrossValidat
 from medvid.experiments.showing import describe_data
 from medvid.formatting import UNDEFINED, in_brackets, metric_name, number, with_deviation
 from medvid.prediction.loading import combine_initial_weights
+from medvid.reports.breakdown import tabulate_breakdown
 from medvid.reports.measurements import measurement_tables, measurement_warnings
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import (
@@ -24,6 +25,7 @@ from medvid.reports.result_tables import (
     tabulate_metrics,
     tabulate_rows,
 )
+from medvid.runs.records import read_validation_metric
 from medvid.runs.weights import initial_weights
 from medvid.statistics.intervals import deviation
 from medvid_core.tasks import task_of
@@ -45,8 +47,8 @@ def name_weights(found: CrossValidation) -> str:
 
 
 def locate_run(found: CrossValidation, run: FinishedRun) -> str:
-    """Return the folder of a fold's run, within that of the cross-validation."""
-    return run.directory.relative_to(found.joined.directory).as_posix()
+    """Return the folder of a fold's run or evaluation, within that of the cross-validation."""
+    return run.tables.path.relative_to(found.joined.directory).as_posix()
 
 
 def list_result_tables(found: CrossValidation) -> list[Table]:
@@ -71,6 +73,7 @@ def list_result_tables(found: CrossValidation) -> list[Table]:
 def list_detail_tables(found: CrossValidation) -> list[Table]:
     """Return the tables of classes, folds, the grid, the final model and the parts of the metrics."""
     tables = [_tabulate_classes(confusion) for confusion in found.confusions]
+    tables += map(tabulate_breakdown, found.breakdowns)
     tables.append(_tabulate_folds(found))
     if found.grid:
         tables.append(_tabulate_grid(found))
@@ -141,8 +144,9 @@ def _tabulate_folds(found: CrossValidation) -> Table:
     }
     lead = "Test cases of each fold, in brackets the 95 % interval over its patients, which is rough if they are few. "
     if any(fold.run.best_epoch for fold in found.folds.rows):
+        chooser = read_validation_metric(found.joined.record)
         lead += (
-            f"The epoch was chosen by {metric_name(found.headline)} on validation cases taken from the other "
+            f"The epoch was chosen by {metric_name(chooser)} on validation cases taken from the other "
             "folds; it is shown next to the epoch and is not a result."
         )
     else:

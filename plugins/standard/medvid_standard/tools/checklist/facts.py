@@ -11,7 +11,7 @@ from typing import Any
 
 from medvid.evaluation.findings import FEWEST_PATIENTS
 from medvid.formatting import as_float, counted, in_brackets, metric_name
-from medvid.runs.records import read_omitted
+from medvid.runs.records import read_omitted, read_validation_metric
 from medvid.settings.defaults import default_settings
 from medvid_core.config.settings import with_lists
 from medvid_core.runs.stored import StoredRun
@@ -200,7 +200,7 @@ def selection(of: Records) -> Facts:
     elif of.run.record.get("keeps_last"):
         yield "The last weights: the validation cases judged them, and so did not choose them", RUN
     elif math.isfinite(as_float(best.get("value"))):
-        metric = metric_name(next(iter(of.run.record["metrics"])))
+        metric = metric_name(read_validation_metric(of.run.record))
         yield f"Those of step {best['step']}, which had the best {metric} on the validation cases", RUN
 
 

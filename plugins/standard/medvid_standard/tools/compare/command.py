@@ -47,7 +47,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "settings",
         metavar="RUN|key=value",
         nargs="*",
-        help="finished runs or cross-validations, also as NAME=RUN; or, with --models, settings for all of them",
+        help="finished runs or cross-validations, also as NAME=RUN, and further metrics or other settings of scoring; "
+        "or, with --models, settings for all of them",
     )
 
 
@@ -81,9 +82,10 @@ def _sort_words(words: list[str], takes_settings: bool) -> tuple[dict[str, list[
     settings = []
     for word in words:
         name, _, place = word.partition("=")
+        is_setting = "." in name or name == "metrics"
         if "=" not in word or Path(word).is_dir():
             runs.setdefault("", []).extend(_expand(word))
-        elif name and place and not takes_settings and (_expand(place)[0].is_dir() or "." not in name):
+        elif name and place and not takes_settings and (_expand(place)[0].is_dir() or not is_setting):
             runs.setdefault(name, []).extend(_expand(place))
         else:
             settings.append(word)

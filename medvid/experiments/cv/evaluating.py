@@ -1,0 +1,142 @@
+"""Evaluate a stored model. On its own data, a cross-validation is scored fold by fold, and the folds are pooled.
+
+On any other cases, it is one model: the mean of its folds.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from medvid.cohort.folds import Folds
+from medvid.evaluation.analysis.breakdown import Breakdown, break_down
+from medvid.evaluation.analysis.finished import FinishedRun, read_finished
+from medvid.evaluation.cache import FOLDER as UNFINISHED
+from medvid.evaluation.cache import forget
+from medvid.evaluation.evaluator import find_free_folder, require_free, score_model
+from medvid.evaluation.metric_choice import build_metrics
+from medvid.evaluation.plan import check_settings
+from medvid.evaluation.selection import OwnCasesError
+from medvid.evaluation.staleness import CurrentData
+from medvid.experiments.cv.folds import Divided
+from medvid.experiments.cv.page import say_result, write_cv
+from medvid.experiments.cv.pooled import pool
+from medvid.reports.breakdown import in_lines, looked_at, write_breakdowns
+from medvid.reports.show import show_scored
+from medvid.statistics.intervals import RESAMPLES
+from medvid.system.console import open_console
+from medvid.system.devices import create_accelerator
+from medvid.system.folder import from_main, reserved
+from medvid.system.progress import Progress
+from medvid.system.reuse import indexed_once
+from medvid_core.data.cases import Case, Index
+from medvid_core.evaluation.scoring import CaseRow
+from medvid_core.models.build import describe
+from medvid_core.remarks import make_remarks
+from medvid_core.runs.stored import StoredRun
+
+
+@dataclass(frozen=True)
+class EvaluationRequest:
+    """What ``evaluate`` is asked for. The fields are the arguments of `score_model`."""
+
+    run_or_file: Path
+    data: str | None
+    split: str | None
+    out: Path | None
+    settings: Sequence[str]
+    by: Sequence[str] = ()
+    numbered: bool = False
+    precision: str = "float32"
+
+
+@dataclass(frozen=True)
+class _ScoredFold:
+    """What pooling needs of a fold's `Scored`. That also holds the network, which must not stay in memory."""
+
+    run: FinishedRun
+    index: Index
+    cases: Sequence[Case]
+    rows: Sequence[CaseRow]
+    columns: dict[str, Sequence[str]]
+
+
+@open_console("evaluate")
+def evaluate_stored(request: EvaluationRequest) -> Path:
+    """Score a run, a model file or a cross-validation, and return the folder of the result. Errors: `score_model`."""
+    stored = StoredRun(request.run_or_file)
+    # If the data define a test set, it is in no fold, and the mean of the folds is tested on it.
+    can_pool = bool(stored.runs) and request.split in (None, "test") and not Folds.read(stored.folds_file).held_out
+    if not can_pool or request.data is not None:
+        try:
+            return score_model(**vars(request), show=show_scored).folder
+        except OwnCasesError:
+            if not can_pool:
+                raise
+    return _evaluate_folds(stored, request)
+
+
+def _evaluate_folds(cv: StoredRun, request: EvaluationRequest) -> Path:
+    """Write an evaluation of each fold on its own test cases, and the files of a cross-validation for all of them."""
+    check_settings(request.settings)
+    runs = [read_finished(run.path) for run in cv.runs]
+    accelerator = create_accelerator()
+    progress = Progress(accelerator.is_main_process)
+    usual = cv / ("evaluation-folds-bf16" if request.precision == "bf16" else "evaluation-folds")
+    wanted = request.out or (from_main(accelerator, lambda: find_free_folder(usual)) if request.numbered else usual)
+    with reserved(accelerator, wanted, check=require_free) as out, indexed_once():
+        from_main(accelerator, lambda: _begin(out))
+        folds = []
+        try:
+            for number, run in enumerate(runs):
+                progress.say(f"fold     {number + 1} of {len(runs)}: {run.directory}")
+                folds.append(_score_fold(run, out / f"fold{number}", request))
+        finally:
+            if accelerator.is_main_process and not any(out.glob("fold*")):  # it was refused
+                forget(out)
+        if accelerator.is_main_process:
+            _write_pooled(cv, folds, out, progress)
+            for folder in (out, *(fold.run.tables.path for fold in folds)):
+                forget(folder)
+        accelerator.wait_for_everyone()
+    return out
+
+
+def _begin(out: Path) -> None:
+    """Mark the folder as unfinished. Of a stopped evaluation, keep only the rows, which are checked when reused."""
+    (out / UNFINISHED).mkdir(exist_ok=True)
+    for fold in out.glob("fold*/"):
+        (fold / UNFINISHED).mkdir(exist_ok=True)
+        for summary in list(fold.rglob(StoredRun.SUMMARY)):
+            summary.unlink()
+
+
+def _score_fold(run: FinishedRun, out: Path, request: EvaluationRequest) -> _ScoredFold:
+    of_fold = replace(request, run_or_file=run.directory, split="test", out=out)
+    scored = score_model(**vars(of_fold), show=show_scored, is_step=True)
+    create_accelerator().wait_for_everyone()  # the main process writes the tables
+    evaluated = run.with_scores(out)
+    evaluated = replace(evaluated, info=replace(evaluated.info, pooling=describe(scored.model).pooling))
+    assert scored.index is not None
+    return _ScoredFold(evaluated, scored.index, scored.cases, scored.rows, dict(scored.columns))
+
+
+def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progress: Progress) -> None:
+    progress.say("pooling  the test cases of all folds")
+    runs = [fold.run for fold in folds]
+    videos = tuple(video for fold in folds for case in fold.cases for video in case.videos)
+    data = CurrentData(replace(folds[0].index, cases=videos), runs[0].info.outputs)
+    pooled = pool(runs, Divided(Folds.read(cv.folds_file), data=data), out, RESAMPLES)
+    breakdowns = [_break_down_folds(column, folds, pooled.joined) for column in folds[0].columns]
+    notes = [*pooled.notes, *make_remarks("note", looked_at(breakdowns))]
+    pooled = replace(pooled, breakdowns=breakdowns, notes=notes)
+    write_breakdowns(out, breakdowns)
+    write_cv(pooled)
+    for breakdown in breakdowns:
+        progress.say("\n".join(["", *in_lines(breakdown)]), stdout=True)
+    say_result(progress, pooled, cv.path)
+
+
+def _break_down_folds(column: str, folds: Sequence[_ScoredFold], joined: FinishedRun) -> Breakdown:
+    values = [value for fold in folds for value in fold.columns[column]]
+    rows = [row for fold in folds for row in fold.rows]
+    return break_down(column, values, rows, build_metrics(list(joined.metrics), joined.info.outputs), joined.metrics)

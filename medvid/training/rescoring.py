@@ -1,0 +1,168 @@
+"""Score a finished run again, with other metrics, settings of scoring or test annotations.
+
+The model file is scored as it is: no checkpoint is chosen, and no part is fitted again. The run's scores are replaced
+only once all cases have new ones, and it counts as finished throughout.
+"""
+
+import copy
+import shutil
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from medvid.evaluation.alarms import own_alarms
+from medvid.evaluation.analysis.finished import read_settings
+from medvid.evaluation.staleness import list_changed_scoring
+from medvid.fitting.session import Session
+from medvid.fitting.thresholds import choose_thresholds
+from medvid.formatting import as_float
+from medvid.reports.overlay import FOLDER as OVERLAYS
+from medvid.runs.records import IS_SCORING, VALIDATED_WITH, forget_after, read_validation_metric
+from medvid.settings.evaluation import VALIDATION_KEYS
+from medvid.settings.parsing import quoted_setting
+from medvid.settings.resolved import ResolvedConfig
+from medvid.settings.stored import format_config
+from medvid.system.devices import choose_backends
+from medvid.training.checkpoint import shrink_checkpoints_when_done
+from medvid.training.cohort import load_cohort, prepare_cohort
+from medvid.training.feeding.folder import open_output_cache
+from medvid.training.finish import Fitted, Results, choose_scored_cases, evaluate, write_report
+from medvid.training.first_record import describe_dataset, describe_metrics, update_metric_fingerprints
+from medvid.training.followed_method import record_scoring_of_method
+from medvid.training.optimizer import freeze
+from medvid.training.outcome import reserve_run
+from medvid.training.setup import assemble_session, build_learner
+from medvid.training.start import Start
+from medvid.training.weights import PlanAndWeights
+from medvid_core.errors import StoppedError
+from medvid_core.io.files import write_text
+from medvid_core.models.build import describe, load_model
+from medvid_core.plugins import Observers
+from medvid_core.runs.record import Run
+from medvid_core.runs.stored import StoredRun
+
+_OPTIONAL_RESULTS = ("live", "frames_alone", "changed_cases")
+"""The entries of a record that a scoring writes only if it has something to say."""
+
+
+def score_again(directory: Path, composed: ResolvedConfig) -> None:
+    """Replace the scores, the tables and the report of a finished run. ``composed`` has today's settings of scoring.
+
+    Raises:
+        MedvidError: the data or the model cannot be used. StoppedError: the user, or a scheduler, has stopped it.
+    """
+    try:
+        with (
+            reserve_run(composed, PlanAndWeights(), None, directory, None) as start,
+            shrink_checkpoints_when_done(start),
+        ):
+            _score_and_write(start)
+    except KeyboardInterrupt as error:
+        raise StoppedError(f"Stopped while {directory} was scored again.") from error
+
+
+def _score_and_write(start: Start) -> None:
+    session = _open_session(start)
+    with open_output_cache(session.config, session.network, session.accelerator) as cache:
+        session = replace(session, scorer=replace(session.scorer, run_network=cache.run))
+        with start.progress, start.stop, start.stop.at_once(True):
+            _complete_model(session)
+            fitted = Fitted(session, *choose_scored_cases(session), cache)
+            results = evaluate(fitted, Observers(session.registry, enabled=False))
+            _replace_results(fitted, results, is_main=start.accelerator.is_main_process)
+
+
+def _open_session(start: Start) -> Session:
+    """Return the session of a finished run, whose network is that of the model file. Its record is only in memory."""
+    listed = load_cohort(start)
+    cohort = prepare_cohort(start, listed)
+    learner = build_learner(start, cohort)
+    stored = StoredRun(start.directory)
+    train = start.composed.config.train
+    network = load_model(stored.model_file).to(start.accelerator.device)
+    freeze(network, start.composed.model, train.trainable)  # the untrained baseline shares the frozen parts
+    choose_backends(network, start.accelerator.device, train.precision)
+    session = assemble_session(start, cohort, replace(learner, network=network))
+    session = replace(session, run=Run(start.directory, copy.deepcopy(stored.training_record), main=False))
+    _restore_progress(session)
+    _record_scoring(session)
+    for change in cohort.changes:
+        session.note(change)
+    return session
+
+
+def _restore_progress(session: Session) -> None:
+    """Take the state at the end of training from the record and the log: the checkpoints may have been removed."""
+    record = session.run.record
+    state = session.state
+    best = record.get("best") or {}
+    state.best = as_float(best.get("value"))
+    state.best_step = best.get("step") or 0
+    state.step = max((line["step"] for line in session.run.stored.log), default=state.best_step)
+    state.seconds = record.get("seconds") or 0.0
+    trained = {case.case_id for case in session.data.splits["train"]}
+    state.damaged = {case_id: reason for case_id, reason in record.get("damaged", {}).items() if case_id in trained}
+
+
+def _record_scoring(session: Session) -> None:
+    """Put today's metrics, settings and data into the record, and keep there what validation has used."""
+    run = session.run
+    record = run.record
+    earlier = read_settings(run.directory)
+    validated_with = {key: earlier[key] for key in VALIDATION_KEYS} | {"metric": read_validation_metric(record)}
+    validated_with |= record.get(VALIDATED_WITH, {})
+    outdated = _describe_other_validation(validated_with, earlier)
+    origins = {key: str(session.composed.origins[key]) for key in list_changed_scoring(run.stored, session.composed)}
+    for key in _OPTIONAL_RESULTS:
+        record.pop(key, None)
+    run.update(
+        metrics=describe_metrics(session),
+        dataset=describe_dataset(session),
+        origins=record.get("origins", {}) | origins,
+        notes=[note for note in record.get("notes", ()) if note != outdated],
+        **{VALIDATED_WITH: validated_with},
+    )
+    update_metric_fingerprints(session)
+    record_scoring_of_method(session)
+    if session.data.splits["val"] and (note := _describe_other_validation(validated_with, session.composed.settings)):
+        session.note(note)
+
+
+def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapping[str, Any]) -> str:
+    words = [
+        quoted_setting(key, validated_with[key]) for key in VALIDATION_KEYS if validated_with[key] != settings[key]
+    ]
+    return f"validation used {' '.join(words)}, and what it has chosen or fitted stays" if words else ""
+
+
+def _complete_model(session: Session) -> None:
+    """Let the model predict as it is scored, and add the alarm thresholds that only a new metric needs.
+
+    That metric would otherwise choose them on the test cases.
+    """
+    info = describe(session.network)
+    alarms = info.alarms or session.run.record.get("alarm_thresholds") or {}
+    if own_alarms(session.scorer.metrics, session.scorer.others, alarms, session.reported_split):
+        chosen = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
+        alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in chosen.items()}}
+    session.network.medvid = replace(info, overlap=session.config.clip.overlap, alarms=alarms)  # type: ignore[assignment]
+
+
+def _replace_results(fitted: Fitted, results: Results, is_main: bool) -> None:
+    """Write the settings, the record, the tables and the report. Until all are there, the record says so."""
+    session = fitted.session
+    run = session.run
+    run.main = is_main
+    earlier = run.stored.training_record
+    of_training = {key: earlier[key] for key in ("peak_memory_mib",) if key in earlier}
+    run.update(**of_training, **{IS_SCORING: True})
+    forget_after(run, session.state.step)
+    run.log(kind="result", split=session.reported_split, step=session.state.step, **results.summary)
+    if is_main:
+        write_text(run.directory / StoredRun.CONFIG, format_config(session.config))
+        shutil.rmtree(run.directory / OVERLAYS, ignore_errors=True)  # fewer may be wanted, or those of other cases
+    write_report(fitted, results, Observers(session.registry, enabled=is_main))
+    del run.record[IS_SCORING]
+    run.update()
+    session.accelerator.wait_for_everyone()  # every process may go on to read the record

@@ -1,0 +1,216 @@
+"""Other metrics or settings of scoring train nothing: the stored weights are scored again."""
+
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+import medvid
+from medvid.cli.main import main
+from medvid.training import rescoring
+from medvid_core.errors import ConfigError, DataError
+from medvid_core.io import checkpoint
+from medvid_core.io.json import read_json
+from medvid_core.runs.stored import StoredRun
+
+pytestmark = pytest.mark.slow
+
+QUICK = [
+    *("preset=tiny", "dataset.cases=8", "dataset.frames=2", "dataset.size=[48,48]", "clip.size=[32,32]"),
+    *("train.workers=0", "train.measure=false", "evaluate.overlays=0", "optimizer.lr=0.02"),
+]
+VALIDATED = [*QUICK, "train.epochs=2"]
+
+
+def cross_validate(*settings, out="cv", **options):
+    return medvid.cross_validate("unet", None, [*VALIDATED, *settings], folds=2, out=out, **options)
+
+
+def pooled(result):
+    return {row["metric"]: row["value"] for row in result.summary}
+
+
+def read_files(folder, pattern="*"):
+    return {file: file.read_bytes() for file in Path(folder).rglob(pattern) if file.is_file() and file.name != ".lock"}
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("rescoring")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("MEDVID_KEEP_CHECKPOINTS")
+        cross_validate("metrics=[dice]", out=folder / "cv")
+        cross_validate("metrics=[dice,hd95]", "seed=0", out=folder / "both")
+    return folder
+
+
+@pytest.fixture
+def steps(trained, tmp_path, monkeypatch):
+    """Work beside a copy of the cross-validation, and count the steps of all optimisers."""
+    shutil.copytree(trained / "cv", tmp_path / "cv")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("MEDVID_KEEP_CHECKPOINTS")
+    taken = []
+    with register_optimizer_step_post_hook(lambda *_: taken.append(1)):
+        yield taken
+
+
+def test_an_added_metric_gives_what_training_with_it_gives(trained, steps):
+    weights = checkpoint.read(Path("cv/fold0/model.safetensors"))[0]
+    result = cross_validate("metrics=[dice,hd95]")
+    expected = StoredRun(trained / "both")
+    assert not steps
+    assert "scoring  run 1 of 2, fold 0 again, with other metrics" in result.printed
+    assert np.isfinite(pooled(result)["hd95"])
+    np.testing.assert_equal(pooled(result), pooled(expected))
+    for key in ("results", "baselines", "best", "metrics", "notes"):
+        assert result.runs[0].record[key] == expected.runs[0].record[key]
+    torch.testing.assert_close(checkpoint.read(Path("cv/fold0/model.safetensors"))[0], weights, rtol=0, atol=0)
+    assert [file.name for file in Path("cv/fold0/checkpoints").iterdir()] == ["last.safetensors"]
+
+    files = read_files("cv/fold0")
+    assert "kept     run 2 of 2" in cross_validate("metrics=[dice,hd95]").printed
+    assert read_files("cv/fold0") == files
+
+
+def test_settings_that_validation_used_are_named_while_they_differ(steps):
+    before = pooled(StoredRun("cv"))
+    result = cross_validate("metrics=[dice]", "evaluate.at=model")
+    assert pooled(result)["dice"] != before["dice"]
+    assert any("validation used evaluate.at=source" in note for note in result.notes)
+    result = cross_validate("metrics=[dice]")
+    assert pooled(result) == before
+    assert not any("validation used" in note for note in result.notes)
+    assert not steps
+
+
+def test_the_metric_that_chose_the_checkpoints_stays_first(steps):
+    with pytest.raises(ConfigError, match=r"first metric dice, not hd95.*metrics=\[dice, ?hd95\]"):
+        cross_validate("metrics=[hd95]")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("reason", ["split.val=0", "train.epochs=1"])
+def test_the_first_metric_may_change_if_it_had_no_choice(reason, steps):
+    cross_validate("metrics=[dice]", reason, out="once")
+    steps.clear()
+    result = cross_validate("metrics=[mae]", reason, out="once")
+    assert not steps
+    assert result.record["main"] == ["mae"]
+    assert [fold["validation"] for fold in result.record["folds"]] == [None, None]  # those were values of Dice
+
+
+@pytest.mark.exhaustive
+def test_a_grid_keeps_what_has_ranked_its_points(steps):
+    grid = ["train.epochs=1", "optimizer.weight_decay=0,0.1"]
+    cross_validate("metrics=[dice]", *grid, out="grid")
+    with pytest.raises(ConfigError, match="first metric dice, not mae"):
+        cross_validate("metrics=[mae]", *grid, out="grid")
+    with pytest.raises(ConfigError, match=r"validated with evaluate\.at=source"):
+        cross_validate("metrics=[dice]", grid[0], f"{grid[1]},0.2", "evaluate.at=model", out="grid")
+
+
+@pytest.mark.exhaustive
+def test_a_function_is_added_edited_and_dropped(steps):
+    def score(value):
+        def constant(predicted, true):
+            return value
+
+        return pooled(cross_validate(metrics=["dice", constant]))["own-constant"]
+
+    assert [score(0.25), score(0.5)] == [0.25, 0.5]
+    assert "own-constant" not in pooled(cross_validate(metrics=["dice"]))
+    assert not steps
+
+
+def interrupt(*_, **__):
+    raise KeyboardInterrupt
+
+
+def test_an_interruption_loses_nothing(trained, steps, monkeypatch):
+    files = read_files("cv/fold0")
+    with monkeypatch.context() as patch:
+        patch.setattr("medvid.training.finish._baselines", interrupt)
+        with pytest.raises(KeyboardInterrupt, match="what is finished is kept"):
+            cross_validate("metrics=[dice,hd95]")
+    assert read_files("cv/fold0").keys() == files.keys()
+    assert read_files("cv/fold0", "*.[cjy]*") == {file: text for file, text in files.items() if file.suffix[1] in "cjy"}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rescoring, "write_report", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            cross_validate("metrics=[dice,hd95]")
+    assert StoredRun("cv/fold0").finished
+    with pytest.raises(DataError, match="stopped while its tables were replaced"):
+        medvid.compare([Path("cv")], out="comparison")
+    np.testing.assert_equal(pooled(cross_validate("metrics=[dice,hd95]")), pooled(StoredRun(trained / "both")))
+    assert not steps
+
+
+@pytest.mark.exhaustive
+def test_a_stopped_run_goes_on_as_it_began_and_is_then_scored_as_asked(trained, steps, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("medvid.training.finish.fit_parts", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            cross_validate("metrics=[dice]", out="stopped")
+    fold = cross_validate("metrics=[dice,hd95]", "evaluate.at=model", out="stopped").runs[0]
+    expected = cross_validate("metrics=[dice,hd95]", "evaluate.at=model").runs[0]
+    assert (fold.record["best"], fold.record["results"]) == (expected.record["best"], expected.record["results"])
+
+
+def test_evaluate_pools_the_folds_and_goes_on_after_a_stop(trained, steps, monkeypatch):
+    files = read_files("cv")
+    with monkeypatch.context() as patch:
+        patch.setattr("medvid.experiments.cv.evaluating.pool", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            medvid.evaluate("cv", metrics=["dice", "hd95"], by="group")
+    result = medvid.evaluate("cv", metrics=["dice", "hd95"], by="group")
+    expected = StoredRun(trained / "both")
+    assert result.path == Path("cv/evaluation-folds")
+    assert "were scored before this command was stopped" in result.printed
+    assert pooled(result) == pytest.approx(pooled(expected), nan_ok=True)
+    assert [(row["fold"], row["case_id"]) for row in result.cases] == [
+        (r["fold"], r["case_id"]) for r in expected.cases
+    ]
+    assert [fold["best_epoch"] for fold in result.record["folds"]] == [
+        f["best_epoch"] for f in expected.record["folds"]
+    ]
+    assert next(result.table("by_group.csv"))["cases"] == "8"
+    assert not list(result.path.rglob("unfinished"))
+    assert files.items() <= read_files("cv").items()
+    with pytest.raises(DataError, match="already holds an evaluation"):
+        medvid.evaluate("cv", out=result.path)
+
+
+def test_finished_runs_get_the_metrics_that_they_lack(trained, steps, capsys):
+    files = read_files("cv")
+    words = ["compare", "A=cv", f"B={trained / 'both'}", "metrics=[hd95]", "--no-cost", "--out", "comparison"]
+    main(words)
+    rows = {row["model"].split()[0]: row for row in StoredRun("comparison").table("comparison.csv")}
+    assert float(rows["A"]["hd95"]) == pytest.approx(pooled(StoredRun(trained / "both"))["hd95"], abs=1e-4)
+    assert float(rows["A"]["dice"]) == pytest.approx(float(rows["B"]["dice"]))
+    assert read_files("cv") == files
+    capsys.readouterr()
+    main(words)
+    assert capsys.readouterr().err.count("kept     the scores of") == 2
+    assert len(list(Path("comparison/scores").glob("[!.]*"))) == 2
+
+
+@pytest.mark.parametrize("folds", [None, pytest.param(2, marks=pytest.mark.exhaustive)])
+def test_rows_get_the_same_metrics_and_keep_their_first(folds, steps):
+    settings = [*QUICK, "train.max_steps=1"]
+    rows = {"A": "unet", "B": ("unet", {"metrics": ["hd95"]})}
+    medvid.compare({"A": "unet"}, None, settings, folds=folds, out="comparison")
+    steps.clear()
+    result = medvid.compare(rows, None, settings, folds=folds, out="comparison")
+    assert len(steps) == (folds or 1)
+    first, second = (list(StoredRun.find(Path("comparison", name))[0].record["metrics"]) for name in rows)
+    assert (first[0], second[0]) == ("dice", "hd95")
+    assert set(first) == set(second)
+    assert {"dice", "hd95"} <= read_json(result.path / "comparison.json")["metrics"].keys()
+    printed = medvid.compare(rows, None, settings, folds=folds, out="comparison").printed
+    assert "scoring  run" not in printed
+    assert "defaults have changed" not in printed
