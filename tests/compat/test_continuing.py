@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 import yaml
 from PIL import Image
 
@@ -16,6 +17,8 @@ from medvid.settings.composition import compose
 from medvid.settings.origins import COMMAND_LINE
 from medvid_core import plugins
 from medvid_core.errors import ConfigError
+from medvid_core.io import checkpoint
+from medvid_core.runs.stored import StoredRun
 
 STUDIES = pytest.mark.parametrize("study", ["cv", "comparison"])
 
@@ -53,6 +56,22 @@ def test_other_annotations_in_the_new_place_are_refused(study, checks, refused):
     Path("data/masks/Annotations/case3/1.png").unlink()
     message = refused(*checks[study]["words"])
     assert "was trained on different data" in message or "The masks of 1 case(s), e.g. 'case3', are not" in message
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("study", "metric"), [("cv", "hd95"), ("phases-cv", "phase-recall")])
+def test_a_metric_is_added_to_the_stored_weights(study, metric, checks, medvid):
+    if study not in checks:
+        pytest.skip("the release had no such task")
+    fold = read_finished(Path(study, "fold0"))
+    weights = checkpoint.read(fold.stored.model_file)[0]
+    medvid(*checks[study]["words"], f"metrics=[{','.join(dict.fromkeys([*fold.metrics, metric]))}]")
+    scored = read_finished(Path(study, "fold0"))
+    first = next(iter(fold.metrics))
+    assert scored.record["results"][first] == pytest.approx(fold.record["results"][first], abs=1e-3)
+    assert metric in StoredRun(study).record["pooled"]
+    torch.testing.assert_close(checkpoint.read(scored.stored.model_file)[0], weights, rtol=0, atol=0)
 
 
 @STUDIES

@@ -212,8 +212,9 @@ def _check_validated_alike(configs: Mapping[Path, ResolvedConfig]) -> None:
         validated_with = read_settings(run.path) | run.record.get(VALIDATED_WITH, {})
         for key in VALIDATION_KEYS:
             if validated_with[key] != configs[run.path].settings[key]:
+                setting = quoted_setting(key, validated_with[key])
                 raise ConfigError(
-                    f"{run} was validated with {quoted_setting(key, validated_with[key])}, and validation chooses among the "
+                    f"{run} was validated with {setting}, and validation chooses among the "
                     f"points. Finish the grid with that setting, and change {key} afterwards."
                 )
 
