@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from medvid.own.fingerprints import is_present
+from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.origins import DEFAULT, read_origins
 from medvid.settings.parsing import format_value
 from medvid_core.plugins import registry
@@ -33,7 +34,7 @@ def describe_changed_recipe(record: Mapping[str, Any]) -> str:
     if current.get("version") != stored["version"]:
         return ""
     origins = read_origins(record)
-    for key in sorted({*stored["recipe"], *current["recipe"]}):
+    for key in sorted({*stored["recipe"], *current["recipe"]}.difference(SCORING_KEYS)):
         before = stored["recipe"].get(key)
         now = current["recipe"].get(key)
         if before != now and not origins.get(key, DEFAULT).is_users:

@@ -214,3 +214,30 @@ def test_rows_get_the_same_metrics_and_keep_their_first(folds, steps):
     printed = medvid.compare(rows, None, settings, folds=folds, out="comparison").printed
     assert "scoring  run" not in printed
     assert "defaults have changed" not in printed
+
+
+@pytest.mark.exhaustive
+def test_a_new_metric_of_alarms_gets_its_thresholds_from_validation(steps):
+    settings = ["preset=tiny", "dataset.question=stall", "dataset.patients=12", "dataset.size=[32,32]", "split.val=0.3"]
+    settings += ["clip.size=[32,32]", "train.max_steps=1", "train.workers=0", "evaluate.overlays=0"]
+
+    def score(metrics, out):
+        return medvid.cross_validate("cnn-mamba", None, settings, metrics=metrics, folds=2, out=out).runs[0].record
+
+    expected = score(["frame-auroc", "false-alarms"], "both")
+    score(["frame-auroc"], "alarms")
+    steps.clear()
+    record = score(["frame-auroc", "false-alarms"], "alarms")
+    assert not steps
+    assert record["alarm_thresholds"] == expected["alarm_thresholds"]
+    assert record["results"] == expected["results"]
+
+
+@pytest.mark.exhaustive
+def test_two_processes_score_again_and_evaluate(trained, steps, forked):
+    expected = pytest.approx(pooled(StoredRun(trained / "both")), abs=1e-4, nan_ok=True)
+    forked.run_two("-m", "medvid", "evaluate", "cv", "metrics=[dice,hd95]", "--out", "scored")
+    assert pooled(StoredRun("scored")) == expected
+    words = ["cv", "--model", "unet", *VALIDATED, "metrics=[dice,hd95]", "--folds", "2", "--out", "cv"]
+    forked.run_two("-m", "medvid", *words)
+    assert pooled(StoredRun("cv")) == expected
