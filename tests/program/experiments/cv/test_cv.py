@@ -123,14 +123,16 @@ def test_the_report_says_what_it_shows(validated):
 
 @pytest.mark.slow
 def test_the_folder_predicts_and_evaluates_as_one(medvid, refused, validated, tmp_path):
-    """On data nobody saw; on its own data, of which all was learnt by some model, it is refused."""
+    """On data nobody saw; on its own data, each fold scores only the cases that it has not learnt from."""
     drawn = ("dataset.cases=6", "dataset.frames=4", "dataset.size=[32,32]")
     medvid("evaluate", validated, "--data", "echo-phantom", *drawn, "dataset.seed=5", "--out", tmp_path / "out")
     summary = record(tmp_path / "out" / "summary.json")
     assert summary["model"]["mean_of"] == [str(validated / f"fold{k}") for k in range(3)]
     assert len(table(tmp_path / "out" / "cases.csv")) == 6
     assert len(load(validated).model) == 3
-    assert "was trained or validated on every one of these recordings" in refused("evaluate", validated)
+    medvid("evaluate", validated, "--data", "echo-phantom", *drawn, "--out", tmp_path / "own")
+    pooled = [record(folder / "cv.json")["pooled"]["dice"]["value"] for folder in (validated, tmp_path / "own")]
+    assert pooled[1] == pytest.approx(pooled[0])
     assert "A stream is predicted by one model" in refused("stream", validated, tmp_path)
 
 
