@@ -39,18 +39,24 @@ def inherit_settings(
 ) -> None:
     """Move the settings that were made for one loss, or those of one origin, to the same terms of another loss.
 
-    A setting without a label belongs to the first term that has it.
+    A setting without a label belongs to the first term that has it. One with a label may also be made for a term that
+    only the other loss has.
     """
     keys = [key for key in _list_keys(layers) if origin in (None, layers.origin(key))]
     settings = {key: layers.values.pop(key) for key in keys}
     inherited = {}
     for key, value_and_origin in settings.items():
-        owners = find_owners(key, earlier_terms)
-        if owners:
-            owner, setting = owners[0]
-            inherited |= {f"{term.section}.{setting}": value_and_origin for term in terms if term.is_same_as(owner)}
-        elif not is_sum(earlier_terms) and any(term.is_same_as(earlier_terms[0]) for term in terms):
-            inherited[key] = value_and_origin  # it is refused as unknown
+        has_label = key.count(".") > 1
+        if has_label:
+            owners = find_owners(key, terms)
+        elif earlier_owners := find_owners(key, earlier_terms):
+            owner, setting = earlier_owners[0]
+            owners = [(term, setting) for term in terms if term.is_same_as(owner)]
+        else:
+            owners = []
+            if not is_sum(earlier_terms) and any(map(earlier_terms[0].is_same_as, terms)):
+                inherited[key] = value_and_origin  # it is refused as unknown
+        inherited |= {f"{term.section}.{setting}": value_and_origin for term, setting in owners}
     layers.values = inherited | layers.values
 
 

@@ -234,11 +234,17 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     if isinstance(loss, LossSum):
         for function in functions:
             _require_gradient(function, outputs, batch)
-    total = torch.stack(list(loss(outputs, batch).values())).sum()
+    sums = loss(outputs, batch)
+    total = torch.stack(list(sums.values())).sum()
     if not total.isfinite():
+        failed = [part for part, value in sums.items() if not value.isfinite()]
+        subject = f"The term {few(failed)} of the loss" if failed and len(sums) > 1 else "The loss"
+        is_single_frame = batch["video"].shape[1] == 1
+        on_time = " The clips have one frame: to compare frames, set clip.frames=2 or more." if is_single_frame else ""
         raise ConfigError(
-            f"The loss is {total.item()} before the first step. It gets logits, which may be negative: write "
+            f"{subject} is {total.item()} before the first step. It gets logits, which may be negative: write "
             "`F.logsigmoid(logits)` or `logits.log_softmax(1)` for their logarithm, and add 1e-6 to a divisor."
+            + on_time
         )
     leaves = find_leaves(total)
     if leaves:

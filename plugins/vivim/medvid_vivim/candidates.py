@@ -35,6 +35,9 @@ WEIGHTS = (
 
 _LIGHT: Settings = {"model.state_size": 8, "model.expansion": 1}
 
+_LOSS: Settings = {"loss": "dice-ce", "loss.structure.frames": "all"}
+"""These networks predict all frames of a clip, so the paper's loss must train them all if a user chooses it."""
+
 _SPAN_S = 0.8
 """Without a temporal stage, a clip spans about a heartbeat. Closer frames tell each other little."""
 
@@ -57,7 +60,7 @@ def _with_mamba(base: Candidate, layers: Settings, frames: int, memory: float) -
     return replace(
         base,
         summary=f"Mamba layers on {base.summary}",
-        settings={**base.settings, "loss": "dice-ce", **layers},
+        settings={**base.settings, **_LOSS, **layers},
         frames=frames,
         span_s=0.0 if base.patches else _SPAN_S,
         memory=base.memory + memory,  # with the scan in plain PyTorch, which keeps the most
@@ -115,7 +118,7 @@ _WHOLE_FOR_LESIONS = replace(
 _ON_SEGFORMER = replace(
     PublishedCandidate(**vars(NETWORK)),
     settings={
-        "loss": "dice-ce",
+        **_LOSS,
         "optimizer.name": "adamw",
         "optimizer.lr": 2e-4,
         "optimizer.weight_decay": 0.01,

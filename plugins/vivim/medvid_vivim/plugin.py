@@ -43,6 +43,7 @@ _SMALL = {
     "train.batch_size": 2,
     "train.evaluate_every": 2,
     "loss": "dice-ce",
+    "loss.structure.frames": "all",
 }
 
 _HEADS = (

@@ -132,12 +132,15 @@ def test_a_loss_for_inverted_labels_is_named_and_a_negated_one_refused():
 
 
 @pytest.mark.slow
-def test_a_term_without_a_gradient_is_refused(vtus, tmp_path):
+def test_a_term_without_a_gradient_or_a_value_is_named(vtus, tmp_path):
     def errors(outputs, batch):
         return ((outputs["mask"][:, :, 0] > 0) != batch["mask"]).float().mean()
 
+    data = vtus()
     with pytest.raises(medvid.ConfigError, match="term errors has no effect on the sum"):
-        medvid.train(build, vtus(), QUICK, loss=["dice", errors], out=tmp_path / "run")
+        medvid.train(build, data, QUICK, loss=["dice", errors], out=tmp_path / "run")
+    with pytest.raises(medvid.ConfigError, match=r"term own-smoothness of the loss is nan.*clip\.frames=2"):
+        medvid.train(build, data, QUICK | {"clip.frames": 1}, loss=["dice", smoothness], out=tmp_path / "run")
 
 
 @pytest.mark.slow

@@ -89,6 +89,14 @@ def test_a_method_keeps_its_settings_and_names_the_added_term():
     assert "loss.structure.frames=all instead of centre" in describe_method(changed)["without_origins"]
 
 
+def test_a_preset_may_prepare_a_term_that_its_own_loss_lacks():
+    assert compose_run("preset=small", model="vivim").config.loss.name == "dice-ce"
+    assert compose_run("preset=small", "loss=structure", model="vivim").settings["loss.frames"] == "all"
+    assert (
+        compose_run("preset=small", "loss=[dice,structure]", model="vivim").settings["loss.structure.frames"] == "all"
+    )
+
+
 def test_the_class_weights_of_a_plan_stay_with_its_own_loss():
     plan = Plan((Choice("classes", "", {"loss.class_weights": (0.5, 2.0)}),))
     composed = compose_run("loss=[cross-entropy,by-task]", model="cnn-mamba", plan=plan)
