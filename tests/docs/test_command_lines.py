@@ -22,7 +22,7 @@ from medvid_core.specs import resolve
 
 KINDS = {"model": "model", "dataset": "dataset", "loss": "loss", "preprocess": "preprocessor"}
 _START = re.compile(r"(?:^|[\s/\\])(?:medvid-run|-m medvid)(?= |$)")
-_KEY = re.compile(rf"(?<![\w./-])({'|'.join([*SECTIONS, *KINDS])})\.([a-z_0-9]+)(?![\w.(])")
+_KEY = re.compile(rf"(?<![\w./-])({'|'.join([*SECTIONS, *KINDS])})\.([a-z_0-9]+)(?![\w.(-])")
 # file endings, and model.medvid
 _NO_SETTING = {"safetensors", "onnx", "mp4", "sbatch", "yaml", "txt", "py", "csv", "json", "medvid"}
 

@@ -1,5 +1,6 @@
 """A weighted list of losses and functions is one more loss."""
 
+import signal
 from dataclasses import replace
 
 import numpy as np
@@ -18,6 +19,7 @@ from medvid.training.planner import Planner
 from medvid.training.request import TrainingRequest
 from medvid_core.optional_methods import find_methods
 from medvid_core.plugins import registry
+from medvid_core.training import step
 
 QUICK = {"preset": "tiny", "train.max_steps": 3, "train.batch_size": 4, "evaluate.overlays": 0, "metrics": "dice"}
 QUICK |= {"optimizer.name": "sgd", "optimizer.lr": 0.5, "train.evaluate_every": 99}
@@ -145,7 +147,7 @@ def test_a_term_without_a_gradient_or_a_value_is_named(vtus, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("term", [pytest.param(roughness, marks=pytest.mark.exhaustive), smoothness])
-def test_a_sum_is_logged_and_exact_however_it_is_divided_or_resumed(vtus, tmp_path, term):
+def test_a_sum_is_logged_and_exact_however_it_is_divided_or_resumed(vtus, tmp_path, monkeypatch, term):
     data = vtus()
     loss = ["dice-ce", (term, 0.5), (Scaled(), 0.3), (Scaled(), 0.1)]
     whole = medvid.train(build, data, QUICK, loss=loss, out=tmp_path / "whole")
@@ -156,15 +158,14 @@ def test_a_sum_is_logged_and_exact_however_it_is_divided_or_resumed(vtus, tmp_pa
     parts = ["dice-ce/dice", "dice-ce/cross_entropy", f"own-{term.__name__}", "own-scaled", "own-scaled--2"]
     assert sum(line[part] for part in parts) == pytest.approx(line["loss"], rel=1e-4)
 
-    class Interrupter:
-        @medvid.hookimpl
-        def medvid_evaluated(self, step):
-            if step == 2:
-                raise KeyboardInterrupt
+    def update_and_interrupt(trainer, lr, real=step.update_weights):
+        signal.raise_signal(signal.SIGINT)
+        monkeypatch.setattr(step, "update_weights", real)
+        return real(trainer, lr)
 
-    divided = QUICK | {"train.accumulate": 4, "train.evaluate_every": 1, "loss": loss}
+    monkeypatch.setattr(step, "update_weights", update_and_interrupt)
     with pytest.raises(KeyboardInterrupt):
-        medvid.train(build, data, divided, callbacks=[Interrupter()], out=tmp_path / "divided")
+        medvid.train(build, data, QUICK | {"train.accumulate": 4, "loss": loss}, out=tmp_path / "divided")
     with pytest.raises(medvid.ConfigError, match="A resumed run keeps its loss"):
         medvid.train(build, resume=tmp_path / "divided", loss=[loss[0], (term, 0.6), *loss[2:]])
     resumed = medvid.train(build, resume=tmp_path / "divided", loss=loss)
