@@ -166,7 +166,7 @@ def test_a_sum_is_logged_and_exact_however_it_is_divided_or_resumed(vtus, tmp_pa
     monkeypatch.setattr(step, "update_weights", update_and_interrupt)
     with pytest.raises(KeyboardInterrupt):
         medvid.train(build, data, QUICK | {"train.accumulate": 4, "loss": loss}, out=tmp_path / "divided")
-    with pytest.raises(medvid.ConfigError, match="A resumed run keeps its loss"):
+    with pytest.raises(medvid.ConfigError, match=r"not dice-ce \+ 0.6\*own-"):
         medvid.train(build, resume=tmp_path / "divided", loss=[loss[0], (term, 0.6), *loss[2:]])
     resumed = medvid.train(build, resume=tmp_path / "divided", loss=loss)
     torch.testing.assert_close(load_file(resumed / resumed.LAST), weights)
