@@ -78,6 +78,7 @@ PLUGIN_TYPES = {
         "medvid_core.weights.load_strictly": "",
         "medvid_core.specs.Candidate": "settings cost",
         "medvid_core.plan.Choice": "",
+        "medvid_core.specs.Head": "",
         "medvid_core.specs.PublishedMethod": "",
         "medvid_core.specs.Table": "",
         "medvid_core.specs.Row": "",

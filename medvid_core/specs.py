@@ -320,6 +320,23 @@ class Table:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Head:
+    """A further output of a network, with layers of its own, that only some losses train.
+
+    Attributes:
+        name: for people, such as ``edge branch``.
+        output: its key among the network's outputs, or a glob pattern.
+        trained_by: each way to train it, as settings with the key ``loss``. A refusal suggests the first.
+        without: the settings that leave it out; empty if the network always has it.
+    """
+
+    name: str
+    output: str
+    trained_by: tuple[Settings, ...]
+    without: Settings = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
 class ModelSpec:
     """An architecture. Only ``name``, ``tasks`` and ``build`` are required; add a card with a summary.
 
@@ -377,6 +394,8 @@ class ModelSpec:
             of their names; the others are frozen.
         shard_units: the class names of its repeated blocks. ``train.shard`` and ``train.checkpointing`` work on these.
         unused_parameters: glob patterns of the parameters that receive no gradient.
+        heads: those that some losses do not train. With such a loss, a head that only a recipe, preset, method or plan
+            has asked for is left out. Otherwise the run is refused.
         capturable: whether training on one GPU may replay the network's kernels as a CUDA graph, without calling it
             again. Set it only if nothing but tensors can make one call differ from the next: the network counts no
             calls, and draws no random numbers outside PyTorch. medvid itself notices a network that reads values on
@@ -418,6 +437,7 @@ class ModelSpec:
     trainable: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     shard_units: tuple[str, ...] = ()
     unused_parameters: tuple[str, ...] = ()
+    heads: tuple[Head, ...] = ()
     capturable: bool = False
     streaming: bool = False
     prompts: str = ""
@@ -496,6 +516,7 @@ class LossSpec:
         streams: the streams that it reads besides the annotation and the model's own, such as a covariate.
         unlabelled: whether it also learns from videos without annotation. Training then samples these like all others.
         capturable: whether its kernels may be replayed as a CUDA graph; see `ModelSpec.capturable`.
+        may_read_heads: false if it reads only the outputs that it is built for. A `Head` can then be left out.
     """
 
     name: str
@@ -505,6 +526,7 @@ class LossSpec:
     streams: tuple[str, ...] = ()
     unlabelled: bool = False
     capturable: bool = False
+    may_read_heads: bool = True
     card: Card = Card()
 
 

@@ -42,6 +42,7 @@ def restore_original_defaults(
     first_run = next((directory for directory in configs if StoredRun(directory).is_run), None)
     if first_run is None:
         return dict(configs)
+    configs = {directory: replace(composed, joins_earlier_runs=True) for directory, composed in configs.items()}
     stored = read_settings(first_run)
     stored_origins = read_origins(StoredRun(first_run).record)
     current = configs[first_run].settings
@@ -53,6 +54,8 @@ def restore_original_defaults(
     }
     ignored_keys = _list_ignored_keys(first_run, configs[first_run]) | given_keys.intersection(SCORING_KEYS)
     changed_keys = sorted(key for key in current.keys() - ignored_keys if stored.get(key) != current[key])
+    # Earlier releases have kept the heads that the loss does not train.
+    given_keys -= {key for key, origin in current_origins.items() if origin.giver is Giver.UNTRAINED_HEAD}
     if not changed_keys:
         return dict(configs)
 
@@ -71,7 +74,7 @@ def restore_original_defaults(
         restored = _compose_stored(first_run, overrides)
         restored_origins = {key: stored_origins.get(key, DEFAULT) for key in restored.origins}
         restored_origins |= {key: composed.origins[key] for key in overrides if key in restored.origins}
-        return replace(restored, origins=restored_origins, weights=composed.weights)
+        return replace(restored, origins=restored_origins, weights=composed.weights, joins_earlier_runs=True)
 
     return {directory: restore(composed) for directory, composed in configs.items()}
 

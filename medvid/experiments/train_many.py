@@ -20,7 +20,7 @@ from medvid.settings.parsing import as_word, parse_overrides, quoted_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid.training.default_loss import compose_for_outputs
 from medvid.training.rescoring import score_again
-from medvid.training.setup import check_data
+from medvid.training.setup import check_data, require_trained_heads_early
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import ConfigError, StoppedError
 from medvid_core.models.info import ModelInfo
@@ -151,6 +151,8 @@ def check_rows(
         composed = next(iter(of_row.values()))
         info = check_data(composed)
         check_model(info, replace(composed, weights_file=row.settled.weights))
+        if row.settled.weights is None or (row.settled.plan and row.settled.plan.weights):
+            require_trained_heads_early(composed, info)
         outputs[row.name] = info.outputs
     _check_same_outputs(outputs)
     return outputs[rows[0].name]

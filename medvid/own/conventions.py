@@ -31,6 +31,11 @@ def list_arguments(function: Any) -> list[inspect.Parameter]:
         return []
 
 
+def takes_batch(loss: Any) -> bool:
+    """Whether a loss has the arguments ``(outputs, batch)``, and so gets all that a network returns."""
+    return [argument.name for argument in list_arguments(loss)[1:2]] == ["batch"]
+
+
 def takes_truth_first(function: Any) -> bool:
     """Whether a function has scikit-learn's order of arguments, ``(y_true, y_pred)``."""
     first, second, *_ = *(argument.name.lower() for argument in list_arguments(function)), "", ""

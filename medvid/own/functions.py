@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from medvid.own.conventions import list_arguments, unwrap_partial
+from medvid.own.conventions import takes_batch, unwrap_partial
 from medvid.own.copying import copy_module
 from medvid.own.loss_forms import LossForm, LossProbe, takes_all_heads
 from medvid.own.metric_forms import MetricCall
@@ -43,7 +43,7 @@ class FunctionLoss:
 
     def __init__(self, name: str, config: object, outputs: tuple[OutputSpec, ...]) -> None:
         self.name, self.function, self.output = name, get_object("loss", name), outputs[0]
-        self.takes_batch = [argument.name for argument in list_arguments(self.function)[1:2]] == ["batch"]
+        self.takes_batch = takes_batch(self.function)
         self.form: LossForm | None = None
         if self.module is not None and any(weight.requires_grad for weight in self.module.parameters()):
             refuse_lazy_layers(self.module, "loss")

@@ -1,5 +1,6 @@
 """Run a network, a loss or a metric on fixed inputs, on the CPU. Only copies are touched."""
 
+import inspect
 import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -181,6 +182,19 @@ def _probe_training(network: nn.Module, step: int, perturbation: float) -> Resul
 
 def _is_float_buffer(value: object) -> bool:
     return isinstance(value, Tensor) and value.is_floating_point() and not isinstance(value, nn.Parameter)
+
+
+def run_training_steps(
+    network: nn.Module, loss: Loss, streams: tuple[str, ...]
+) -> Iterator[tuple[nn.Module, dict[str, Any], dict[str, Any]]]:
+    """Yield a copy of a network, its outputs in training and their batch, after telling it and a loss of each step."""
+    copied = _copy_to_cpu(network).train()
+    listeners = [find_methods(copied), find_methods(inspect.unwrap(loss))]
+    for step in _STEPS if any(methods.before_step for methods in listeners) else _STEPS[:1]:
+        for methods in listeners:
+            methods.announce_step(step, _STEPS[-1] + 1)
+        clip, outputs = next(_run_on_clips(copied, 2, 0.0))
+        yield copied, outputs, make_batch(2, replace(clip, streams=(*clip.streams, *streams)), describe(copied).outputs)
 
 
 def find_training_outputs(network: nn.Module) -> tuple[ClipSpec, dict[str, Any]]:

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
-from medvid.own.conventions import unwrap_partial
+from medvid.own.conventions import takes_batch, unwrap_partial
 from medvid.own.derivation import Change, get_change
 from medvid_core.errors import ConfigError, PluginError, quoted
 from medvid_core.plugins import normalise, registry
@@ -171,7 +171,8 @@ def _make_spec(kind: str, name: str, thing: Any) -> Spec:
     if isinstance(thing, ModelSpec):
         return replace(thing, name=name, build=build)
     if kind == "loss":
-        return LossSpec(name=name, tasks=tasks, build=build, card=card)
+        may_read_heads = thing is None or takes_batch(thing)
+        return LossSpec(name=name, tasks=tasks, build=build, may_read_heads=may_read_heads, card=card)
     if kind == "metric":
         return MetricSpec(name=name, tasks=tasks, build=build, card=card)
     return ModelSpec(

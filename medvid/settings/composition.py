@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.settings.datasets import choose_dataset, located
+from medvid.settings.heads import leave_out_untrained_heads
 from medvid.settings.layers import Layers, UserLayers
 from medvid.settings.loss_choice import choose_loss
 from medvid.settings.loss_terms import LossTerm, combine_terms, name_loss
@@ -202,6 +203,8 @@ def compose(
         place = str(Path(further).expanduser().resolve())  # a run may be resumed from another folder
         layers.add({"train.unlabelled_data": place}, layers.origin("train.unlabelled_data"))
     composed = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
+    if leave_out_untrained_heads(registry, layers, composed):
+        composed = _build_config(layers, model_spec, dataset_spec, loss_terms, preprocess_config)
     given = Path(data) if data else None
     return dataclasses.replace(
         composed,

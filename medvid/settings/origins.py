@@ -21,6 +21,7 @@ class Giver(Enum):
     DATASET = "data set {}"
     METHOD = "method {}"
     MODEL_SETTINGS = "settings of {}"
+    UNTRAINED_HEAD = "the loss does not train the {}"
     WEIGHTS = "weights {}"
     PLAN = "plan: {}"
     AUGMENT_PRESET = "augment.preset={}"

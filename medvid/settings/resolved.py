@@ -43,6 +43,7 @@ class ResolvedConfig:
         method: the published method that ``train.method`` names.
         given_data: the path after ``--data``, which may lie above the data set's folder.
         inherited_loss: the name of the loss that the run would have if the user had named none.
+        joins_earlier_runs: whether other runs of its series have begun, so that it must be trained as they were.
     """
 
     config: RunConfig
@@ -58,6 +59,7 @@ class ResolvedConfig:
     method: PublishedMethod | None = None
     given_data: Path | None = None
     inherited_loss: str = ""
+    joins_earlier_runs: bool = False
 
     @property
     def input_spec(self) -> ClipSpec:

@@ -25,11 +25,13 @@ from medvid.fitting.steps import judges_network
 from medvid.hub.published import warn_if_unfinished
 from medvid.own.callback_fingerprints import accept_repaired_callback, fingerprint_callbacks
 from medvid.own.fingerprints import describe_unchecked_code, fingerprint_code, fingerprint_metrics
+from medvid.own.heads import require_trained_heads
 from medvid.own.recipes import record_recipe
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
 from medvid.runs.records import IS_SCORING
 from medvid.runs.weights import initial_weights
+from medvid.settings.heads import list_left_out_heads
 from medvid.settings.method import summarise_method
 from medvid.settings.origins import DEFAULT
 from medvid.settings.stored import format_config
@@ -61,6 +63,9 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
     notes = [*notes, *on_training(session, start)]
     if is_new:
         notes += [*describe_loss_parameters(session.loss), *try_own_code(session)]
+        loaded = session.begun.loaded if session.begun else ()
+        require_trained_heads(session.composed, session.network, session.loss, loaded)
+        notes += list_left_out_heads(session.composed)
         notes += _fingerprint_code(session)
     notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
     if not is_new:

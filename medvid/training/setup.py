@@ -16,8 +16,10 @@ from medvid.media.fan import check_fans
 from medvid.media.thinning import thin_videos
 from medvid.own.changes import refuse_idle_change
 from medvid.own.copying import copy_module
+from medvid.own.heads import needs_trial, require_trained_heads
 from medvid.own.loss_sum import copy_loss, list_functions
 from medvid.own.optimizers import check_optimizer
+from medvid.own.sketches import isolate
 from medvid.own.specs import get_object
 from medvid.own.transforms import check_transform
 from medvid.prediction.abilities import find_abilities
@@ -64,6 +66,16 @@ def _require_fitting_loss(composed: ResolvedConfig, info: ModelInfo) -> None:
         require_matching_outputs(composed.loss_terms, info.outputs)
     else:
         require_tasks(composed.loss, info.outputs)
+
+
+def require_trained_heads_early(composed: ResolvedConfig, info: ModelInfo) -> None:
+    """Like `require_trained_heads`, before a run begins. Its weights must hold no more than an encoder."""
+    if needs_trial(composed, info.outputs):
+        with isolate():
+            network = build_model(info)
+            freeze(network, composed.model, composed.config.train.trainable)
+            loss = build_loss(composed.loss, composed.config.loss.config, info.outputs)
+            require_trained_heads(composed, network, loss, ())
 
 
 @dataclass(frozen=True)

@@ -155,9 +155,11 @@ def test_a_derived_plugin_trains_and_is_listed_without_torch(derived, forked, tm
     listing += "; import sys; assert 'torch' not in sys.modules"
     assert python(derived, "-c", listing, cwd=tmp_path) == "medvid-vivim/vivim\n"
     environment = {"PYTHONPATH": os.pathsep.join([str(derived), os.environ.get("PYTHONPATH", "")])}
-    forked.run(
-        "-m", "medvid", "--model", "a-unet", "preset=tiny", *SHORT, "--out", "run", cwd=tmp_path, env=environment
-    )
+    words = ("--model", "a-unet", "preset=tiny", "model.elu_alpha=0.5", *SHORT)
+    forked.run("-m", "medvid", *words, "--out", "run", cwd=tmp_path, env=environment)
+    settings = (tmp_path / "run/config.yaml").read_text("utf-8")
+    assert "elu_alpha: 0.5" in settings
+    assert "clip_norm: 2.0" in settings
     assert "a changed vivim, not the published network" in (tmp_path / "run/report.html").read_text("utf-8")
 
 

@@ -89,8 +89,6 @@ ANOMALY = OutputSpec(name="stall", task="anomaly", classes=("stall",))
 @pytest.mark.parametrize(
     ("model", "output", "words"),
     [
-        ("vivim", ONE, ["model.edge=true"]),
-        ("vivim", THREE, ["model.edge=true"]),
         ("vivim", THREE, ["model.edge=true", "loss.edge=released"]),
         ("vivim", ONE, ["loss.edge=paper"]),
         ("cnn-mamba", ANOMALY, ["model.anomaly=forecast", "loss=by-task"]),
@@ -98,13 +96,11 @@ ANOMALY = OutputSpec(name="stall", task="anomaly", classes=("stall",))
     ],
 )
 def test_a_loss_and_a_model_that_do_not_fit_each_other(model, output, words):
-    try:
-        text = " ".join(lesson(model, output, words))
-    except ConfigError as error:
-        text = str(error)
-    assert ways(text)
-    for way in ways(text):
-        assert not any("learns nothing" in note for note in lesson(model, output, [*words, *way]))
+    with pytest.raises(ConfigError) as error:
+        lesson(model, output, words)
+    assert ways(str(error.value))
+    for way in ways(str(error.value)):
+        lesson(model, output, [*words, *way])
 
 
 def test_models_that_predict_different_things_are_compared_in_what_both_can(refused, tmp_path):

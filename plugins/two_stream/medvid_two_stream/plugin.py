@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, ModelSpec, PreprocessorSpec, Settings
+from medvid_core.specs import Candidate, Card, ClipSpec, Head, LossSpec, ModelSpec, PreprocessorSpec, Settings
 from medvid_standard.pretrained import RESNET18, RESNET50
 
 MEDVID_PLUGIN_API = (2, 11)
@@ -150,6 +150,7 @@ def medvid_models() -> list[ModelSpec]:
         tasks=("classification",),
         build="medvid_two_stream.network.attention:AttentionBranch",
         config=f"{config}:AttentionBranchConfig",
+        heads=(Head(name="attention branch", output="*/branch", trained_by=({"loss": "two-stream"},)),),
         presets=_SLOW_PRESETS,
         candidates=_candidates(1, {}),
         clip=_CLIP,
@@ -176,6 +177,7 @@ def medvid_models() -> list[ModelSpec]:
         name="two-stream",
         build="medvid_two_stream.network.two_stream:TwoStream",
         config=f"{config}:TwoStreamConfig",
+        heads=(),
         presets={**_SLOW_PRESETS, "original": ORIGINAL},
         candidates=(
             *_candidates(2, {}, _COMPACT_TRUNK, 0.35),
@@ -210,6 +212,7 @@ def medvid_models() -> list[ModelSpec]:
         name="cnn-lstm",
         build="medvid_two_stream.network.recurrent:CNNLSTM",
         config=f"{config}:CNNLSTMConfig",
+        heads=(),
         presets={
             "tiny": {
                 **_TINY,
@@ -240,6 +243,7 @@ def medvid_models() -> list[ModelSpec]:
         name="cross-attention",
         build="medvid_two_stream.network.attention:CrossAttention",
         config=f"{config}:CrossAttentionConfig",
+        heads=(),
         candidates=_candidates(1, {"model.context": "flow"}),
         streams=f"{config}:cross_attention_needs",
         card=Card(

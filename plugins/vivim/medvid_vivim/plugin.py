@@ -1,7 +1,7 @@
 """What this distribution offers. Imports no torch."""
 
 from medvid_core.hookspecs import hookimpl
-from medvid_core.specs import Card, ClipSpec, LossSpec, ModelSpec
+from medvid_core.specs import Card, ClipSpec, Head, LossSpec, ModelSpec
 
 MEDVID_PLUGIN_API = (2, 11)
 
@@ -61,6 +61,15 @@ _HEADS = (
 _OF_CONVNEXT = tuple(f"encoder.net.stages.[23].*{part}" for part in ("downsample.*", "norm.*", "mlp.*", "gamma"))
 _NEW_LAYERS = ("stages.", "maxima.", "statistics.", "motion.", "encoder.finest.", *_HEADS)
 
+_EDGE_BRANCH = Head(
+    name="edge branch",
+    output="edge",
+    trained_by=tuple(
+        {"loss": "structure", "loss.edge": form, "model.edge_head": form} for form in ("paper", "released")
+    ),
+    without={"model.edge": False},
+)
+
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
@@ -94,7 +103,8 @@ def medvid_models() -> list[ModelSpec]:
                 "temporal": ("encoder.stages.", "stages.", *_HEADS),
                 "convnext": (*_OF_CONVNEXT, *_NEW_LAYERS),
             },
-            # loss.edge=none does not read the edges, and the stage is trained last
+            heads=(_EDGE_BRANCH,),
+            # an edge branch may come with the weights and stay as it is, and the stage is trained last
             unused_parameters=("edgeocr_cls_head.*", "temporal_stage.*"),
             capturable=True,
             streaming=True,

@@ -245,13 +245,6 @@ def test_the_wrong_edge_head_is_refused():
         loss.check_training(build(VivimConfig(**TINY), masks()), ())
 
 
-def test_an_edge_head_that_learns_nothing_is_told():
-    loss = build_structure(StructureLossConfig(), masks())
-    notes = ["model.edge=true, but the edge head learns nothing: set loss.edge=released."]
-    assert loss.check_training(build(VivimConfig(edge=True, **TINY), masks()), ()) == notes
-    assert loss.check_training(build(VivimConfig(**TINY), masks()), ()) == []
-
-
 def test_several_classes_as_released_are_refused():
     """loss.edge=released is for one class, as the released code; the data have 3. Set loss.edge=paper and model.edge_head=paper."""  # noqa: E501
     with pytest.raises(ConfigError) as error:

@@ -11,7 +11,7 @@ from medvid_core.errors import ConfigError
 from medvid_standard.losses.frames import FrameSelection
 from medvid_vivim.losses.edges import edges_by_distance, edges_by_sobel
 from medvid_vivim.losses.regressor import Regressor
-from medvid_vivim.losses.structure import StructureLoss, edge_channels
+from medvid_vivim.losses.structure import StructureLoss
 from medvid_vivim.network.edge import EDGE_OUTPUT
 
 EDGE_WEIGHT, AFFINE_WEIGHT, ATTENTION_WEIGHT = 0.3, 0.3, 0.1
@@ -46,11 +46,12 @@ class EdgeLoss:
         Raises:
             ConfigError: the network has no edge head, or another one; or frames are scored that are not trained.
         """
-        self.structure.check_frames(model)
-        if edge_channels(model) != self.channels:
+        self.structure.check_training(model, cases)
+        channels = getattr(model, "edge_channels", 0)
+        if channels != self.channels:
             raise ConfigError(
                 f"loss.edge={self.form} teaches an edge head of {self.channels} channel(s), and the network has "
-                f"{edge_channels(model) or 'none'}. Set model.edge=true and model.edge_head={self.form}."
+                f"{channels or 'none'}. Set model.edge=true and model.edge_head={self.form}."
             )
         if self.regressor is None:
             return [

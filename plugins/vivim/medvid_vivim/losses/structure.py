@@ -46,20 +46,6 @@ class StructureLoss:
         self.smooth = 1e-6 if self.ovarian else 1.0
 
     def check_training(self, model: nn.Module, cases: Sequence[Case]) -> list[str]:
-        """Return a note if the network has an edge head, which this loss does not train.
-
-        Raises:
-            ConfigError: frames are scored that this loss does not train.
-        """
-        self.check_frames(model)
-        channels = edge_channels(model)
-        if not channels:
-            return []
-        # the released loss is for one channel and one class
-        fitting = "loss.edge=released" if channels == self.classes == 1 else "loss.edge=paper and model.edge_head=paper"
-        return [f"model.edge=true, but the edge head learns nothing: set {fitting}."]
-
-    def check_frames(self, model: nn.Module) -> None:
         """Refuse to train only the centre of clips of which every frame is used.
 
         Raises:
@@ -71,6 +57,7 @@ class StructureLoss:
                 f"loss.frames=centre trains only the middle frame of each clip, but clip.blend={info.blend} uses all "
                 f"{info.frames}. Set loss.frames=all, or clip.blend=centre."
             )
+        return []
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Numbers of labelled pixels (``bce``) and of frames with any (``iou``, and ``bce`` if it is weighted)."""
@@ -123,11 +110,6 @@ class StructureLoss:
             return logits
         rest = [torch.cat([logits[:, :k], logits[:, k + 1 :]], 1).logsumexp(1) for k in range(1, self.classes)]
         return logits[:, 1:] - torch.stack(rest, 1)
-
-
-def edge_channels(model: nn.Module) -> int:
-    """Number of channels of a network's edge output; 0 if it has none."""
-    return int(getattr(model, "edge_channels", 0))
 
 
 def _centre(real: Tensor) -> Tensor:
