@@ -13,6 +13,7 @@ import torch
 from huggingface_hub import constants, get_hf_file_metadata, hf_hub_download, hf_hub_url, try_to_load_from_cache
 from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 
+from medvid.hub.timeouts import limit_timeouts
 from medvid.system.abandoned import remove_abandoned
 from medvid_core import limits
 from medvid_core.errors import CheckpointError
@@ -65,6 +66,7 @@ def download(weights: Weights, path: Path) -> None:
         CheckpointError: it cannot be downloaded or stored, or arrives damaged.
     """
     remove_abandoned(path.parent)
+    limit_timeouts()
     try:
         with scratch(path.parent) as folder:
             file = folder / path.name

@@ -131,6 +131,12 @@ def test_a_damaged_download_is_refused_and_then_replaced(mirror, monkeypatch, ha
     assert found().fetch().read_bytes() == CONTENT
 
 
+def test_a_timeout_of_years_is_shortened_to_what_the_system_accepts(mirror, monkeypatch):
+    monkeypatch.setattr(constants, "HF_HUB_ETAG_TIMEOUT", 10**12)
+    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 10**12)
+    assert found().fetch().read_bytes() == CONTENT
+
+
 def test_a_busy_server_is_asked_again(mirror):
     mirror.statuses = [503, 503]
     assert found().fetch().read_bytes() == CONTENT

@@ -10,6 +10,7 @@ from pathlib import Path
 from huggingface_hub import CommitOperationAdd, HfApi, ModelInfo
 from huggingface_hub.errors import HfHubHTTPError
 
+from medvid.hub.timeouts import limit_timeouts
 from medvid_core.errors import ConfigError, MedvidError, trouble
 from medvid_core.io.files import scratch
 from medvid_deploy.publish.bundle import FILES, require_files
@@ -65,6 +66,7 @@ def download(source: Repository, folder: Path) -> str:
     Raises:
         CheckpointError: as in `require_files`. MedvidError: the hub refuses, or cannot be reached.
     """
+    limit_timeouts()
     with _explained(source, HfApi()), scratch(folder) as fetched:
         api, found = _look_up(source)
         require_files({file.rfilename: file.size or 0 for file in found.siblings or ()}, source)
