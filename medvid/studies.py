@@ -135,9 +135,8 @@ def compare(
 
     ``models`` is a list, or maps the names of the rows to their models. These are trained on ``data`` with so many
     ``seeds``, on one split or on the same ``folds``. A named row may be ``(model, {its own settings})``, and these
-    may hold an ``optimizer`` and a ``transform``. Or all are
-    finished runs or cross-validations, of which a named row may list one for each seed. The others are compared with
-    the first. The other arguments are those of `train`.
+    may hold an ``optimizer`` and a ``transform``. Or all are finished runs or cross-validations, of which a named row
+    may list one for each seed. The others are compared with the first. The other arguments are those of `train`.
 
     ``out`` gets the tables, and figures as PDF and PNG: ``comparison-differences``, and ``comparison-cases`` for masks
     or ``comparison-predictions-OUTPUT`` for other outputs.
@@ -149,12 +148,8 @@ def compare(
         runs, rows = _sort_rows(models, bool(data), _as_folder(out), stack, settings)
         if (parts or callbacks) and not rows:
             raise ConfigError("Finished runs are not trained again. Omit optimizer, transform and callbacks.")
-        for row in rows:
-            if "optimizer.lr" in parts and "optimizer.name" in row.settings and "optimizer.lr" not in row.settings:
-                raise ConfigError(
-                    f"The row {row.name} would train {row.settings['optimizer.name']} at the rates of your optimiser. "
-                    "Give that only to its rows, as in ('unet', {'optimizer': my_optimizer}), or set optimizer.lr."
-                )
+        if "optimizer.lr" in parts:
+            _refuse_borrowed_rates(rows)
         if loss is not None and not rows:
             raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
         given = [*to_words(settings), *words, *to_words(parts)]
@@ -182,6 +177,16 @@ def compare(
         work = partial(train_and_compare, request, options, folder)
         stored = run_as_command("compare", work, flags, [*named, *given], device, verbose)
         return Comparison(stored.path, stored.printed)
+
+
+def _refuse_borrowed_rates(rows: Sequence[Row]) -> None:
+    """Refuse a row that names one of medvid's optimisers, but would inherit the learning rate of the program's."""
+    for row in rows:
+        if "optimizer.name" in row.settings and "optimizer.lr" not in row.settings:
+            raise ConfigError(
+                f"The row {row.name} would train {row.settings['optimizer.name']} at the rates of your optimiser. "
+                "Give that only to its rows, as in ('unet', {'optimizer': my_optimizer}), or set optimizer.lr."
+            )
 
 
 def _sort_rows(

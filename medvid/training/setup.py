@@ -27,6 +27,7 @@ from medvid.prediction.adapting.reading import harmonise_all
 from medvid.settings.compatibility import require_tasks
 from medvid.settings.loss_terms import is_sum, require_matching_outputs
 from medvid.settings.resolved import ResolvedConfig
+from medvid.settings.run import RunConfig
 from medvid.system import devices
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
@@ -57,8 +58,16 @@ def check_data(composed: ResolvedConfig) -> ModelInfo:
     info = model_info(composed, data.index.outputs, data.splits["train"])
     _require_fitting_loss(composed, info)
     refuse_idle_change(build_model(info), composed.model)  # also, what it needs may not be installed
-    check_transform(composed.config.augment.transform, info)
+    _try_optimizer_and_transform(composed.config, info)
     return info
+
+
+def _try_optimizer_and_transform(config: RunConfig, info: ModelInfo) -> None:
+    """Refuse those of a program if they fail on made-up inputs."""
+    check_transform(config.augment.transform, info)
+    if config.optimizer.is_own:
+        device = devices.create_accelerator(config.train.precision).device  # some optimisers need a GPU
+        check_optimizer(get_object("optimizer", config.optimizer.name), device)
 
 
 def _require_fitting_loss(composed: ResolvedConfig, info: ModelInfo) -> None:
@@ -104,9 +113,7 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
     model, info, begun = initial_network(start, cohort.info)
     if not is_trial:  # a plan may time networks that it does not choose
         refuse_idle_change(model, composed.model)
-        check_transform(config.augment.transform, info)
-        if config.optimizer.is_own:
-            check_optimizer(get_object("optimizer", config.optimizer.name), accelerator.device)
+        _try_optimizer_and_transform(config, info)
     layers = [name for name, _ in model.named_modules()]
     if (layer := config.study.features) not in layers:
         raise ConfigError(f"study.features={layer}: the model has no such layer.{did_you_mean(layer, layers)}")

@@ -177,6 +177,10 @@ def test_rows_have_their_own_and_are_reused_until_these_are_edited(vtus, tmp_pat
     assert "reusing  2 of 2" in compare(0.9).printed
     with pytest.raises(ConfigError, match="the optimizer sgd computes something else"):
         compare(0.8)
+    for row, said in (({"optimizer.name": "adam"}, "at the rates of your"), ({"optimizer": Forgetful}, "other steps")):
+        with pytest.raises(ConfigError, match=said):
+            medvid.compare({"a": "unet", "b": ("unet", row)}, data, QUICK, out=tmp_path / "refused", optimizer=SGD)
+    assert not medvid.StoredRun.find(tmp_path / "refused")
 
 
 SCRIPT = """
