@@ -63,7 +63,7 @@ class _AfterValidation:
             if "final" in self.wanted or not final:  # only then can it tell test cases from validation cases
                 self.was_called = True
                 self.function(**{name: offered[name] for name in self.wanted})
-            elif not self.was_called:
+            elif not (self.was_called or run.record["dataset"]["cases"].get("val")):
                 warnings.warn("Your callback was never called, as nothing was validated. Set split.val.", stacklevel=1)
 
 

@@ -65,7 +65,7 @@ class ClipTransform:
         """Whether the function has a second argument for the mask. One with a default must be named like it."""
         arguments = list_arguments(self.function)
         if any(argument.kind is argument.VAR_POSITIONAL for argument in arguments):
-            return True
+            return bool(self.highest_class)  # some of torchvision's, such as RandAugment, refuse any mask
         positional = [argument for argument in arguments if argument.kind <= argument.POSITIONAL_OR_KEYWORD]
         return any(second.default is second.empty or "mask" in second.name for second in positional[1:2])
 
@@ -272,7 +272,7 @@ def _make_marker(frames: int, size: Sequence[int]) -> Tensor:
     marker = torch.zeros(frames, height, width, dtype=torch.bool)
     top = height // 8
     left = 5 * width // 16
-    marker[0, top : top + max(1, height // 10), left : left + max(1, width // 10)] = True
+    marker[0, top : top + max(4, height // 10), left : left + max(4, width // 10)] = True
     return marker
 
 

@@ -98,7 +98,7 @@ class CallbackWatch:
             if error is None:
                 error = pickle.loads(pickled or b"")
         assert error is not None
-        raise CallbackError(error)
+        raise CallbackError(error) from error
 
     def __enter__(self) -> Self:
         return self

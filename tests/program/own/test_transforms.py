@@ -90,6 +90,7 @@ def test_faults_are_named(function, said):
 
 def test_without_masks_the_video_may_move_alone_but_not_away_from_points():
     check(lambda video: video.flip(-1), LABEL)
+    check(v2.RandAugment(), LABEL)
     ClipTransform(v2.GaussianBlur(9, 4), 0)(make_clip(points={"apex": None}), seed=0)
     with pytest.raises(ConfigError, match="cannot move apex with them"):
         ClipTransform(v2.RandomHorizontalFlip(1), 0)(make_clip(points={"apex": None}), seed=0)
