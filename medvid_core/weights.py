@@ -1,12 +1,12 @@
 """Weights published elsewhere: read without executing anything, loaded strictly, every key accounted for."""
 
-import argparse
 import fnmatch
 import pickle
 import re
+import sys
 import zipfile
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,18 +25,22 @@ CONTAINERS = ("state_dict", "model", "model_state", "module", "weights")
 
 
 class _Unread:
-    """Stands in for a NumPy number and its type, which are ignored: only tensors are wanted."""
+    """Stands in for a number, an array or a type of NumPy, which are ignored: only tensors are wanted."""
 
     def __init__(self, *_: object) -> None: ...
 
     def __setstate__(self, _: object) -> None: ...
 
 
-_ALLOWED: list[Callable[..., Any] | tuple[Callable[..., Any], str]] = [
-    *((_Unread, name) for name in ("numpy.dtype", "numpy._core.multiarray.scalar", "numpy.core.multiarray.scalar")),
-    argparse.Namespace,
-]
-"""What a pickled file may import. Under the first three names, NumPy 2 and 1 store numbers, such as a loss."""
+class _UnreadObject:
+    """Stands in for an object of any other class. It becomes a mapping, since it may be filled like one."""
+
+    def __new__(cls, *_: object) -> Any:
+        return OrderedDict()
+
+
+_OF_NUMPY = [f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")]
+"""The functions with which NumPy 1 and 2 store numbers, such as a loss, and arrays."""
 
 
 def downloads() -> Path:
@@ -44,13 +48,16 @@ def downloads() -> Path:
     return Path(torch.hub.get_dir()) / "checkpoints"
 
 
-def read_state(path: Path | str) -> dict[str, Tensor]:
+def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
     """Read a state dict from ``.safetensors``, or from a pickled ``.pth``, ``.pt``, ``.ckpt``, ``.bin`` or ``.pyth``.
 
-    Pickled files are read with ``weights_only=True``: a file that asks for anything but tensors and plain containers is
-    refused, and nothing it holds is executed. Single NumPy numbers beside the weights are ignored, and so is
-    ``argparse.Namespace``, a plain container in which training scripts store their options. If a file holds several
-    networks, each key begins with the name of its network: ``encoder.…``, ``predictor.…``, ``classifiers.0.…``.
+    Pickled files are read with ``weights_only=True``, so nothing that they hold is executed or imported. Objects beside
+    the weights, such as the options of a training script, are skipped; a file that calls a function is refused. If a
+    file holds several networks, each key begins with the name of its network: ``encoder.…``, ``classifiers.0.…``.
+
+    Args:
+        path: the file.
+        part: the name of one network or module in it, such as ``encoder_q``; empty for all.
 
     Returns:
         Parameter names and tensors, on the CPU.
@@ -64,12 +71,16 @@ def read_state(path: Path | str) -> dict[str, Tensor]:
     if path.suffix == ".safetensors":
         with _reading(path, "cannot be read as safetensors"):
             path.open("rb").close()  # the library would call a forbidden file missing
-            return dict(load_file(path))
-    if path.suffix not in PICKLED:
+            state = dict(load_file(path))
+    elif path.suffix in PICKLED:
+        state = _state_dict(_read_pickled(path), path, () if part else CONTAINERS)
+    else:
         raise CheckpointError(
             f"{path} is not a weights file medvid reads; it reads .safetensors and {', '.join(PICKLED)}."
         )
-    return _state_dict(_read_pickled(path), path)
+    if part and not (state := {f".{k}".partition(f".{part}.")[2]: state[k] for k in state if f".{part}." in f".{k}"}):
+        raise CheckpointError(f"{path} holds nothing under {part!r}. Leave that name out to see which parts fit.")
+    return state
 
 
 @contextmanager
@@ -92,9 +103,20 @@ def _reading(path: Path, fault: str) -> Iterator[None]:
 
 def _read_pickled(path: Path) -> Any:
     _check_archive(path)
-    with _reading(path, "cannot be read as PyTorch weights"), torch.serialization.safe_globals(_ALLOWED):
-        large = path.stat().st_size > 2**30 and zipfile.is_zipfile(path)  # mostly an optimiser's state
-        return torch.load(path, map_location="cpu", weights_only=True, mmap=large)
+    with _reading(path, "cannot be read as PyTorch weights"):
+        is_archive = zipfile.is_zipfile(path)
+        names = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_archive else ["argparse.Namespace"]
+        stand_ins = dict.fromkeys(filter(_is_class, names), _UnreadObject)
+        stand_ins |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_OF_NUMPY), _Unread)  # type: ignore[arg-type]
+        with torch.serialization.safe_globals([(kind, name) for name, kind in stand_ins.items()]):
+            large = is_archive and path.stat().st_size > 2**30  # mostly an optimiser's state
+            return torch.load(path, map_location="cpu", weights_only=True, mmap=large)
+
+
+def _is_class(full_name: str) -> bool:
+    """Whether a name in a pickled file is that of a class, as far as that shows without importing anything."""
+    module, _, name = full_name.rpartition(".")
+    return name[:1].isupper() or isinstance(getattr(sys.modules.get(module), "__dict__", {}).get(name), type)
 
 
 def _check_archive(path: Path) -> None:
@@ -111,27 +133,35 @@ def _check_archive(path: Path) -> None:
                 raise zipfile.BadZipFile(f"the checksum of {damaged} is wrong")
 
 
-def _state_dict(loaded: Any, path: Path) -> dict[str, Tensor]:
+def _state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> dict[str, Tensor]:
     """Find the names and tensors in what a training script saved."""
-    for key in CONTAINERS:
-        if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping):
+    for key in containers:
+        if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping) and _tensors(loaded[key]):
             loaded = loaded[key]
-    state = _networks(loaded)
-    if not state:
-        raise CheckpointError(
-            f"{path} holds no state dict (names with tensors), neither by itself nor under {', '.join(CONTAINERS)}."
-        )
-    return state
+    if state := _networks(loaded) or {key[1:]: tensor for key, tensor in _tensors(loaded).items() if key}:
+        return state
+    raise CheckpointError(f"{path} holds no state dict (names with tensors). Save network.state_dict() instead.")
 
 
 def _networks(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
     """Return a state dict as it is, and those in a mapping or list under their names or numbers."""
     if isinstance(loaded, Mapping) and all(isinstance(k, str) and isinstance(v, Tensor) for k, v in loaded.items()):
         return dict(loaded)
-    if not depth or not isinstance(loaded, Mapping | list):
-        return {}
-    parts = loaded.items() if isinstance(loaded, Mapping) else enumerate(loaded)
+    parts = _list_parts(loaded) if depth else ()
     return {f"{name}.{key}": value for name, part in parts for key, value in _networks(part, depth - 1).items()}
+
+
+def _tensors(loaded: Any, depth: int = 5) -> dict[str, Tensor]:
+    """Return all tensors, whatever lies beside them. Each name in the path of one follows a dot."""
+    parts = _list_parts(loaded) if depth else ()
+    inside = {f".{name}{key}": value for name, part in parts for key, value in _tensors(part, depth - 1).items()}
+    return {"": loaded} if isinstance(loaded, Tensor) else inside
+
+
+def _list_parts(loaded: Any) -> Iterable[tuple[object, Any]]:
+    if isinstance(loaded, Mapping):
+        return loaded.items()
+    return enumerate(loaded) if isinstance(loaded, list | tuple) else ()
 
 
 def unwrap_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:

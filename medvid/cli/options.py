@@ -70,7 +70,9 @@ def add_weights(parser: argparse.ArgumentParser, option: str = "--weights") -> N
     parser.add_argument(
         option, metavar="NAME|FILE", type=Path, help="a run, a file or a name (see: medvid-run plugins weights)"
     )
-    parser.add_argument("--source", metavar="KIND", help="origin of FILE, e.g. timm, if it is not recognised")
+    parser.add_argument(
+        "--source", metavar="KIND", help="origin of FILE if it is not recognised, e.g. timm; timm:NAME takes a part"
+    )
     parser.add_argument("--yes", action="store_true", help="accept the terms of NAME and download it without asking")
 
 

@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.table import Column, Table
 
 from medvid.formatting import printable
+from medvid.hub.listing import print_weights
 from medvid.own.derivation import derive
 from medvid.system.console import open_console
 from medvid.system.packages import install_command
@@ -38,7 +39,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="list",
         help="list (the default), weights (what --weights takes by name), or new",
     )
-    parser.add_argument("name", metavar="NAME", nargs="?", help="the name of the new plugin, e.g. aorta")
+    parser.add_argument(
+        "name",
+        metavar="NAME",
+        nargs="?",
+        help="with new: the name of the plugin, e.g. aorta. With weights: those to show in full",
+    )
     parser.add_argument("--from", dest="base", metavar="MODEL", help="with new: the model whose network it changes")
     parser.add_argument("--json", action="store_true", help="as JSON")
 
@@ -71,22 +77,6 @@ def describe(registry: Registry) -> dict[str, Any]:
     }
 
 
-def _weights(registry: Registry) -> dict[str, dict[str, Any]]:
-    """Return the published weights that cards list, by name, each with the models that take it."""
-    found: dict[str, dict[str, Any]] = {}
-    for model in registry.specs(ModelSpec):
-        for each in model.card.weights:
-            about = {
-                "trained on": each.trained_on,
-                "terms": each.terms,
-                "from": each.address or each.page,
-                "download": each.download,
-                "models": [],
-            }
-            found.setdefault(each.name, about)["models"].append(model.name)
-    return found
-
-
 def run(arguments: argparse.Namespace) -> None:
     """Carry out ``plugins``."""
     if arguments.action == "new":
@@ -96,17 +86,15 @@ def run(arguments: argparse.Namespace) -> None:
         raise ConfigError(
             f"--from is for a new plugin. Type: medvid-run plugins new NAME --from {quoted(arguments.base)}"
         )
+    if arguments.action == "weights":
+        print_weights(list(plugins.registry().specs(ModelSpec)), arguments.name, arguments.json)
+        return
     if arguments.name:
         raise ConfigError(f"list takes no name. To write a plugin: medvid-run plugins new {quoted(arguments.name)}")
     registry = plugins.registry()
-    listing: dict[str, Any] = _weights(registry) if arguments.action == "weights" else describe(registry)
+    listing = describe(registry)
     if arguments.json:
         print(json.dumps(listing, indent=2))
-        return
-    if arguments.action == "weights":
-        for name, about in listing.items():
-            print(f"{name}, for {', '.join(about.pop('models'))}")
-            print(*(f"  {key:<10}  {value}" for key, value in about.items() if value), sep="\n")
         return
     with open_console("plugins") as printer:
         if printer.is_brief:

@@ -113,7 +113,15 @@ def _list_ignored_keys(directory: Path, composed: ResolvedConfig) -> set[str]:
     """Return the settings in which the command may differ from a stored run."""
     # Runs of earlier releases were never asked this. If the answer changes their split, they are refused for that.
     unanswered = [SAME_IDS] if read_settings(directory).get(SAME_IDS) is None else []
-    return {*_MACHINE_KEYS, "train.trackers", *unanswered, *_list_float32_overrides(directory, composed)}
+    overridden = _list_float32_overrides(directory, composed)
+    return {*_MACHINE_KEYS, "train.trackers", *unanswered, *overridden, *_list_imported_keys(directory, composed)}
+
+
+def _list_imported_keys(directory: Path, composed: ResolvedConfig) -> list[str]:
+    """Return the keys of a normalisation that a run got as its weights were loaded. These are compared themselves."""
+    origins = read_origins(StoredRun(directory).record)
+    unset = [key for key in ("clip.mean", "clip.std") if composed.origins.get(key, DEFAULT) == DEFAULT]
+    return [key for key in unset if origins.get(key, DEFAULT).giver is Giver.WEIGHTS]
 
 
 def _list_float32_overrides(directory: Path, composed: ResolvedConfig) -> list[str]:

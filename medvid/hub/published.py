@@ -6,26 +6,31 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import MISSING, dataclass, fields, replace
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor
 
 from medvid.hub.download import download, explain_manual_download, find_in_hub_cache, has_wrong_checksum
-from medvid.runs.weights import as_weights
+from medvid.runs.weights import as_weights, find_backbone_importer, index_by_name, list_backbone_settings, list_prefixes
 from medvid.system.progress import Progress
-from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, quoted
+from medvid_core import plugins
+from medvid_core.errors import CheckpointError, ConfigError, did_you_mean, few, quoted
 from medvid_core.io import checkpoint
 from medvid_core.io.files import NoLocksError, locked, sha256
 from medvid_core.models.build import MODEL_FILE, model_file
 from medvid_core.models.info import ModelInfo
 from medvid_core.remedies import for_path
 from medvid_core.runs.stored import StoredRun
-from medvid_core.specs import ModelSpec, Weights, resolve
+from medvid_core.specs import ModelSpec, Settings, Weights, resolve
 from medvid_core.weights import downloads, read_state, unwrap_state
 
 LARGE_MB = 120
 """Larger downloads need the user's consent, as do those of unknown size or with restricted terms."""
+
+LEAST_KEYS = 50
+"""Every listed backbone has more keys."""
 
 
 @dataclass(frozen=True)
@@ -106,12 +111,17 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
         models: those whose cards are searched; the first that lists a name counts.
         given: a file, a run or another folder with a ``model.safetensors``, or a name in one of the cards.
         source: an importer, or the name in a card of the weights that the file holds; None: judge by its keys.
+            After a colon may follow the part of the file to read.
 
     Raises:
         CheckpointError: there is no such file or name, or the file cannot be read.
         ConfigError: several published files have these keys.
     """
-    listed = _first((weights for model in models for weights in model.card.weights), "name")
+    kind, _, part = (source or "").partition(":")
+    if part:
+        whole = find(models, given, kind)
+        return replace(whole, source=f"{whole.source or kind}:{part}")
+    listed = index_by_name(weights for model in models for weights in model.card.weights)
     is_run = (given / MODEL_FILE).is_file() or StoredRun(given).is_run
     if is_run and given.as_posix() not in listed:
         given = choose_model_file(given)
@@ -134,18 +144,63 @@ def find(models: Sequence[ModelSpec], given: Path, source: str | None = None) ->
         return Found(given, other.source, other)
     name = re.sub(r"-[0-9a-f]{8}$", "", given.stem) + given.suffix  # some published names end in a hash
     alike = [weights for weights in same or alike if weights.file == name] or same or alike
-    if len(alike) > 1:
+    if not _need_the_same(alike):
         raise ConfigError(
             f"{given} may hold {' or '.join(weights.name for weights in alike)}: their files have the same keys, but "
-            f"their terms or settings differ. Say which, for example: --source {alike[0].name}"
+            f"their settings or training data differ. Say which, for example: --source {alike[0].name}"
         )
     if not alike:
         return Found(given, source, Weights(name=given.name, source=source or "", file=""))
     match = alike[0]
-    if not (same if match.sha256 else match.file == name):  # keys do not tell who trained it
-        terms = f"unknown. Those of {match.name} (--source {match.name}) are: {match.terms}"
-        match = replace(match, name=f"{given.name}, with the keys of {match.name}", terms=terms, trained_on="")
-    return Found(given, match.source, match)
+    is_published = len(alike) == 1 and (same if match.sha256 else match.file == name)
+    return Found(given, match.source, match if is_published else _describe_lookalike(given, alike))
+
+
+def find_backbone(model: ModelSpec, found: Found, given: Settings) -> Found:
+    """Complete the description of a checkpoint that `find` has not recognised, for a model that takes any backbone.
+
+    The backbone is the one that the user's settings name, or else a listed one whose keys lie anywhere in the file.
+    """
+    importer = find_backbone_importer(model)
+    kind, _, part = (found.source or importer).partition(":")
+    is_unknown = found.listed and not (found.named or found.listed.settings or checkpoint.peek(found.path))
+    if not (importer and kind == importer and found.listed and is_unknown):
+        return found
+    if backbone := next((given[key] for key in list_backbone_settings(model) if given.get(key)), None):
+        settings = _list_needs(model, str(backbone))
+        return Found(found.path, found.source or importer, replace(found.listed, source=importer, settings=settings))
+    state = read_state(found.path, part)
+    modules = [
+        {key.removeprefix(prefix): tensor for key, tensor in state.items() if key.startswith(prefix)}
+        for prefix in list_prefixes(state, LEAST_KEYS)
+    ]
+    alike = [weights for weights in model.card.weights if any(_has_keys(module, weights) for module in modules)]
+    if not (alike and _need_the_same(alike)):
+        return found
+    return Found(found.path, found.source or alike[0].source, _describe_lookalike(found.path, alike))
+
+
+def _list_needs(model: ModelSpec, backbone: str) -> Settings:
+    """Return what a backbone needs with any weights. The importer adds its usual normalisation."""
+    try:
+        usual = _recognised([model], Path("timm", backbone))
+    except CheckpointError:  # timm has no weights for it
+        return {}
+    left_out = (*list_backbone_settings(model), "clip.mean", "clip.std")
+    return {key: value for key, value in (usual.settings if usual else {}).items() if key not in left_out}
+
+
+def _need_the_same(alike: Sequence[Weights]) -> bool:
+    """Whether it makes no difference to a run which of these weights a file holds."""
+    get_needs = attrgetter("source", "settings", "datasets")
+    return all(get_needs(weights) == get_needs(alike[0]) for weights in alike)
+
+
+def _describe_lookalike(file: Path, alike: Sequence[Weights]) -> Weights:
+    """Describe a file that has the keys of published weights. Keys do not tell who trained it."""
+    terms = ". ".join(f"Those of {weights.name} (--source {weights.name}) are: {weights.terms}" for weights in alike)
+    name = f"{file.name}, with the keys of {alike[0].name}"
+    return replace(alike[0], name=name, terms=f"unknown. {terms}", trained_on="")
 
 
 def _first(entries: Iterable[Weights], attribute: str) -> dict[str, Weights]:
@@ -156,22 +211,49 @@ def _first(entries: Iterable[Weights], attribute: str) -> dict[str, Weights]:
     return found
 
 
+def find_by_name(models: Sequence[ModelSpec], given: Path) -> Weights | None:
+    """Return the weights that a name or a repository stands for, if any; a card's entry goes first, as it is pinned."""
+    listed = index_by_name(weights for model in models for weights in model.card.weights)
+    if weights := listed.get(given.as_posix()):
+        return weights
+    weights = _recognised(models, given)
+    return weights and listed.get(weights.repository, weights)
+
+
 def _named(models: Sequence[ModelSpec], listed: Mapping[str, Weights], given: Path) -> Weights:
-    """Return the weights that a name or a repository stands for; a card's entry goes first, as it is pinned.
+    """Return what `find_by_name` does.
 
     Raises:
         CheckpointError: there are none.
     """
-    pinned = _first((weights for weights in listed.values() if weights.repository), "repository")
-    if weights := listed.get(given.as_posix()) or pinned.get(given.as_posix()):
+    if weights := find_by_name(models, given):
         return weights
     if folds := StoredRun(given).runs:
         raise CheckpointError(f"{given} holds several models. Give one of its runs, such as {quoted(folds[0].path)}.")
-    if weights := _recognised(models, given):
-        return pinned.get(weights.repository, weights)
+    _refuse_weights_of_others(models, given.as_posix())
     by_name = ", or see the names in: medvid-run plugins weights" if listed else ""
+    if any(map(find_backbone_importer, models)) and len(given.parts) == 2 and not given.parent.exists():
+        by_name += ". Of the Hugging Face Hub, medvid takes the ids listed there, and any timm/NAME"
     remedy = for_path(given, did_you_mean(str(given), listed).strip() or f"Check the path{by_name}.")
     raise CheckpointError(f"The weights file {given} does not exist. {remedy}")
+
+
+def _refuse_weights_of_others(models: Sequence[ModelSpec], name: str) -> None:
+    """Raise a `CheckpointError` if only other models take weights of this name."""
+    takers = [
+        model.name
+        for model in plugins.registry().specs(ModelSpec)
+        if name in index_by_name(model.card.weights) or (find_backbone_importer(model) and name.startswith("timm/"))
+    ]
+    if not takers or len(models) != 1:
+        return
+    own = [weights.name for weights in models[0].card.weights]
+    takes = f"It takes {few(own)}" if own else "It lists no published weights"
+    takes += ", and any timm/NAME" if find_backbone_importer(models[0]) else ""
+    raise CheckpointError(
+        f"The model {models[0].name} cannot start from {name}. {takes}; see: medvid-run plugins weights. For {name}, "
+        f"choose one of these models: {', '.join(takers)}."
+    )
 
 
 def _recognised(models: Sequence[ModelSpec], given: Path) -> Weights | None:

@@ -10,11 +10,12 @@ from medvid.planning.authors import Demand, SpecialCandidate
 from medvid.planning.rate import classify_segments
 from medvid.planning.request import PlanRequest
 from medvid.planning.survey import Survey
+from medvid.runs.weights import list_backbone_settings
 from medvid.settings.composition import accepts_settings
 from medvid_core.config.model import derive_settings
 from medvid_core.config.settings import with_lists
 from medvid_core.errors import ConfigError
-from medvid_core.specs import Candidate, ModelSpec, Settings, resolve
+from medvid_core.specs import Candidate, ModelSpec, Settings, Weights, resolve
 
 _RECIPE = Candidate(summary="the model's own recipe", refine="medvid.own.cost:derive_candidate")
 """The only candidate of a model that lists none."""
@@ -59,9 +60,11 @@ def list_suitable(request: PlanRequest, data: Survey, for_gpu: bool = False) -> 
     if theirs is not None:
         named = [each for each in pretrained if each.weights == theirs.name]
         alike = [each for each in pretrained if card[each.weights].source == theirs.source]
+        same_network = [each for each in pretrained if _share_backbone(model, card[each.weights], theirs)]
         # the same network in another library's format
         converted = [each for each in pretrained if card[each.weights].settings.keys() == theirs.settings.keys()]
-        others = [replace(_resize(request, each) or each, weights=each.weights) for each in alike or converted]
+        closest = same_network or alike or converted
+        others = [replace(_resize(request, each) or each, weights=each.weights) for each in closest]
         return named or others or random or able
     if not request.chooses_weights:
         return random or able
@@ -86,6 +89,11 @@ def list_suitable(request: PlanRequest, data: Survey, for_gpu: bool = False) -> 
     return sized if any(each.weights for each in sized) else able  # a size alone costs no pretraining
 
 
+def _share_backbone(model: ModelSpec, one: Weights, other: Weights) -> bool:
+    keys = list_backbone_settings(model)
+    return bool(keys) and all(one.settings[key] == other.settings.get(key) for key in keys)
+
+
 def list_method_candidates(request: PlanRequest) -> list[Candidate]:
     """Return the ``network`` and the ``short`` run of the published method that is asked for; without one, nothing."""
     method = request.draft.method
@@ -108,11 +116,12 @@ def _resize(request: PlanRequest, candidate: Candidate) -> Candidate | None:
     usual = card[candidate.weights]
     chosen = {**(request.draft.weights.settings if request.draft.weights else {}), **request.given}
     changed = {key: chosen[key] for key in usual.settings if key.startswith("model.") and key in chosen}
-    wanted = {**usual.settings, **changed}
+    wanted = _get_network({**usual.settings, **changed})
     alike = (each for each in (usual, *card.values()) if each.source == usual.source and each.address)
-    weights = next((each for each in alike if each.settings == wanted), None)
+    weights = next((each for each in alike if _get_network(each.settings) == wanted), None)
     if weights is None or weights is usual:
         return candidate if weights else None
+    needed = {**weights.settings, **changed}
     is_known = bool(weights.megabytes and usual.megabytes)
     growth = weights.megabytes / usual.megabytes if is_known else 1.0
     borrowed = "the recipe" if is_known else "the recipe and the time estimate"
@@ -120,10 +129,14 @@ def _resize(request: PlanRequest, candidate: Candidate) -> Candidate | None:
         candidate,
         summary=f"{weights.name}, with {borrowed} of: {candidate.summary}",
         weights=weights.name,
-        settings={key: changed.get(key, value) for key, value in candidate.settings.items()},
+        settings={key: needed.get(key, value) for key, value in candidate.settings.items()},
         cost=candidate.cost * (1.0 if candidate.encoder_cost else growth),
         encoder_cost=candidate.encoder_cost * growth,
     )
+
+
+def _get_network(settings: Settings) -> Settings:
+    return {key: value for key, value in settings.items() if key.startswith("model.")}
 
 
 def _is_specialised(candidate: Candidate) -> bool:
@@ -137,13 +150,8 @@ def _keep_trainable(candidates: list[Candidate], given: Settings) -> list[Candid
 
 
 def find_given_backbone(request: PlanRequest) -> Settings:
-    """Return the user's settings that name a backbone. These are the ones that all published weights set to a name."""
-    published = request.draft.model.card.weights
-    return {
-        key: value
-        for key, value in request.given.items()
-        if key.startswith("model.") and published and all(isinstance(each.settings.get(key), str) for each in published)
-    }
+    """Return the user's settings that name a backbone."""
+    return {key: request.given[key] for key in list_backbone_settings(request.draft.model) if key in request.given}
 
 
 def find_foreign_settings(request: PlanRequest, candidate: Candidate) -> Settings:

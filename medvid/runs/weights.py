@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,27 @@ if TYPE_CHECKING:
 def weights_named(name: str) -> dict[str, str]:
     """Return `ModelInfo.weights` for weights of which only the name is known."""
     return {"name": name, "terms": "", "trained_on": "", "datasets": ""}
+
+
+def index_by_name(entries: Iterable[Weights]) -> dict[str, Weights]:
+    """Return published weights under all that ``--weights`` takes for them: name, aliases and repository."""
+    index: dict[str, Weights] = {}
+    for weights in entries:
+        for name in filter(None, (weights.name, *weights.aliases, weights.repository)):
+            index.setdefault(name, weights)
+    return index
+
+
+def find_backbone_importer(model: ModelSpec) -> str:
+    """Return the importer with which a model takes any network of timm as its backbone; empty if it takes none."""
+    return next((kind for kind in ("timm", "encoder") if model.recognises and kind in model.importers), "")
+
+
+def list_backbone_settings(model: ModelSpec) -> list[str]:
+    """Return the settings that name a model's backbone. These are the ones that all its weights set to a name."""
+    published = model.card.weights
+    keys = [key for key in published[0].settings if key.startswith("model.")] if published else []
+    return [key for key in keys if all(isinstance(weights.settings.get(key), str) for weights in published)]
 
 
 def initial_weights(weights: Mapping[str, str] | None, record: Mapping[str, Any]) -> dict[str, str]:
@@ -45,6 +67,12 @@ def normalised_as(model: nn.Module, mean: tuple[float, ...], std: tuple[float, .
     usual = info.spec.clip
     if (info.clip.mean, info.clip.std) == (usual.mean, usual.std):
         model.medvid = replace(info, clip=replace(info.clip, mean=mean, std=std))  # type: ignore[assignment]
+
+
+def list_prefixes(keys: Iterable[str], least_keys: int) -> list[str]:
+    """Return the empty prefix, and each that so many keys share and that ends in a dot; the shortest first."""
+    counts = Counter(key[: index + 1] for key in keys for index, character in enumerate(key) if character == ".")
+    return ["", *sorted((prefix for prefix, count in counts.items() if count >= least_keys), key=len)]
 
 
 def weights_hash(model: nn.Module) -> str:

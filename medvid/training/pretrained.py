@@ -14,7 +14,13 @@ from medvid.own.network import OwnNetwork
 from medvid.own.specs import is_own
 from medvid.prediction.abilities import find_abilities
 from medvid.runs.cautions import answers_for
-from medvid.runs.weights import normalised_as, weights_hash, weights_named
+from medvid.runs.weights import (
+    find_backbone_importer,
+    list_backbone_settings,
+    normalised_as,
+    weights_hash,
+    weights_named,
+)
 from medvid.settings.evaluation import StudyConfig
 from medvid.settings.origins import COMMAND_LINE, DEFAULT, Giver, Origin
 from medvid.settings.resolved import ResolvedConfig
@@ -152,9 +158,13 @@ def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportRep
         if is_own(describe(model).name):
             return _load_plain_state(model, weights)
         keys, kinds = few(list(read_state(weights))), ", ".join(describe(model).spec.importers)
+        spec = describe(model).spec
+        settings = list_backbone_settings(spec) if find_backbone_importer(spec) else []
+        by_setting = f" If it holds a network of timm, name that with {settings[0]}=NAME." if settings else ""
         raise CheckpointError(
             f"{weights} was not written by medvid, and its keys ({keys}) are not those of weights that this model "
             f"lists. Choose another file{f', or say what it holds with --source KIND: {kinds}' if kinds else ''}."
+            f"{by_setting}"
         )
     if header.get("kind") == "training":
         raise CheckpointError(f"{weights} is for --resume alone. Give the folder of its run to --weights.")

@@ -106,9 +106,9 @@ class TrainingRequest:
                 raise ConfigError("--source names the kind of the --weights file; give both.")
             return None
         model = self.model_spec
-        from medvid.hub.published import find
+        from medvid.hub.published import find, find_backbone
 
-        return find([model], self.weights, self.source)
+        return find_backbone(model, find([model], self.weights, self.source), self.user.plain())
 
     def describe_weights(self, found: Found | None) -> PlanAndWeights:
         """Describe the weights that were found, whose file may yet have to be fetched."""

@@ -346,7 +346,9 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
     except MedvidError as error:
         raise type(error)(f"{path} cannot be loaded: {error}") from error
     if base is not None and foreign is not None:
+        stored = describe(model)
         import_weights(model, foreign, base.source)
+        model.medvid = stored  # type: ignore[assignment]  # an importer may set another normalisation
         own = model.state_dict()
         tensors |= {name: own[name] for name in base.entries if name in own}
     names = {name.replace("_orig_mod.", ""): name for name in model.state_dict()}  # any part may have been compiled
@@ -364,7 +366,8 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
     Args:
         model: made by `create_model`.
         path: ``.safetensors``, or ``.pth``/``.pyth``/``.pt``/``.ckpt``/``.bin`` read without executing anything.
-        source: one of the importers the model's spec names, e.g. ``upstream``.
+        source: one of the importers the model's spec names, e.g. ``upstream``. After a colon may follow the part of the
+            file to read, as in ``timm:encoder_q``.
 
     Returns:
         A report of every key: loaded, dropped with the reason, left as initialised.
@@ -374,17 +377,18 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
         ConfigError: the model has no such importer.
     """
     spec = describe(model).spec
-    if source not in spec.importers:
+    kind, _, part = source.partition(":")
+    if kind not in spec.importers:
         raise ConfigError(
-            f"Model {spec.name!r} imports no weights of the kind {source!r}.{did_you_mean(source, spec.importers)} "
+            f"Model {spec.name!r} imports no weights of the kind {kind!r}.{did_you_mean(kind, spec.importers)} "
             f"Known: {', '.join(spec.importers) or 'none'}."
         )
     header = checkpoint.peek(Path(path))
     if precedes_change(header, describe(model)):
         return _import_before_change(model, path, source)
     partial = "base" in header
-    state: dict[str, Tensor] = load_model(path).state_dict() if partial else read_state(path)
-    load: Callable[..., ImportReport] = resolve(spec.importers[source])
+    state: dict[str, Tensor] = load_model(path).state_dict() if partial else read_state(path, part)
+    load: Callable[..., ImportReport] = resolve(spec.importers[kind])
     if (bare := unwrap_state(state)).keys() != state.keys():
         with suppress(CheckpointError, KeyError):  # an importer may count on the prefix that a published file has
             return load(state, model)

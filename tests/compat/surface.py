@@ -60,7 +60,9 @@ def offered():
             if getattr(spec, "config", ""):
                 settings.update(_settings(label, specs.resolve(spec.config)))
             if kind == "model":
-                names[f"{label}: weights"] = sorted(each.name for each in spec.card.weights)
+                names[f"{label}: weights"] = sorted(
+                    name for each in spec.card.weights for name in (each.name, *getattr(each, "aliases", ()))
+                )
                 usual = {"clip.frames": spec.clip.frames, "clip.size": spec.clip.size, **spec.recipe}
                 presets[f"{label}: on its phantom"] = plain(spec.embedded)
                 for name in {*PRESETS, *spec.presets}:

@@ -1,5 +1,8 @@
 """Pickled weights from elsewhere: what is read, what is passed over, what is refused."""
 
+import argparse
+import collections
+import datetime
 import os
 import zipfile
 
@@ -48,12 +51,49 @@ def test_the_layout_of_pytorchvideo(tmp_path):
     assert_weights(read_state(tmp_path / "SLOW_8x8_R50.pyth"))
 
 
-@pytest.mark.parametrize("extra", [np.zeros(2), np.array("a"), np.zeros(1).view([("a", "f8")])])
-def test_arrays_of_numpy_are_refused(tmp_path, extra):
-    """Numbers alone are taken; no array is rebuilt."""
-    torch.save({"state_dict": WEIGHTS, "extra": extra}, tmp_path / "best.pt")
-    with pytest.raises(CheckpointError, match=r"best\.pt asks to import numpy.*_reconstruct"):
-        read_state(tmp_path / "best.pt")
+class Options:
+    """What a training script may keep beside its weights. Building one would show in `built`."""
+
+    built = False
+
+    def __setstate__(self, state):
+        Options.built = True
+
+
+def test_objects_beside_the_weights_are_skipped_and_never_built(tmp_path):
+    options = Options()
+    options.folder = tmp_path
+    beside = {
+        "options": options,
+        "args": argparse.Namespace(data=tmp_path, started=datetime.date(2026, 1, 2)),
+        "history": collections.defaultdict(list, loss=[1.0]),
+        "random": np.random.RandomState(0).get_state(),
+        "names": np.array("a"),
+    }
+    torch.save({"state_dict": WEIGHTS, **beside}, tmp_path / "best.pt")
+    assert_weights(read_state(tmp_path / "best.pt"))
+    assert not Options.built
+
+
+@pytest.mark.parametrize(
+    ("content", "prefix"),
+    [
+        ({"model": {"name": "resnet"}, "net": WEIGHTS}, "net."),
+        ({"run": {"best": {"student": WEIGHTS}}}, "run.best.student."),
+        ((WEIGHTS, 3), "0."),
+        ({"state_dict": {**WEIGHTS, "scale": np.float64(2.0)}}, ""),
+    ],
+)
+def test_weights_are_found_wherever_they_lie(tmp_path, content, prefix):
+    torch.save(content, tmp_path / "best.pt")
+    assert list(read_state(tmp_path / "best.pt")) == [prefix + key for key in WEIGHTS]
+
+
+def test_a_part_is_read_by_its_name(tmp_path):
+    torch.save({"model": {"w": torch.ones(1)}, "ema": WEIGHTS}, tmp_path / "best.pt")
+    assert_weights(read_state(tmp_path / "best.pt", "ema"))
+    with pytest.raises(CheckpointError, match="holds nothing under 'em'"):
+        read_state(tmp_path / "best.pt", "em")
 
 
 class Malicious:
@@ -74,8 +114,8 @@ def test_a_file_that_runs_code_is_refused_whatever_stands_beside_it(tmp_path, le
     assert not target.exists()
 
 
-def test_a_number_among_the_weights_is_no_weight(tmp_path):
-    torch.save({"state_dict": {**WEIGHTS, "scale": np.float64(2.0)}}, tmp_path / "best.pt")
+def test_a_pickled_network_is_no_state_dict(tmp_path):
+    torch.save(torch.nn.Linear(2, 2), tmp_path / "best.pt")
     with pytest.raises(CheckpointError, match="holds no state dict"):
         read_state(tmp_path / "best.pt")
 

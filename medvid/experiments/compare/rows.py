@@ -37,6 +37,9 @@ _INHERITED = (
 _ON_TOP_OF_A_PLAN = ("optimizer.", "schedule.name", "loss.", "augment.", "train.accumulate")
 """A row's own settings that leave it the plan of the others. Any other may change what a step costs, or the network."""
 
+_WEIGHTS = "weights"
+"""Among a row's settings, this names its own initial weights, as ``--weights`` does for all rows."""
+
 
 def tabulate_models(models: Sequence[Row], out: Path) -> Table:
     """Return the table whose rows are just the models."""
@@ -87,7 +90,7 @@ def list_contenders(table: Table, models: Sequence[str], settings: Sequence[str]
     specs = [registry().get(ModelSpec, row.model or models[0]) for row in table.rows]
     added_keys = {key for spec in specs for key in list_added_keys(spec)}  # they hold for the models that have them
     found = []
-    for row, spec in zip(table.rows, specs, strict=True):
+    for row, spec in zip(map(_drop_weights, table.rows), specs, strict=True):
         if fixed := [key for key in row.settings if key.startswith(_OF_ALL_ROWS)]:
             raise ConfigError(f"The row {row.name!r} sets {fixed[0]}, which all rows share. Give it outside the rows.")
         model = _name_model(row.model or models[0])
@@ -119,6 +122,10 @@ def plan_contenders(
         replace(request if _find_base(row.model) in named else unweighted, model=row.model, settings=row.settings)
         for row in rows
     ]
+    for index, row in enumerate(table.rows):
+        if own_weights := row.settings.get(_WEIGHTS):
+            requests[index] = replace(requests[index], weights=Path(str(own_weights)).expanduser(), source=None)
+    table = replace(table, rows=tuple(map(_drop_weights, table.rows)))
     pattern = "seed*/fold*" if folds else "seed*"
     begun = [next((run.path for run in StoredRun.find(runs_of(out, row.name), pattern)), None) for row in rows]
     if not _is_planned(table, requests, begun):
@@ -130,16 +137,23 @@ def plan_contenders(
     return _share_plans(rows, shaping, begun, folds)
 
 
+def _drop_weights(row: Row) -> Row:
+    return replace(row, settings={key: value for key, value in row.settings.items() if key != _WEIGHTS})
+
+
 def _share_plans(
     rows: Sequence[Contender], requests: Sequence[TrainingRequest], begun: Sequence[Path | None], folds: int
 ) -> list[Contender]:
-    """Give one plan to the rows of a kind: those with the same base model and the same settings in their request.
+    """Give one plan to the rows of a kind: those with the same base model, weights and settings in their request.
 
     All kinds of one base model and method get the same clips. A row that has begun keeps its plan, and so leads.
     """
     members = [_describe_member(request) for request in requests]
     requests = [_generalise(request) for request in requests]
-    kinds = [(_find_base(row.model), *sorted(each.settings)) for row, each in zip(rows, requests, strict=True)]
+    kinds = [
+        (_find_base(row.model), str(request.weights), *sorted(request.settings))
+        for row, request in zip(rows, requests, strict=True)
+    ]
     stored_clips = [_spell_inherited(read_plan(run)) if run else [] for run in begun]
     clips: dict[tuple[str, object], list[str]] = {}
     plans: dict[tuple[str, ...], tuple[list[str], PlanAndWeights]] = {}

@@ -7,14 +7,15 @@ from dataclasses import dataclass, replace
 from medvid.planning.authors import FEW_PATIENTS, HANDFUL, SpecialCandidate
 from medvid_cnn_mamba.config import NO_ENCODER
 from medvid_core.specs import Settings
-from medvid_standard.pretrained import DINOV2_S, RESNET18, RESNET50
+from medvid_standard.pretrained import BACKBONES, DINOV2_S, RESNET18, RESNET50
 
 _DINOV2: Settings = {"model.encoder": "vit_small_patch14_dinov2", "model.encoder_size": 224, "clip.size": (224, 224)}
 
-WEIGHTS = (
-    replace(RESNET18, source="timm", settings={"model.encoder": "resnet18"}),
-    replace(RESNET50, source="timm", settings={"model.encoder": "resnet50"}),
-    replace(DINOV2_S, source="dinov2", settings=_DINOV2),
+WEIGHTS = tuple(
+    replace(backbone, source="dinov2", settings=_DINOV2)
+    if backbone is DINOV2_S
+    else backbone.with_settings({"model.encoder": backbone.architecture})
+    for backbone in BACKBONES
 )
 
 CLIP_TASKS = ("classification", "multilabel", "regression", "ordinal")

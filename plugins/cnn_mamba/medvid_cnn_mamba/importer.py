@@ -1,21 +1,15 @@
-"""Weights to start from: timm's for frame encoders, Kinetics and EchoNet-Dynamic's for R(2+1)D-18, our own."""
+"""Weights to start from: Kinetics and EchoNet-Dynamic's for R(2+1)D-18, and our own of another task."""
 
 from collections.abc import Mapping
-from dataclasses import replace
-from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 
 from medvid.runs.weights import normalised_as
-from medvid_cnn_mamba.network.encoder import FrameEncoder
 from medvid_cnn_mamba.network.r2plus1d import R2Plus1D
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import ImportReport, load_strictly
-from medvid_standard.layers import dinov2_for_timm
-
-ENCODER = "frames.encoder."
 
 KINETICS = ((0.43216, 0.394666, 0.37645), (0.22803, 0.22145, 0.216989))
 """Mean and standard deviation, for images in [0, 1], that torchvision's Kinetics-400 weights were trained with."""
@@ -31,55 +25,6 @@ POOL = "pool.score.*"
 
 COUNTERS = "*.num_batches_tracked"
 """Number of batches seen by a normalisation: old files lack it, and nothing here reads it."""
-
-
-def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
-    """Load the frame encoder from a timm checkpoint of the same network; everything else stays as initialised.
-
-    The file's classifier is dropped. A first convolution for another number of channels is refused, because frames here
-    always have three, even grey ones.
-
-    Raises:
-        CheckpointError: the model has no timm encoder, or keys are missing, unexpected or of another shape; the model
-            is unchanged.
-    """
-    encoder = _encoder(model)
-    inside = f"{ENCODER}net."
-    renamed = {inside + key: value for key, value in state.items()}
-    heads = getattr(encoder.net, "pretrained_cfg", {}).get("classifier") or ()
-    dead = {f"{inside}{name}.*": "timm's classifier" for name in ([heads] if isinstance(heads, str) else heads)}
-    fresh = [name for name in model.state_dict() if not name.startswith(inside)]
-    hint = "model.encoder must name the network of the file, as timm calls it, with frames of three channels."
-    return load_strictly(model, renamed, source="timm", dead=dead, fresh=[*fresh, COUNTERS], hint=hint)
-
-
-def import_dinov2(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
-    """Load the frame encoder from DINOv2's weights, as its authors or transformers name them.
-
-    Raises:
-        CheckpointError: encoder or file is no DINOv2, or they differ in size; the model is unchanged.
-    """
-    encoder = _encoder(model)
-    if "dinov2" not in encoder.name:
-        raise CheckpointError(
-            f"These weights do not fit model.encoder={encoder.name}. Name a DINOv2, such as vit_small_patch14_dinov2."
-        )
-    try:
-        converted = dinov2_for_timm(state, cast(Any, encoder.net).patch_embed.grid_size)
-    except (KeyError, RuntimeError) as error:
-        raise CheckpointError(f"The file does not hold DINOv2's weights ({error}). Leave out --source.") from error
-    report = import_timm({key: value for key, value in converted.items() if key != "mask_token"}, model)
-    return replace(report, source="DINOv2", dropped=(*report.dropped, ("mask_token", "for pretraining only")))
-
-
-def _encoder(model: nn.Module) -> FrameEncoder:
-    encoder = getattr(getattr(model, "frames", None), "encoder", None)
-    if not isinstance(encoder, FrameEncoder):
-        raise CheckpointError(
-            f"{type(model).__name__} has no timm encoder to load. timm's weights are for cnn-mamba, cnn, cnn-gru, "
-            "cnn-transformer and cnn-tcn."
-        )
-    return encoder
 
 
 def import_other_task(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:

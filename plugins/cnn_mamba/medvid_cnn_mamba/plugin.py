@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings
-from medvid_standard.pretrained import TIMM
+from medvid_standard.pretrained import IMPORT_TIMM, TIMM
 
 MEDVID_PLUGIN_API = (2, 11)
 
@@ -31,8 +31,8 @@ _RECIPE: Settings = {
 }
 
 _IMPORTERS = {
-    "timm": "medvid_cnn_mamba.importer:import_timm",
-    "dinov2": "medvid_cnn_mamba.importer:import_dinov2",
+    "timm": IMPORT_TIMM,
+    "dinov2": IMPORT_TIMM,  # runs and model files name it
     "other-task": "medvid_cnn_mamba.importer:import_other_task",
 }
 

@@ -12,13 +12,14 @@ from torchvision.models.video import r2plus1d_18
 
 from medvid.cli.main import main
 from medvid_cnn_mamba.config import CNNConfig, CNNMambaConfig, CNNTCNConfig, R2Plus1DConfig
-from medvid_cnn_mamba.importer import import_dinov2, import_echonet, import_kinetics, import_other_task, import_timm
+from medvid_cnn_mamba.importer import import_echonet, import_kinetics, import_other_task
 from medvid_cnn_mamba.network import build_cnn, build_cnn_mamba, build_cnn_tcn
 from medvid_cnn_mamba.network.r2plus1d import R2Plus1D
 from medvid_core import create_model, load_model
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
+from medvid_standard.layers.backbone_import import import_timm
 
 VIEW = (OutputSpec(name="view", task="classification", classes=("a", "b")),)
 ODD = (OutputSpec(name="odd", task="anomaly", classes=("odd",)),)
@@ -103,7 +104,7 @@ def test_timm_without_counters_of_batches():
     ("state", "text"),
     [
         (lambda: timm_state("test_efficientnet")[1], "missing from the file: frames.encoder.net.conv1.0.weight"),
-        (lambda: timm_state(in_chans=1)[1], "frames.encoder.net.conv1.0.weight: shape"),
+        (lambda: timm_state(in_chans=2)[1], "frames.encoder.net.conv1.0.weight: shape"),
         (lambda: {k: x for k, x in timm_state()[1].items() if k != "bn1.bias"}, "missing from the file: frames.enc"),
     ],
 )
@@ -113,12 +114,12 @@ def test_timm_of_another_network_is_refused(state, text):
     with pytest.raises(CheckpointError) as error:
         import_timm(state(), model)
     assert text in str(error.value)
-    assert "model.encoder must name the network of the file" in str(error.value)
+    assert "Set model.encoder to timm's name for the network in the file" in str(error.value)
     assert unchanged(model, before)
 
 
 def test_timm_needs_an_encoder():
-    """R2Plus1D has no timm encoder to load."""
+    """This model has no timm encoder to load."""
     model = R2Plus1D(R2Plus1DConfig(width=4), VIEW)
     with pytest.raises(CheckpointError) as error:
         import_timm({}, model)
@@ -257,8 +258,8 @@ def test_training_goes_on_with_the_normalisation_of_a_model_file(tmp_path):
 
 
 def test_dinov2_is_refused_for_another_encoder():
-    with pytest.raises(CheckpointError, match=r"do not fit model\.encoder=test_resnet"):
-        import_dinov2({}, create_model("cnn", outputs=VIEW, preset="tiny"))
+    with pytest.raises(CheckpointError, match=r"The model's encoder is test_resnet"):
+        import_timm({}, create_model("cnn", outputs=VIEW, preset="tiny"))
 
 
 @pytest.mark.exhaustive

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 from medvid.planning.authors import FEW_PATIENTS
 from medvid_core.specs import Candidate
+from medvid_standard.pretrained import DINOV2_S
 
-_DINOV2 = "dinov2-s-hub"
+_DINOV2 = DINOV2_S.name
 
 
 def _both_sizes(candidate: Candidate) -> tuple[Candidate, Candidate]:

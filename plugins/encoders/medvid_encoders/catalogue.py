@@ -45,6 +45,9 @@ class Design:
 VITS = {"s": (384, 12, 6), "b": (768, 12, 12), "l": (1024, 24, 16), "h": (1280, 32, 16)}
 """Width, depth and attention heads of the usual Vision Transformers."""
 
+ANY_OF_TIMM = "images:TimmNetwork"
+"""`Design.backbone` of the networks that the catalogue does not list."""
+
 OUR_OWN = ("videomae-mini", "videomae-tiny")
 """Sizes without published weights: for a CPU, and for tests."""
 
@@ -127,3 +130,12 @@ ENCODERS: Mapping[str, Design] = {
         std=(0.2520, 0.2128, 0.2093),
     ),
 }
+
+
+def find_design(name: str) -> Design | None:
+    """Return the design in the catalogue or, for any other network of timm, a plain one; None if there is neither."""
+    if name in ENCODERS:
+        return ENCODERS[name]
+    import timm  # takes seconds
+
+    return Design(ANY_OF_TIMM, {"model_name": name}) if timm.is_model(name) else None

@@ -5,9 +5,9 @@ from typing import Any
 
 from medvid_core.config.sections import build_section
 from medvid_core.config.settings import check_setting, require_choice
-from medvid_core.errors import ConfigError
+from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.specs import Settings
-from medvid_encoders.catalogue import ENCODERS, OUR_OWN, Design
+from medvid_encoders.catalogue import ENCODERS, OUR_OWN, Design, find_design
 
 IMAGE_FRAMES = 16
 """Frames in a clip of an image encoder, by default."""
@@ -20,7 +20,7 @@ class EncoderConfig:
     """An encoder, and how it is trained.
 
     Attributes:
-        encoder: name of the encoder; ``--weights`` sets it.
+        encoder: name of the encoder, or of any network of timm; ``--weights`` sets it.
         tuning: ``frozen``, ``lora`` (low-rank adapters; Hu et al., ICLR 2022) or ``full``.
         rank: rank of the low-rank adapters.
         window: frames that a video encoder sees at once; 0: as published. ``clip.frames`` must be a multiple of it.
@@ -39,7 +39,11 @@ class EncoderConfig:
     cache: str = "float32"
 
     def __post_init__(self) -> None:
-        require_choice("model.encoder", self.encoder, list(ENCODERS))
+        if find_design(self.encoder) is None:
+            raise ConfigError(
+                f"model.encoder={self.encoder!r} is unknown.{did_you_mean(self.encoder, ENCODERS)} Name a network of "
+                f"timm, or one of: {', '.join(ENCODERS)}."
+            )
         require_choice("model.tuning", self.tuning, ("frozen", "lora", "full"))
         require_choice("model.colours", self.colours, ("published", "rgb", "bgr"))
         require_choice("model.cache", self.cache, ("float32", "float16", "none"))
@@ -50,7 +54,8 @@ class EncoderConfig:
     @property
     def design(self) -> Design:
         """The encoder's entry in the catalogue, with the chosen order of colours."""
-        design = ENCODERS[self.encoder]
+        design = find_design(self.encoder)
+        assert design is not None
         return design if self.colours == "published" else replace(design, bgr=self.colours == "bgr")
 
     @property

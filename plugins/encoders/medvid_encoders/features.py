@@ -89,7 +89,9 @@ def _add_adapters(encoder: Encoder, rank: int) -> None:
     """Add low-rank adapters to the linear layers of the library's network or, if it has none, to its convolutions."""
     peft = library("peft")
     layers = dict(encoder.network.named_modules())
-    kind = nn.Linear if any(isinstance(layer, nn.Linear) for layer in layers.values()) else nn.Conv3d
+    layers = {name: layer for name, layer in layers.items() if getattr(layer, "groups", 1) == 1}
+    has_linear = any(isinstance(layer, nn.Linear) for layer in layers.values())
+    kind = nn.Linear if has_linear else (nn.Conv2d, nn.Conv3d)
     # as one expression: peft would match a list by its endings
     names = "|".join(name for name, layer in layers.items() if isinstance(layer, kind))
     peft.inject_adapter_in_model(peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=names), encoder.network)

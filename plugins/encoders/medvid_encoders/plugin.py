@@ -47,6 +47,9 @@ _BLOCKS = (
 )
 """The repeated blocks of all encoders."""
 
+_AFTER_TOKENS = ("head", "classifier", "fc_norm", "attn_pool", "conv_head", "norm_head", "pre_logits")
+"""The layers that make an encoder's pooled vector, which a head that reads the tokens does not use."""
+
 
 def _card(summary: str) -> Card:
     return Card(summary=summary, code_license="Apache-2.0")
@@ -82,8 +85,9 @@ def medvid_models() -> list[ModelSpec]:
         recipe={**_RECIPE, "dataset": "motion-phantom", "loss": "by-task"},
         embedded={"dataset.question": "phase"},
         importers={"encoder": "medvid_encoders.importer:import_encoder"},
+        recognises="medvid_encoders.importer:recognise",
         shard_units=_BLOCKS,
-        unused_parameters=("encoder.network.head.*", "encoder.network.classifier.*", "encoder.fc_norm.*"),
+        unused_parameters=(*(f"encoder.network.{layer}.*" for layer in _AFTER_TOKENS), "encoder.fc_norm.*"),
         card=replace(card, summary="A published encoder with a small head: answers about clips, frames or studies."),
     )
     segmenter = replace(

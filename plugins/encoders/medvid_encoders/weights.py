@@ -9,13 +9,13 @@ from typing import Any
 
 from medvid_core.specs import Weights
 from medvid_encoders.catalogue import ENCODERS, VITS
+from medvid_standard.pretrained import BACKBONES, Backbone
 
 _HUB, _GITHUB, _META = "https://huggingface.co", "https://github.com", "https://dl.fbaipublicfiles.com"
 _ACADEMIC = "Cedars-Sinai's academic licence: academic and non-profit research only; do not pass the weights on"
 _SHARE_ALIKE = "CC BY-NC-SA: no commercial use; name the authors; share under the same terms"
 _NON_COMMERCIAL = "CC BY-NC 4.0: no commercial use; name the authors"
 _NO_LICENCE = "no licence found: ask the authors"
-_DINOV3 = "DINOv3 licence: accept it first; pass the weights on under the same terms only"
 _FREE = ("Apache-2.0", "MIT")
 
 
@@ -35,8 +35,9 @@ def _listed(name: str, terms: str, trained_on: str, encoder: str = "", **more: A
 
 def _on_hub(original: Weights, repository: str, revision: str, **more: Any) -> Weights:
     """Return the same weights as their authors converted them for transformers."""
-    name, url = f"{original.name}-hub", f"{_HUB}/{repository}/resolve/{revision}/model.safetensors"
-    return replace(original, name=name, file=f"{name}.safetensors", url=url, **more)
+    name = f"{original.name}-hub"
+    file = f"{name}.safetensors"
+    return replace(original, name=name, file=file, url="", repository=repository, revision=revision, **more)
 
 
 def _echo() -> Iterator[Weights]:
@@ -126,61 +127,31 @@ def _videomae() -> Iterator[Weights]:
     )
 
 
-_DINOV2_ON_HUB = {
-    "s": (
-        "facebook/dinov2-small",
-        "ed25f3a31f01632728cabb09d1542f84ab7b0056",
-        88,
-        "ae1e99fcefd534ed978cdeb8326f08030c96e28b7a81ffcbc98a857c84d14be1",
-    ),
-    "b": (
-        "facebook/dinov2-base",
-        "f9e44c814b77203eaa57a6bdbbd535f21ede1415",
-        346,
-        "d73036b56966966d07975d696bde331762f37297e2f095de8cea0040c3aa0841",
-    ),
-}
+def adapt_backbone(backbone: Backbone) -> Backbone:
+    """Return a backbone as weights for timm's network of that name."""
+    return replace(backbone, source="encoder").with_settings({"model.encoder": backbone.architecture})
 
 
-def _dino() -> Iterator[Weights]:
-    seen, surgical = "everyday images", f"{_HUB}/rlpddejong/SurgeNetXL_DINOv1-v3"
-    for size in "sbl":
-        width, v2, v3 = VITS[size][0], f"dinov2-{size}", f"dinov3-{size}"
-        url = f"{_META}/dinov2/dinov2_vit{size}14/dinov2_vit{size}14"
-        plain = {"patch_embed.proj.weight": (width, 3, 14), "blocks.0.ls1.gamma": (), "reg.*_tokens?": None}
-        registers, rotary = {"register_tokens": (1, 4, width)}, {"storage_tokens": (1, 4, width)}
-        original = _listed(v2, "Apache-2.0", seen, url=f"{url}_pretrain.pth", keys=plain)
-        yield original
-        if size in _DINOV2_ON_HUB:
-            repository, revision, megabytes, sha256 = _DINOV2_ON_HUB[size]
-            keys = {"encoder.layer.0.layer_scale1.lambda1": (width,), "embeddings.register_tokens": None}
-            yield _on_hub(original, repository, revision, megabytes=megabytes, sha256=sha256, keys=keys)
-        yield _listed(f"{v2}-reg", "Apache-2.0", seen, url=f"{url}_reg4_pretrain.pth", keys=registers)
-        file = f"dinov3_vit{size}16_pretrain_lvd1689m.pth"
-        yield _listed(v3, _DINOV3, seen, page=f"{_GITHUB}/facebookresearch/dinov3", file=file, keys=rotary)
-        yield _listed(f"surgenet-{v2}", _SHARE_ALIKE, "surgery", v2, page=surgical, keys=plain)
-        yield _listed(f"surgenet-{v3}", f"{_SHARE_ALIKE}. {_DINOV3}", "surgery", v3, page=surgical, keys=rotary)
+def _list_backbones() -> Iterator[Weights]:
+    """Yield the shared backbones; where the catalogue has a design for one, with that."""
+    for backbone in BACKBONES:
+        designs = [name for name, design in ENCODERS.items() if design.sizes.get("model_name") == backbone.architecture]
+        if designs:
+            encoder = backbone.name if backbone.name in designs else designs[0]
+            yield replace(backbone, source="encoder", settings={"model.encoder": encoder})
+        else:
+            yield adapt_backbone(backbone)
 
 
-def _surgery() -> Iterator[Weights]:
-    page, teacher = f"{_HUB}/TimJaspersTue/SurgeNetModels", "(teacher.(module.)?backbone.)?"
-    for name, key, shape in (
-        ("surgenet-xl", "stages.0.0.token_mixer.pwconv1.weight", (128, 64)),
-        ("surgenet-convnextv2", "stages.0.0.grn.gamma", (1, 1, 1, 384)),
-        ("surgenet-pvtv2", "block3.5.attn.kv.weight", (640, 320)),
-    ):
-        url = f"{page}/resolve/main/SurgeNetXL_checkpoint_epoch0050_teacher.pth" if name == "surgenet-xl" else ""
-        yield _listed(name, _SHARE_ALIKE, "surgery", url=url, page=page, keys={teacher + key: shape})
-    mae = {"pos_embed": (1, 197, 768), "decoder_embed.weight": ()}
-    yield _listed("mae-b", _NON_COMMERCIAL, "everyday images", page=f"{_GITHUB}/facebookresearch/mae", keys=mae)
-    yield _listed(
-        "endovit",
-        _NO_LICENCE,
-        "public endoscopy data sets (take the file that leaves out your test set)",
-        page=f"{_HUB}/egeozsoy/EndoViT",
-        keys=mae,
-        datasets=("cholec80", "cholect50"),
-    )
+_SURGENET = f"{_HUB}/TimJaspersTue/SurgeNetModels"
+_SURGENET_XL = _listed(
+    "surgenet-xl",
+    _SHARE_ALIKE,
+    "surgery",
+    url=f"{_SURGENET}/resolve/main/SurgeNetXL_checkpoint_epoch0050_teacher.pth",
+    page=_SURGENET,
+    keys={"(teacher.(module.)?backbone.)?stages.0.0.token_mixer.pwconv1.weight": (128, 64)},
+)
+"""timm has no name for its network, so only these models take it."""
 
-
-WEIGHTS = (*_echo(), *_vjepa2(), *_videomae(), *_dino(), *_surgery())
+WEIGHTS = (*_echo(), *_vjepa2(), *_videomae(), *_list_backbones(), _SURGENET_XL)

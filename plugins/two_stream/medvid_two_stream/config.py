@@ -30,7 +30,7 @@ SLOW_BLOCKS: Mapping[str, tuple[int, ...]] = MappingProxyType(
 
 TORCHVISION_VIDEO = ("r3d_18", "r2plus1d_18", "mvit_v2_s", "swin3d_t")
 TORCHVISION_IMAGE = ("resnet18", "resnet50")
-"""Networks of single frames."""
+"""Networks of single frames that torchvision builds. timm builds all others."""
 
 COMPACT = "compact"
 """Our own small network for clips, which has no published weights."""
@@ -57,6 +57,24 @@ def needed_streams(inputs: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(("video", *found)))
 
 
+def sees_single_frames(trunk: str) -> bool:
+    """Whether a trunk is a network of images."""
+    return trunk not in (*CLIP_TRUNKS, COMPACT)
+
+
+def _check_trunk(key: str, trunk: str, own: Sequence[str]) -> None:
+    """Refuse a trunk that is neither among the model's own nor a network of timm."""
+    if trunk in own:
+        return
+    import timm  # takes seconds
+
+    if not timm.is_model(trunk):
+        raise ConfigError(
+            f"model.{key}={trunk!r} cannot be used: it must be one of {', '.join(own)}, or a network of timm."
+            f"{did_you_mean(trunk, [*own, *timm.list_models()])}"
+        )
+
+
 def _check_input(key: str, name: str) -> None:
     cues = cues_of(name)
     for cue in cues:
@@ -75,7 +93,8 @@ class TrunkConfig:
 
     Attributes:
         trunk: ``slow_r50``, ``slow_r101``, ``slow_r152`` (PyTorchVideo's layout), torchvision's ``r3d_18``,
-            ``r2plus1d_18``, ``mvit_v2_s`` or ``swin3d_t``; or ``resnet18``, which looks at each frame alone.
+            ``r2plus1d_18``, ``mvit_v2_s`` or ``swin3d_t``; or any network of timm, such as ``resnet18``, which looks
+            at each frame alone.
         width: channels of the stem of a ``slow_…`` trunk; its levels have 4, 8, 16 and 32 times as many. Published
             weights need 64.
         blocks: residual blocks of the four levels of a ``slow_…`` trunk; empty: the usual numbers for that trunk.
@@ -95,7 +114,7 @@ class TrunkConfig:
     compat: bool = False
 
     def __post_init__(self) -> None:
-        require_choice("model.trunk", self.trunk, self.trunks)
+        _check_trunk("trunk", self.trunk, self.trunks)
         check_setting(self.width >= 1, "model.width", self.width, "at least 1")
         if self.blocks and (len(self.blocks) != 4 or min(self.blocks) < 1):
             raise ConfigError(f"model.blocks={self.blocks} cannot be used: it must be four numbers of at least 1.")
@@ -114,8 +133,8 @@ class TrunkConfig:
 
     @property
     def trunks(self) -> tuple[str, ...]:
-        """Trunks that this kind of network can have."""
-        return (*CLIP_TRUNKS, "resnet18")
+        """Trunks that this kind of network can have, besides those of timm."""
+        return TRUNKS
 
     @property
     def chosen(self) -> tuple[str, ...]:
@@ -128,9 +147,9 @@ class TwoStreamConfig(TrunkConfig):
     """Networks with different inputs from the same clip, and the fusion of their answers.
 
     Attributes:
-        trunk: the backbone: any ``trunk`` that the model ``attention-branch`` accepts; ``resnet50``; or ``compact``, a
-            small network that learns from random weights within minutes. If it sees single frames, its answers are
-            averaged over the clip.
+        trunk: the backbone: any ``trunk`` that the model ``attention-branch`` accepts; or ``compact``, a small network
+            that learns from random weights within minutes. If it sees single frames, its answers are averaged over the
+            clip.
         inputs: the input of each stream: ``rgb``, ``masked-rgb`` (the person alone), ``flow``, ``mask`` or ``skeleton``
             (the joints alone). ``+`` joins inputs as channels of one stream (early fusion), as in ``[rgb+flow+mask]``.
             A list with one entry gives a single stream.
@@ -154,7 +173,7 @@ class TwoStreamConfig(TrunkConfig):
         for name in self.inputs:
             _check_input("inputs", name)
         if self.flow_trunk:
-            require_choice("model.flow_trunk", self.flow_trunk, self.trunks)
+            _check_trunk("flow_trunk", self.flow_trunk, self.trunks)
             if "flow" not in self.inputs:
                 raise ConfigError("model.flow_trunk is set and model.inputs has no 'flow'. Leave it out.")
         require_choice("model.fusion", self.fusion, FUSIONS)
@@ -163,7 +182,7 @@ class TwoStreamConfig(TrunkConfig):
 
     @property
     def trunks(self) -> tuple[str, ...]:
-        """Trunks that this kind of network can have."""
+        """Trunks that this kind of network can have, besides those of timm."""
         return (*TRUNKS, COMPACT)
 
     @property
@@ -214,7 +233,7 @@ class CNNLSTMConfig:
     """An image network on each frame and an LSTM over the sequence, which answers for every frame.
 
     Attributes:
-        trunk: ``resnet50`` or ``resnet18``.
+        trunk: any network of timm, such as ``resnet50`` or ``resnet18``.
         input: the input of the network: any one entry that ``inputs`` of the model ``two-stream`` accepts.
         features: number of features per frame.
         hidden: hidden size of the LSTM.
@@ -228,7 +247,7 @@ class CNNLSTMConfig:
     layers: int = 2
 
     def __post_init__(self) -> None:
-        require_choice("model.trunk", self.trunk, TORCHVISION_IMAGE)
+        _check_trunk("trunk", self.trunk, TORCHVISION_IMAGE)
         _check_input("input", self.input)
         for name in ("features", "hidden", "layers"):
             check_setting(getattr(self, name) >= 1, f"model.{name}", getattr(self, name), "at least 1")

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import cast
 
 import torch
 import torch.nn.functional as F
@@ -11,7 +12,16 @@ from torch import Tensor, nn
 from medvid.runs.weights import normalised_as
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
-from medvid_two_stream.config import CUES, channels_of, cues_of
+from medvid_standard.layers import create_backbone, match_backbone, prune_backbone
+from medvid_two_stream.config import (
+    CUES,
+    SLOW_BLOCKS,
+    TORCHVISION_IMAGE,
+    TrunkConfig,
+    channels_of,
+    cues_of,
+    sees_single_frames,
+)
 from medvid_two_stream.network.attention import OneStream
 from medvid_two_stream.network.recurrent import CNNLSTM
 from medvid_two_stream.network.slow import SlowResNet
@@ -23,6 +33,7 @@ COUNTERS = "*.num_batches_tracked"
 """Number of batches seen by a normalisation: old files lack it, and nothing here reads it."""
 
 _RESNET = Published("conv1.weight", "fc", "", *IMAGENET)
+_UPSTREAM_STREAMS = ("model_rgb.", "model_flow.")
 _SLOW_STEM = {"conv1": "blocks.0.conv", "bn1": "blocks.0.norm"}
 _SLOW_BLOCK = {
     **{f"conv{number}": f"branch2.conv_{letter}" for number, letter in enumerate("abc", 1)},
@@ -35,8 +46,9 @@ _SLOW_BLOCK = {
 
 @dataclass(frozen=True)
 class _Part:
-    """A trunk of a model: its path, its input, and the names in published files."""
+    """A trunk of a model: its name, its path, its input, and the names in published files."""
 
+    trunk: str
     prefix: str
     input: str
     published: Published
@@ -47,20 +59,22 @@ class _Part:
 
 def _parts(model: nn.Module) -> Iterator[_Part]:
     if isinstance(model, CNNLSTM):
-        published = Published("conv1.weight", "fc", "cnn.", *IMAGENET)
-        yield _Part("cnn.", model.config.input, published, False, "cnn.fc.*")
+        published = _RESNET if model.config.trunk in TORCHVISION_IMAGE else model.cnn.body.published
+        yield _Part(model.config.trunk, f"cnn.{published.inside}", model.config.input, published, False, "cnn.fc.*")
         return
-    compat = isinstance(model, TwoStream | OneStream) and model.config.compat
-    for name, stream in getattr(model, "streams", {}).items():
+    if not isinstance(model, TwoStream | OneStream):
+        return
+    for name, stream in model.streams.items():
         if isinstance(stream, Stream):
             inside = f"streams.{name}."
             yield _Part(
+                trunk=model.config.trunk_of(name) if isinstance(model, TwoStream) else model.config.trunk,
                 prefix=inside + stream.published.inside,
                 input=name,
                 published=stream.published,
                 slow=isinstance(stream, SlowResNet),
                 fresh=f"{inside}{stream.head_name}.*",
-                keeps_stem=not compat,
+                keeps_stem=not model.config.compat,
             )
 
 
@@ -117,27 +131,46 @@ def import_torchvision(state: Mapping[str, Tensor], model: nn.Module) -> ImportR
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
-    """Load an ImageNet ResNet of timm or torchvision into every stream with its kind of blocks.
+    """Load an image network into every stream that it fits, from a checkpoint that holds it anywhere.
 
     A network of single frames takes it as it is. A slow network is a ResNet-50, -101 or -152 with some convolutions
     over time, and takes it inflated: the middle frame of each kernel gets the weights and the others 0, so that it
     starts with the ResNet's features of every frame. Stems are fitted to each input (see `fitted_stem`).
 
     Raises:
-        CheckpointError: no stream is of that kind, or keys are missing, unexpected or of another shape; the model is
-            unchanged.
+        CheckpointError: the file fits no stream, or holds several such networks; the model is unchanged.
     """
-    own, third = model.state_dict(), "layer1.0.conv3.weight"  # only bottleneck blocks have a third convolution
-    parts = [
-        part
-        for part in _parts(model)
-        if (part.slow or part.published.stem == _RESNET.stem)
-        and (part.slow or part.prefix + third in own) == (third in state)
-    ]
-    hint = "Set model.trunk=resnet18 for a ResNet-18; resnet50, or slow_r50 with model.width=64, for a ResNet-50."
-    if not parts or _RESNET.stem not in state:
+    if any(key.startswith(_UPSTREAM_STREAMS) for key in state):
+        raise CheckpointError(
+            "This is a checkpoint of the original two-stream network. Add --source upstream, or take one of its image "
+            "networks with --source timm:model_rgb"
+        )
+    hint = (
+        "Set model.trunk=resnet18 for a ResNet-18; resnet50, or slow_r50 with model.width=64, for a ResNet-50; and "
+        "timm's name for any other network."
+    )
+    parts = [part for part in _parts(model) if part.slow or sees_single_frames(part.trunk)]
+    if not parts:
         raise CheckpointError(f"No network of the model fits this file. {hint}")
-    return _load_trunks(state, model, parts, "ImageNet ResNet", hint, _RESNET)
+    matches = {part.trunk: match_backbone(state, _build_reference(part, model)) for part in parts}
+    closest = min(parts, key=lambda part: matches[part.trunk].faults)
+    match = matches[closest.trunk]
+    parts = [part for part in parts if part is closest or not matches[part.trunk].faults]
+    is_resnet = closest.slow or closest.trunk in TORCHVISION_IMAGE
+    report = _load_trunks(match.tensors, model, parts, "timm", hint, _RESNET if is_resnet else closest.published)
+    return replace(report, dropped=(*match.dropped.items(), *report.dropped))
+
+
+def _build_reference(part: _Part, model: nn.Module) -> nn.Module:
+    """Return, without memory, the network of RGB images whose weights a trunk takes."""
+    with torch.device("meta"):
+        if part.slow:
+            layers = cast(TrunkConfig, model.config).blocks or SLOW_BLOCKS[part.trunk]
+            return cast(nn.Module, create_backbone("resnet50", num_classes=0, layers=layers))
+        net: nn.Module = create_backbone(part.trunk, num_classes=0)
+    if part.trunk not in TORCHVISION_IMAGE:
+        prune_backbone(net)
+    return net
 
 
 def _inflated(key: str, value: Tensor, own: Mapping[str, Tensor], prefix: str) -> tuple[str, Tensor]:

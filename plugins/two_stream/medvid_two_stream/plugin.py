@@ -60,13 +60,6 @@ _TRUNK_WEIGHTS = {
     "timm": "medvid_two_stream.importer:import_timm",
 }
 
-_FULL_WIDTH: Settings = {"model.width": 64, "model.blocks": (), "model.scratch": False}
-_RESNETS = (
-    replace(RESNET18, settings={"model.trunk": "resnet18", **_FULL_WIDTH}),
-    replace(RESNET50, settings={"model.trunk": "slow_r50", **_FULL_WIDTH}),
-)
-_FRAME_RESNETS = tuple(replace(each, settings={"model.trunk": each.name}) for each in (RESNET18, RESNET50))
-
 _PLANNED: Settings = {
     "preprocess.flow": "dis",
     "optimizer.name": "adamw",
@@ -140,6 +133,7 @@ _WEIGHTS = (
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
     """The two-stream network and its baselines. All read the same clips, and have the same recipe."""
+    from medvid_two_stream.backbones import FOR_LSTM, FOR_STREAMS
     from medvid_two_stream.methods import METHODS, ORIGINAL, RECIPE
     from medvid_two_stream.parts import KINETICS
     from medvid_two_stream.tables import TABLES
@@ -160,6 +154,7 @@ def medvid_models() -> list[ModelSpec]:
         embedded=_EMBEDDED,
         implies=f"{config}:implies",
         importers=_TRUNK_WEIGHTS,
+        recognises="medvid_two_stream.backbones:recognise_for_streams",
         shard_units=("Block",),
         capturable=True,
         card=Card(
@@ -168,7 +163,7 @@ def medvid_models() -> list[ModelSpec]:
             upstream=_FAMILY,
             code_license="Apache-2.0",
             weights_license=_WEIGHTS,
-            weights=_RESNETS,
+            weights=FOR_STREAMS,
             reproduced="number and shapes of the parameters of the upstream code",
         ),
     )
@@ -200,7 +195,7 @@ def medvid_models() -> list[ModelSpec]:
             upstream=_UPSTREAM,
             code_license="Apache-2.0",
             weights_license=_WEIGHTS,
-            weights=(*_RESNETS, KINETICS),
+            weights=(*FOR_STREAMS, KINETICS),
             reproduced=(
                 "logits, losses and gradients of the original code, in all six of its combinations, on random "
                 "weights (preset=original). The paper's scores are not reproduced, because its videos are private"
@@ -227,6 +222,7 @@ def medvid_models() -> list[ModelSpec]:
         },
         candidates=_candidates(1, _SMALL_LSTM, {"model.trunk": "resnet18", "optimizer.lr": 1e-3}, 4.2),
         importers={source: _TRUNK_WEIGHTS[source] for source in ("torchvision", "timm")},
+        recognises="medvid_two_stream.backbones:recognise_for_lstm",
         shard_units=(),
         card=Card(
             summary="An image network on each frame and an LSTM, which answers for every frame: a baseline.",
@@ -234,7 +230,7 @@ def medvid_models() -> list[ModelSpec]:
             upstream=_FAMILY,
             code_license="Apache-2.0",
             weights_license=_WEIGHTS,
-            weights=_FRAME_RESNETS,
+            weights=FOR_LSTM,
             reproduced="logits of the upstream code on random weights",
         ),
     )
@@ -252,7 +248,7 @@ def medvid_models() -> list[ModelSpec]:
             upstream="https://github.com/ChenKaiXuSan/ClinicalGait-CrossAttention",
             code_license="Apache-2.0",
             weights_license=_WEIGHTS,
-            weights=_RESNETS,
+            weights=FOR_STREAMS,
             reproduced="output of the upstream fusion module, which there attends to a clinician's map instead",
         ),
     )

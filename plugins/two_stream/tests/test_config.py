@@ -25,7 +25,7 @@ from medvid_two_stream.config import (
 @pytest.mark.parametrize(
     ("settings", "text"),
     [
-        ({"trunk": "slow_r5"}, "compact. Did you mean 'slow_r50'?"),
+        ({"trunk": "slow_r5"}, "compact, or a network of timm. Did you mean 'slow_r50'?"),
         ({"inputs": ()}, "model.inputs=() cannot be used: name one or more different inputs."),
         ({"inputs": ("rgb", "rgb")}, "name one or more different inputs."),
         ({"inputs": ("rbg",)}, "model.inputs: 'rbg' is not a known input. Did you mean 'rgb'?"),
@@ -52,8 +52,8 @@ def test_refusals_of_the_baselines():
         CNNLSTMConfig(trunk="slow_r50")
     with pytest.raises(ConfigError, match=r"model.hidden=0 cannot be used: it must be at least 1"):
         CNNLSTMConfig(hidden=0)
-    with pytest.raises(ConfigError, match=r"model.trunk='resnet50' cannot be used"):
-        CrossAttentionConfig(trunk="resnet50")
+    with pytest.raises(ConfigError, match=r"model.trunk='compact' cannot be used.*or a network of timm"):
+        CrossAttentionConfig(trunk="compact")
     with pytest.raises(ConfigError, match=r"model.context='rgb' cannot be used: it must be one of mask, flow"):
         CrossAttentionConfig(context="rgb")
 

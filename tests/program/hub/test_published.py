@@ -91,6 +91,8 @@ def test_keys_then_the_file_name_then_the_user_decide(theirs, tmp_path):
     file = file.rename(tmp_path / "theirs-08c60483.pt")
     assert found(file, twin, ours).listed == ours
     file = file.rename(tmp_path / "theirs-echo.pt")
+    assert "(--source twin)" in found(file, twin, ours).listed.terms  # they need the same, so the run goes on
+    twin = replace(twin, settings={"clip.mean": (0.5,)})
     with pytest.raises(ConfigError, match="--source twin"):
         found(file, twin, ours)
     assert found(file, twin, ours, source="twin").listed == twin

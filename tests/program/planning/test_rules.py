@@ -293,8 +293,8 @@ def test_a_budget_that_is_too_small_is_said():
 
 def test_a_tight_budget_keeps_pretrained_weights_or_says_what_they_need():
     many = replace(CLASSES, videos=1000, patients=1000, size=(480, 640))
-    assert planned(many, model="probe")[0].weights == "dinov2-s-hub"
-    assert planned(replace(many, videos=300_000), model="probe")[0].weights == "dinov2-s-hub"
+    assert planned(many, model="probe")[0].weights == "dinov2-small"
+    assert planned(replace(many, videos=300_000), model="probe")[0].weights == "dinov2-small"
     plan, _ = planned(replace(many, videos=300_000), *READ_ALL, model="probe")
     assert plan.weights == ""
     assert "too little for a pretrained network on these data: it needs about train.minutes=" in plan.notes[0]
@@ -597,7 +597,7 @@ def test_the_number_of_patients_decides_what_a_probe_learns():
     assert (more.model.config.linear_probe, more.train.max_steps, more.split.val) == (True, None, 0.15)
     many = planned(CLASSES, model=model, machine=SERVER)[1]
     assert (many.model.config.linear_probe, many.train.calibrate) == (False, True)
-    plan, offline = planned(few, model=model, lacking=("dinov2-small", "dinov2-s-hub", "resnet18"))
+    plan, offline = planned(few, model=model, lacking=("dinov2-small", "resnet18"))
     assert (plan.weights, offline.train.calibrate, offline.split.val) == ("", True, 0.15)
     assert offline.train.evaluate_every == offline.train.epochs
 

@@ -72,8 +72,11 @@ class PatchCues(nn.Module):
         grey = resize_frames(video.mean(2), _GREY_SIDE).flatten(2)
         if not self.width:
             return grey
+        frames = video.flatten(0, 1)
+        if hasattr(self.encoder, "fit_frames"):
+            frames = self.encoder.fit_frames(frames)
         (maps,) = self.encoder.net.forward_intermediates(
-            video.flatten(0, 1), indices=[self.level], stop_early=True, intermediates_only=True
+            frames, indices=[self.level], stop_early=True, intermediates_only=True
         )
         patches = resize_frames(maps, GRID).flatten(2).mT  # [B*T,P,C]
         patches = F.normalize(torch.unflatten(patches, 2, (self.width, -1)).mean(3), dim=2)

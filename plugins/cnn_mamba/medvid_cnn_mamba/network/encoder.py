@@ -2,13 +2,12 @@
 
 from typing import Any, cast
 
-import timm
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_cnn_mamba.config import NO_ENCODER
-from medvid_core.errors import ConfigError
+from medvid_standard.layers import create_backbone, explain_wrong_size, fit_frames
 
 
 def average_pooled(images: Tensor, side: int) -> Tensor:
@@ -46,17 +45,9 @@ class FrameEncoder(nn.Module):
         if name == NO_ENCODER:
             self.net, self.width = nn.Identity(), 0
             return
-        if not timm.is_model(name):
-            close = ", ".join(timm.list_models(f"*{name.split('_')[0]}*")[:8])
-            raise ConfigError(
-                f"model.encoder={name!r}: timm has no such model." + (f" Near it: {close}." if close else "")
-            )
         options: dict[str, Any] = {"drop_path_rate": drop_path} if drop_path else {}
         options |= {"img_size": size} if size else {}
-        try:
-            self.net = timm.create_model(name, pretrained=False, num_classes=0, in_chans=3, **options)
-        except TypeError as error:
-            raise ConfigError(f"model.encoder={name!r} cannot be made with these settings: {error}.") from error
+        self.net = create_backbone(name, num_classes=0, **options)
         self.net.to(memory_format=torch.channels_last)  # a third less time on a CPU
         # the width in front of the classifier, which differs from num_features in some networks (mobilenetv3)
         self.width = int(getattr(self.net, "head_hidden_size", None) or self.net.num_features)
@@ -76,15 +67,15 @@ class FrameEncoder(nn.Module):
         """Set the mode; what is frozen stays in evaluation mode."""
         return super().train(mode and not self.frozen)
 
+    def fit_frames(self, frames: Tensor) -> Tensor:
+        """Return frames [M,C,H,W] at a size that ``net`` takes."""
+        return fit_frames(self.net, frames)
+
     def forward(self, video: Tensor) -> Tensor:
         """[B,T,C,H,W] -> [B,T,D]."""
-        try:
-            features = cast(Tensor, self.net(video.flatten(0, 1)))
-        except AssertionError as error:  # raised by timm's networks that take frames of one size only
-            raise ConfigError(
-                f"model.encoder={self.name!r} does not take frames of {video.shape[-2]}x{video.shape[-1]} pixels "
-                f"({error}). Set clip.size or model.encoder_size, or choose a convolutional encoder."
-            ) from error
+        frames = self.fit_frames(video.flatten(0, 1))
+        with explain_wrong_size(self.net, frames):
+            features = cast(Tensor, self.net(frames))
         return torch.unflatten(features, 0, video.shape[:2])
 
 

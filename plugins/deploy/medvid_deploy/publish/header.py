@@ -16,6 +16,7 @@ from typing import Any
 from safetensors import SafetensorError
 from safetensors.torch import load
 
+from medvid.runs.weights import index_by_name
 from medvid_core.config.sections import build_section
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.models.info import Calibration, ModelInfo
@@ -95,7 +96,7 @@ def public(info: ModelInfo, stated: Settings, origin: Mapping[str, str]) -> Mode
 
 def listed(info: ModelInfo) -> Weights | None:
     """Return the published weights that a model started from, if its plugin lists them."""
-    return next((each for each in info.spec.card.weights if each.name == info.weights.get("name")), None)
+    return index_by_name(info.spec.card.weights).get(info.weights.get("name", ""))
 
 
 def origin_of(info: ModelInfo, sources: Collection[str | None], terms: str = "") -> dict[str, str]:

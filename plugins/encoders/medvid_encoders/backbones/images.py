@@ -1,16 +1,43 @@
-"""Encoders of single frames, from timm: DINOv2, DINOv3, EndoViT, SurgeNet and EchoCLIP."""
+"""Encoders of single frames, from timm: DINOv2, DINOv3, EndoViT, SurgeNet, EchoCLIP, and any other by its name."""
 
 import sys
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
 import timm
+import torch
 import torch.nn.functional as F
 from timm.models.metaformer import Attention, LayerNorm2dNoBias, LayerNormNoBias, MetaFormer, SepConv
 from torch import Tensor, nn
 
 from medvid_encoders.backbones import Encoder, Features, State
-from medvid_standard.layers import dinov2_for_timm
+from medvid_standard.layers import compute_last_maps, create_backbone, dinov2_for_timm
+
+
+class TimmNetwork(Encoder):
+    """Any network of timm, at any size that it takes."""
+
+    patch = 1
+
+    def build(self) -> None:
+        """Make the network without a classifier, and measure its last map."""
+        self.network = create_backbone(self.design.sizes["model_name"], num_classes=0)
+        with torch.no_grad():
+            maps, features = compute_last_maps(self.network.eval(), torch.zeros(1, 3, *self.size))
+            self.pooled_width = self.network.forward_head(features).shape[1]
+        self.network.train()
+        self.width = maps.shape[1]
+        self._grid = (maps.shape[2], maps.shape[3])
+
+    @property
+    def grid(self) -> tuple[int, int]:
+        """Rows and columns of its last map."""
+        return self._grid
+
+    def forward(self, video: Tensor) -> Features:
+        """Return the last map, and what the network pools from it."""
+        maps, features = compute_last_maps(self.network, video[:, 0])
+        return Features(maps.flatten(2).mT[:, None], self.network.forward_head(features))
 
 
 class Pyramid(Encoder):

@@ -4,7 +4,9 @@ from .backbone import compute_last_maps as compute_last_maps
 from .backbone import create_backbone as create_backbone
 from .backbone import explain_wrong_size as explain_wrong_size
 from .backbone import fit_frames as fit_frames
+from .backbone import prune_backbone as prune_backbone
 from .backbone import try_backbone as try_backbone
+from .backbone_import import adopt_normalisation as adopt_normalisation
 from .backbone_import import list_stems as list_stems
 from .backbone_import import match_backbone as match_backbone
 from .blocks import AliasedModule as AliasedModule

@@ -43,13 +43,24 @@ def create_backbone(name: str, channels: int = 3, setting: str = "model.encoder"
         raise ConfigError(f"{setting}={name!r} cannot be made with these settings: {error}.") from error
 
 
+def prune_backbone(net: Any, indices: list[int] | int = 1, prune_norm: bool = False) -> None:
+    """Remove the head of a network, and the stages after the feature maps with these numbers; by default, none.
+
+    The network's ``pruned_keys`` then tell its importer which keys of a checkpoint it does not need.
+    """
+    all_keys = set(net.state_dict())
+    if hasattr(net, "prune_intermediate_layers"):
+        net.prune_intermediate_layers(indices, prune_norm=prune_norm, prune_head=True)
+    net.pruned_keys = all_keys - set(net.state_dict())
+
+
 def get_only_size(net: Any) -> tuple[int, int] | None:
     """Return the height and width of the frames that a network is built for; None if it takes any."""
     embedding = getattr(net, "patch_embed", None)
     is_flexible = getattr(net, "dynamic_img_size", False) or not getattr(embedding, "strict_img_size", True)
-    if is_flexible or not net.pretrained_cfg.get("fixed_input_size"):
+    if is_flexible or not getattr(net, "pretrained_cfg", {}).get("fixed_input_size"):
         return None
-    height, width = net.pretrained_cfg["input_size"][1:]
+    height, width = getattr(embedding, "img_size", None) or net.pretrained_cfg["input_size"][1:]
     return height, width
 
 

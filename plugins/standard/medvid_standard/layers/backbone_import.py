@@ -1,7 +1,6 @@
 """Find a backbone in a checkpoint by its keys and shapes, whatever wraps or accompanies it."""
 
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -9,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid.runs.weights import normalised_as
+from medvid.runs.weights import list_prefixes, normalised_as
 from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_standard.layers.backbone import create_backbone
@@ -94,7 +93,7 @@ def match_backbone(
         CheckpointError: several parts fit, and their values differ.
     """
     translations = translations or (dict, _translate_published(net), _translate_numbers(net))
-    prefixes = _list_prefixes(state, least_keys=len(net.state_dict()) // 3)
+    prefixes = list_prefixes(state, least_keys=len(net.state_dict()) // 3)
     matches = [min(_try_translations(state, prefix, net, translations), key=_count_faults) for prefix in prefixes]
     distinct: list[Match] = []
     for match in reversed(matches):  # the innermost prefix names a network best
@@ -118,12 +117,6 @@ def _are_equal(one: State, other: State) -> bool:
 
 def _get_config(net: nn.Module) -> dict[str, Any]:
     return dict(getattr(net, "pretrained_cfg", {}))
-
-
-def _list_prefixes(state: Mapping[str, Tensor], least_keys: int) -> list[str]:
-    """Return the empty prefix, and all that enough keys have; short ones first."""
-    counts = Counter(key[: index + 1] for key in state for index, character in enumerate(key) if character == ".")
-    return ["", *sorted((prefix for prefix, count in counts.items() if count >= least_keys), key=len)]
 
 
 def _try_translations(
@@ -181,8 +174,8 @@ def _assign(tensors: State, net: nn.Module, prefix: str) -> Match:
 def list_stems(net: nn.Module) -> list[str]:
     """Return the keys of the convolutions that read the frames."""
     layers = _get_config(net).get("first_conv") or ()
-    stems = {_flatten(f"{layer}.weight") for layer in ([layers] if isinstance(layers, str) else layers)}
-    return [key for key, _ in net.named_parameters() if _flatten(key) in stems]
+    stems = {f"{layer}.weight" for layer in ([layers] if isinstance(layers, str) else layers)}
+    return [key for key, _ in net.named_parameters() if key in stems]
 
 
 def _adapt_channels(weight: Tensor, wanted: Tensor) -> Tensor:

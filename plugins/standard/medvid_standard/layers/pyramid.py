@@ -10,7 +10,13 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.errors import ConfigError
-from medvid_standard.layers.backbone import create_backbone, explain_wrong_size, fit_frames, try_backbone
+from medvid_standard.layers.backbone import (
+    create_backbone,
+    explain_wrong_size,
+    fit_frames,
+    prune_backbone,
+    try_backbone,
+)
 
 LEAST_LEVELS = 3
 """A network with maps of fewer sizes gets finer levels from convolutions of the frame, as a ViT does."""
@@ -65,9 +71,11 @@ class Pyramid(nn.Module):
         self.standardise = nn.InstanceNorm2d(channels, eps=FLAT) if standardise else nn.Identity()
         self.local_contrast = LocalContrast() if local_contrast else nn.Identity()
         self.net = create_backbone(name, channels)
-        all_keys = set(self.net.state_dict())
-        if not (hasattr(self.net, "forward_intermediates") and hasattr(self.net, "prune_intermediate_layers")):
-            self.net = _create_feature_net(name, channels)
+        if not hasattr(self.net, "forward_intermediates") or not hasattr(self.net, "prune_intermediate_layers"):
+            raise ConfigError(
+                f"model.encoder={name!r} gives no feature maps. Choose another network, such as resnet18, "
+                "convnext_tiny or vit_small_patch14_dinov2."
+            )
         maps = _list_maps(self.net, channels)
         sizes = {level.reduction: level for level in maps}  # the last map of each size
         levels = [level for reduction, level in sizes.items() if reduction <= coarsest]
@@ -75,11 +83,7 @@ class Pyramid(nn.Module):
         if self.is_vit:
             levels = _spread_blocks(maps, coarsest)
         self.indices = [level.number for level in levels]
-        if hasattr(self.net, "prune_intermediate_layers"):
-            self.net.prune_intermediate_layers(self.indices, prune_norm=not self.is_vit, prune_head=True)
-        else:
-            self.net = _create_feature_net(name, channels, out_indices=self.indices)
-        self.net.pruned_keys = all_keys - set(self.net.state_dict())
+        prune_backbone(self.net, self.indices, prune_norm=not self.is_vit)
         self.reductions = [level.reduction for level in levels]
         self.widths = [_choose_width(width, level.reduction) for level in levels]
         self.narrow = nn.ModuleList(
@@ -105,7 +109,9 @@ class Pyramid(nn.Module):
         """[M,C,H,W] -> [M,C_i,h_i,w_i] of each level."""
         frames = self.local_contrast(self.standardise(frames)).contiguous(memory_format=torch.channels_last)
         with explain_wrong_size(self.net, frames):
-            maps = _compute_maps(self.net, fit_frames(self.net, frames), self.indices, norm=self.is_vit)
+            maps = self.net.forward_intermediates(
+                fit_frames(self.net, frames), indices=self.indices, norm=self.is_vit, intermediates_only=True
+            )
         levels = [narrow(level) for narrow, level in zip(self.narrow, maps, strict=True)]
         if self.details:
             levels = self._build_levels(frames, levels)
@@ -144,29 +150,10 @@ class _Level(NamedTuple):
     reduction: int
 
 
-def _create_feature_net(name: str, channels: int, **options: Any) -> Any:
-    """Build a network that returns its feature maps, for those that lack timm's ``forward_intermediates``."""
-    try:
-        return create_backbone(name, channels, features_only=True, **options)
-    except (RuntimeError, AttributeError, AssertionError) as error:
-        raise ConfigError(
-            f"model.encoder={name!r} gives no feature maps. Choose another network, such as resnet18, convnext_tiny or "
-            "vit_small_patch14_dinov2."
-        ) from error
-
-
-def _compute_maps(net: Any, frames: Tensor, indices: list[int] | None = None, norm: bool = False) -> list[Tensor]:
-    """Return the feature maps [M,C_i,h_i,w_i] with these numbers, or all."""
-    if hasattr(net, "prune_intermediate_layers"):
-        return list(net.forward_intermediates(frames, indices=indices, norm=norm, intermediates_only=True))
-    has_channels_last = str(getattr(net, "output_fmt", "")).endswith("NHWC")
-    return [maps.permute(0, 3, 1, 2) if has_channels_last else maps for maps in net(frames)]
-
-
 def _list_maps(net: Any, channels: int) -> list[_Level]:
     """Describe all feature maps of a network."""
     with try_backbone(net, channels) as frame:
-        shapes = [maps.shape for maps in _compute_maps(net, frame)]
+        shapes = [maps.shape for maps in net.forward_intermediates(frame, intermediates_only=True)]
     ratios = (frame.shape[-1] / shape[-1] for shape in shapes)
     reductions = [2 ** round(math.log2(ratio)) for ratio in ratios]  # convolutions without padding lose a few pixels
     return [_Level(index, shape[1], reductions[index]) for index, shape in enumerate(shapes)]

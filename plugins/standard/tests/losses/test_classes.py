@@ -49,9 +49,7 @@ def test_focal_is_cross_entropy_without_gamma_and_less_with_it(task):
 def compute_by_hand(name, task, logits, target, **settings):
     batch = {"frame_real": torch.ones(1, 3, dtype=torch.bool), "targets": {}, "frame_targets": {}}
     kind = "frame_targets" if task in ("frame_classification", "instants") else "targets"
-    batch[kind] = {
-        "x": torch.tensor([target])
-    }
+    batch[kind] = {"x": torch.tensor([target])}
     return create_loss(name, [make_output(task)], **settings).mean({"x": torch.tensor([logits])}, batch).item()
 
 

@@ -8,14 +8,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_core.specs import OutputSpec
-from medvid_two_stream.config import CNNLSTMConfig, channels_of
+from medvid_two_stream.config import TORCHVISION_IMAGE, CNNLSTMConfig, channels_of
 from medvid_two_stream.network.decision import log_probability, only_output
 from medvid_two_stream.network.inputs import as_pictures, look
-from medvid_two_stream.network.trunks import image_net
+from medvid_two_stream.network.trunks import TimmTrunk, image_net
 
 
 class CNNLSTM(nn.Module):
-    """ResNet, LSTM, ReLU and a linear layer, with an answer at every frame based on the frames so far.
+    """Image network, LSTM, ReLU and a linear layer, with an answer at every frame based on the frames so far.
 
     Trained on every frame (``NAME/frames`` [B,T',K]); the decision is the mean probability over real frames.
     """
@@ -24,8 +24,13 @@ class CNNLSTM(nn.Module):
         super().__init__()
         self.config = config
         self.output = only_output(outputs)
-        self.cnn = image_net(config.trunk, channels_of(config.input))
-        self.cnn.fc = nn.Linear(self.cnn.fc.in_features, config.features)
+        if config.trunk in TORCHVISION_IMAGE:
+            self.cnn = image_net(config.trunk, channels_of(config.input))
+            width = self.cnn.fc.in_features
+        else:
+            self.cnn = nn.ModuleDict({"body": TimmTrunk(config.trunk, channels_of(config.input))})
+            width = self.cnn.body.width
+        self.cnn.fc = nn.Linear(width, config.features)
         self.out = nn.Identity()
         self.lstm = nn.LSTM(config.features, config.hidden, config.layers, batch_first=True)
         self.fc = nn.Linear(config.hidden, len(self.output.classes))

@@ -1,4 +1,4 @@
-"""Trunks by name: the slow networks, and torchvision's behind the same interface."""
+"""Trunks by name: the slow networks, and those of torchvision and timm behind the same interface."""
 
 from collections import OrderedDict
 from typing import Any, cast
@@ -9,7 +9,15 @@ from torchvision.models import resnet18, resnet50
 from torchvision.models.video import mvit_v2_s, r2plus1d_18, r3d_18, swin3d_t
 from torchvision.ops import Permute
 
-from medvid_two_stream.config import COMPACT, SLOW_BLOCKS, TORCHVISION_IMAGE, TrunkConfig, channels_of
+from medvid_standard.layers import compute_last_maps, create_backbone, list_stems, prune_backbone, try_backbone
+from medvid_two_stream.config import (
+    COMPACT,
+    SLOW_BLOCKS,
+    TORCHVISION_IMAGE,
+    TORCHVISION_VIDEO,
+    TrunkConfig,
+    channels_of,
+)
 from medvid_two_stream.network.compact import WIDTH, CompactNet
 from medvid_two_stream.network.slow import SlowResNet, Stem, head_window
 from medvid_two_stream.network.stream import ClipStream, FrameStream, Head, Published, Stream
@@ -39,6 +47,30 @@ class MViTMaps(nn.Module):
         for block in self.blocks:
             x, place = block(x, place)
         return torch.unflatten(self.norm(x)[:, 1:].transpose(1, 2), 2, place)
+
+
+class TimmTrunk(nn.Module):
+    """Any network of timm, up to its last feature maps.
+
+    Attributes:
+        width: the channels D of these maps.
+        published: names in published files, and the usual normalisation.
+    """
+
+    def __init__(self, name: str, channels: int) -> None:
+        super().__init__()
+        self.net = create_backbone(name, channels, "model.trunk", num_classes=0)
+        about = self.net.pretrained_cfg
+        stem = next(iter(list_stems(self.net)), "")
+        self.published = Published(stem, "", "body.net.", tuple(about["mean"]), tuple(about["std"]))
+        prune_backbone(self.net)
+        with try_backbone(self.net, channels) as frame:
+            self.width: int = self(frame).shape[1]
+        self.to(memory_format=torch.channels_last)
+
+    def forward(self, frames: Tensor) -> Tensor:
+        """[N,C,H,W] -> [N,D,H',W']."""
+        return compute_last_maps(self.net, frames)[0]
 
 
 def _with_channels(parent: nn.Module, name: str, channels: int) -> None:
@@ -106,5 +138,8 @@ def make_stream(config: TrunkConfig, trunk: str, name: str, classes: int) -> Str
         head = Head(net.fc.in_features, classes, dropout, one_logit=config.compat, per_frame=True)
         frames = _layers(net, without=("avgpool", "fc"))
         return FrameStream(frames, head, Published("conv1.weight", "fc", "body.", *IMAGENET), config.compat)
+    if trunk not in TORCHVISION_VIDEO:
+        backbone = TimmTrunk(trunk, channels)
+        return FrameStream(backbone, Head(backbone.width, classes, config.dropout, per_frame=True), backbone.published)
     body, width, published = _torchvision_video(trunk, channels)
     return ClipStream(body, Head(width, classes, config.dropout), published)

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_standard.layers import Video, as_batch
-from medvid_two_stream.config import TORCHVISION_IMAGE, TwoStreamConfig
+from medvid_two_stream.config import TwoStreamConfig, sees_single_frames
 from medvid_two_stream.network.decision import log_mean_probability, log_probability, mean_features, only_output
 from medvid_two_stream.network.inputs import look, shuffled, uniform_temporal_subsample
 from medvid_two_stream.network.stream import Stream
@@ -68,7 +68,7 @@ class TwoStream(nn.Module):
         if self.config.shuffled:  # drawn anew for every training step, otherwise always the same
             batch = shuffled(batch, None if self.training else torch.Generator().manual_seed(0))
         found = {name: look(batch, name) for name in self.streams}
-        per_frame = {name: self.config.trunk_of(name) in TORCHVISION_IMAGE for name in found}
+        per_frame = {name: sees_single_frames(self.config.trunk_of(name)) for name in found}
         if "flow" not in found or len(found) == 1:
             return found
         for name, clip in found.items():

@@ -1,0 +1,90 @@
+"""``plugins weights``: a table of the published weights that models list, or all that is known of one."""
+
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from medvid.formatting import printable
+from medvid.runs.weights import find_backbone_importer
+from medvid_core.errors import ConfigError, did_you_mean
+from medvid_core.specs import ModelSpec, Weights
+
+_ALL_WITH_BACKBONE = "any with a backbone"
+
+
+def print_weights(models: Sequence[ModelSpec], name: str | None, as_json: bool) -> None:
+    """Print a line for each of the listed weights, or the details of those with this name."""
+    takers = _find_takers(models, name) if name else _list_takers(models)
+    if as_json:
+        print(json.dumps({weights.name: _describe(weights, names) for weights, names in takers}, indent=2))
+    elif name:
+        _print_details(*takers[0])
+    else:
+        _print_table(takers, [model.name for model in models if find_backbone_importer(model)])
+
+
+def _list_takers(models: Sequence[ModelSpec]) -> list[tuple[Weights, list[str]]]:
+    """Return the weights that cards list, each with the names of the models that take it."""
+    takers: dict[str, tuple[Weights, list[str]]] = {}
+    for model in models:
+        for weights in model.card.weights:
+            takers.setdefault(weights.name, (weights, []))[1].append(model.name)
+    return list(takers.values())
+
+
+def _find_takers(models: Sequence[ModelSpec], name: str) -> list[tuple[Weights, list[str]]]:
+    """Return the same for the weights of one name, which may also be an id that no card lists."""
+    from medvid.hub.published import find_by_name
+
+    answers = {model.name: weights for model in models if (weights := find_by_name([model], Path(name)))}
+    if not answers:
+        known = [weights.name for weights, _ in _list_takers(models)]
+        raise ConfigError(
+            f"No installed model takes weights called {name!r}.{did_you_mean(name, known)} See: medvid-run plugins "
+            "weights"
+        )
+    return [(next(iter(answers.values())), list(answers))]
+
+
+def _describe(weights: Weights, models: list[str]) -> dict[str, Any]:
+    return {
+        "also called": [name for name in (weights.repository, *weights.aliases) if name not in ("", weights.name)],
+        "trained on": weights.trained_on,
+        "terms": weights.terms,
+        "from": weights.address or weights.page,
+        "download": weights.download,
+        "models": models,
+    }
+
+
+def _print_details(weights: Weights, models: list[str]) -> None:
+    print(printable(weights.name))
+    for key, value in _describe(weights, models).items():
+        if value:
+            print(printable(f"  {key:<11}  {value if isinstance(value, str) else ', '.join(value)}"))
+
+
+def _print_table(takers: list[tuple[Weights, list[str]]], with_backbone: list[str]) -> None:
+    rows = [("name", "id", "download", "terms", "models")]
+    for weights, models in sorted(takers, key=lambda pair: -len(pair[1])):
+        listed = _ALL_WITH_BACKBONE if models == with_backbone else ", ".join(models)
+        rows.append((weights.name, weights.repository, _describe_download(weights), _shorten_terms(weights), listed))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print(printable("  ".join(map(str.ljust, row, widths, strict=True)).rstrip()))
+    if with_backbone:
+        print(f"\nThe models with a backbone also take any timm/NAME: {', '.join(with_backbone)}.")
+    print("For the data, terms, address and checksum of one, type: medvid-run plugins weights NAME")
+
+
+def _describe_download(weights: Weights) -> str:
+    if not weights.address:
+        return "by hand"
+    return f"{weights.megabytes:,} MB" if weights.megabytes else "yes"
+
+
+def _shorten_terms(weights: Weights) -> str:
+    """Return the name of a free licence, without any remark on it."""
+    return "restricted" if weights.restricted else re.split(r"[;:,]| \(", weights.terms)[0]
