@@ -3,7 +3,6 @@
 import fnmatch
 import pickle
 import re
-import sys
 import zipfile
 from collections import Counter, OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -38,6 +37,9 @@ class _UnreadObject:
     def __new__(cls, *_: object) -> Any:
         return OrderedDict()
 
+
+_CLASS = re.compile(r".*\.[A-Z]\w*|(collections|datetime)\.\w+|builtins\.(dict|list|tuple|int|float|bool|str|object)")
+"""The full name of a class, which in a pickled file only its spelling tells from that of a function."""
 
 _OF_NUMPY = [f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")]
 """The functions with which NumPy 1 and 2 store numbers, such as a loss, and arrays."""
@@ -75,9 +77,7 @@ def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
     elif path.suffix in PICKLED:
         state = _state_dict(_read_pickled(path), path, () if part else CONTAINERS)
     else:
-        raise CheckpointError(
-            f"{path} is not a weights file medvid reads; it reads .safetensors and {', '.join(PICKLED)}."
-        )
+        raise CheckpointError(f"{path} is not a weights file medvid reads: .safetensors and {', '.join(PICKLED)}.")
     if part and not (state := {f".{k}".partition(f".{part}.")[2]: state[k] for k in state if f".{part}." in f".{k}"}):
         raise CheckpointError(f"{path} holds nothing under {part!r}. Leave that name out to see which parts fit.")
     return state
@@ -106,17 +106,11 @@ def _read_pickled(path: Path) -> Any:
     with _reading(path, "cannot be read as PyTorch weights"):
         is_archive = zipfile.is_zipfile(path)
         names = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_archive else ["argparse.Namespace"]
-        stand_ins = dict.fromkeys(filter(_is_class, names), _UnreadObject)
+        stand_ins = dict.fromkeys(filter(_CLASS.fullmatch, names), _UnreadObject)
         stand_ins |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_OF_NUMPY), _Unread)  # type: ignore[arg-type]
         with torch.serialization.safe_globals([(kind, name) for name, kind in stand_ins.items()]):
             large = is_archive and path.stat().st_size > 2**30  # mostly an optimiser's state
             return torch.load(path, map_location="cpu", weights_only=True, mmap=large)
-
-
-def _is_class(full_name: str) -> bool:
-    """Whether a name in a pickled file is that of a class, as far as that shows without importing anything."""
-    module, _, name = full_name.rpartition(".")
-    return name[:1].isupper() or isinstance(getattr(sys.modules.get(module), "__dict__", {}).get(name), type)
 
 
 def _check_archive(path: Path) -> None:
@@ -147,21 +141,20 @@ def _networks(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
     """Return a state dict as it is, and those in a mapping or list under their names or numbers."""
     if isinstance(loaded, Mapping) and all(isinstance(k, str) and isinstance(v, Tensor) for k, v in loaded.items()):
         return dict(loaded)
-    parts = _list_parts(loaded) if depth else ()
+    parts = _list_parts(loaded, depth)
     return {f"{name}.{key}": value for name, part in parts for key, value in _networks(part, depth - 1).items()}
 
 
 def _tensors(loaded: Any, depth: int = 5) -> dict[str, Tensor]:
     """Return all tensors, whatever lies beside them. Each name in the path of one follows a dot."""
-    parts = _list_parts(loaded) if depth else ()
+    parts = _list_parts(loaded, depth)
     inside = {f".{name}{key}": value for name, part in parts for key, value in _tensors(part, depth - 1).items()}
     return {"": loaded} if isinstance(loaded, Tensor) else inside
 
 
-def _list_parts(loaded: Any) -> Iterable[tuple[object, Any]]:
-    if isinstance(loaded, Mapping):
-        return loaded.items()
-    return enumerate(loaded) if isinstance(loaded, list | tuple) else ()
+def _list_parts(loaded: Any, depth: int) -> Iterable[tuple[object, Any]]:
+    parts = dict(enumerate(loaded)) if isinstance(loaded, list | tuple) else loaded
+    return parts.items() if depth and isinstance(parts, Mapping) else ()
 
 
 def unwrap_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:

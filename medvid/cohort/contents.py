@@ -16,10 +16,11 @@ import numpy as np
 
 from medvid.cohort.parts import list_classes
 from medvid.media.files import FileVersion
+from medvid.media.sizes import frame_size
 from medvid.system.hashes import hash_of, reader_name
 from medvid_core.arrays import Array
 from medvid_core.data.cases import UNLABELLED, Case, Source
-from medvid_core.data.readers import frame_size, read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import Task, masks_of, task_of

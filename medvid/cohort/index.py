@@ -39,6 +39,7 @@ from medvid.cohort.targets import check_index
 from medvid.cohort.unlabelled import exclude_held_out
 from medvid.faults import summarise_failures
 from medvid.formatting import counted
+from medvid.media.sizes import frame_size
 from medvid.media.whole_folders import keep_folders
 from medvid.runs.experiment import get_experiment_folder
 from medvid.settings.datasets import located, parse_loose_settings, refuse_part
@@ -52,7 +53,6 @@ from medvid.system.reuse import reused
 from medvid.system.sharing import collector_paused
 from medvid_core.contract import call, require
 from medvid_core.data.cases import Case, Index, drop_masks
-from medvid_core.data.readers import frame_size
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.plugins import registry
 from medvid_core.remarks import Note

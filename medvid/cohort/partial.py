@@ -9,12 +9,13 @@ from dataclasses import replace
 import numpy as np
 
 from medvid.cohort.contents import Content
+from medvid.media.sizes import frame_size
 from medvid.runs.flaws import SCRIBBLES_NOTE
 from medvid.settings.parsing import quoted_setting
 from medvid_core.arrays import Array
 from medvid_core.config.settings import require_choice
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import frame_size, read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import ConfigError, DataError, few
 from medvid_core.remarks import Note
 from medvid_core.specs import OutputSpec

@@ -8,10 +8,10 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from medvid.runs.weights import suggest_weights_option
 from medvid.settings.run import RunConfig
 from medvid_core.cases import Batch
 from medvid_core.losses.base import Loss
-from medvid_core.training.checkpoint import suggest_weights_option
 from medvid_core.training.trainer import Trainer
 
 _DIVERGED = 1e9

@@ -12,9 +12,10 @@ from PIL import Image
 from scipy import ndimage
 
 from medvid.cohort.contents import Content
+from medvid.media.sizes import frame_size
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import UNLABELLED, Case
-from medvid_core.data.readers import frame_size, read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 

@@ -16,6 +16,7 @@ from medvid.cohort.strata import groups_of
 from medvid.cohort.targets import classify_anomaly_labels, select_normal_cases
 from medvid.cohort.unlabelled import index_unlabelled
 from medvid.measuring.vocabulary import find_background
+from medvid.media.sizes import frame_size
 from medvid.planning.detail import Detail, measure_detail, measure_point_gap, measure_turning
 from medvid.prediction.adapting.anatomy import survey_anatomy
 from medvid.prediction.adapting.appearance import Appearance, measure_video
@@ -26,7 +27,6 @@ from medvid.settings.resolved import ResolvedConfig
 from medvid.statistics.segments import measure_segments
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case, Index
-from medvid_core.data.readers import frame_size
 from medvid_core.errors import DataError
 from medvid_core.models.info import USUAL_FPS
 from medvid_core.specs import OutputSpec

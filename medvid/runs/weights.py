@@ -6,10 +6,13 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from medvid_core.config.model import derive_settings
+from medvid_core.errors import quoted
 from medvid_core.models.info import ModelInfo
+from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM, ModelSpec, Weights
 
 if TYPE_CHECKING:
@@ -110,3 +113,10 @@ def as_weights(info: ModelInfo, spec: ModelSpec, name: str = "") -> Weights:
         datasets=tuple(info.weights.get("datasets", "").split()),
         settings=own | {key: value for key, value in clip.items() if follow.get(key) != value},
     )
+
+
+def suggest_weights_option(directory: Path) -> str:
+    """Return the option ``--weights FILE`` that starts a new run from a run's best weights; empty if there are none."""
+    run = StoredRun(directory)
+    best = run.model_file if run.model_file.is_file() else run / run.BEST
+    return f"--weights {quoted(best)}" if best.is_file() else ""

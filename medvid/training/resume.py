@@ -19,6 +19,7 @@ from medvid.cohort.parts import Data
 from medvid.cohort.pseudonyms import key_fingerprint
 from medvid.evaluation.staleness import READER_CHANGED, CurrentData, Inputs, check_result
 from medvid.runs.records import read_identities, read_omitted, read_unlabelled, require_resumable
+from medvid.runs.weights import suggest_weights_option
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.sharing import collector_paused
 from medvid_core.data.cases import Array, Case, Index, Source
@@ -30,7 +31,6 @@ from medvid_core.models.training_videos import VideoForm
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import RANDOM
 from medvid_core.tasks import masks_of
-from medvid_core.training.checkpoint import suggest_weights_option
 
 
 @dataclass(frozen=True)

@@ -32,6 +32,7 @@ from medvid.own.probing import (
 from medvid.own.reloading import compare_networks, describe_unsaved_state, require_tensor_state, summarise_unsaved_state
 from medvid.own.specs import is_own, shorten_name
 from medvid.prediction.abilities import find_abilities
+from medvid.runs.weights import suggest_weights_option
 from medvid.system.devices import choose_backends, cuda_kernels
 from medvid.system.gpu_errors import explain_gpu_error, is_out_of_memory
 from medvid.system.packages import PACKAGES
@@ -42,7 +43,6 @@ from medvid_core.errors import CheckpointError, ConfigError, MedvidError, Plugin
 from medvid_core.evaluation.scoring import score_cases
 from medvid_core.metrics.base import Metric
 from medvid_core.models.build import build_model, load_model
-from medvid_core.training.checkpoint import suggest_weights_option
 
 _BATCHES_TO_TRY = 10
 """How many batches are searched for one that has a label."""

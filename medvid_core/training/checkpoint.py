@@ -12,10 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from medvid_core.errors import quoted
 from medvid_core.io.checkpoint import write
 from medvid_core.optional_methods import find_methods
-from medvid_core.runs.stored import StoredRun
 
 
 def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -54,10 +52,3 @@ def save_training(
     if find_methods(model).has_stages:
         tensors["trainable"] = torch.tensor([weight.requires_grad for weight in model.parameters()])
     write(path, tensors, {"kind": "training", "state": dict(state)})
-
-
-def suggest_weights_option(directory: Path) -> str:
-    """Return the option ``--weights FILE`` that starts a new run from a run's best weights; empty if there are none."""
-    run = StoredRun(directory)
-    best = run.model_file if run.model_file.is_file() else run / run.BEST
-    return f"--weights {quoted(best)}" if best.is_file() else ""

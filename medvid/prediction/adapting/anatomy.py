@@ -9,9 +9,10 @@ import cv2
 import numpy as np
 
 from medvid.measuring.vocabulary import term
+from medvid.media.sizes import frame_size
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import frame_size, read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 

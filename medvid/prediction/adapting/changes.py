@@ -11,10 +11,11 @@ from medvid.media.augmenting.changes import Pixels
 from medvid.media.augmenting.on_host import apply_change
 from medvid.media.augmenting.scanners import Clutter
 from medvid.media.fan import fan_box
+from medvid.media.sizes import frame_size
 from medvid.prediction.adapting.warp import Warp, to_rows
 from medvid_core.arrays import Array
 from medvid_core.data.cases import Case, Source
-from medvid_core.data.readers import frame_size, read_images
+from medvid_core.data.readers import read_images
 from medvid_core.errors import DataError
 
 

@@ -10,9 +10,10 @@ import numpy as np
 
 from medvid.cohort.contents import Content
 from medvid.measuring.vocabulary import names_lesion, names_no_lesion, names_organ
+from medvid.media.sizes import frame_size
 from medvid_core.arrays import Array, Bools
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import frame_size, read_case_masks
+from medvid_core.data.readers import read_case_masks
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of

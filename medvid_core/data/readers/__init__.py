@@ -71,7 +71,7 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
         module = format_named(source.reader)
         read = getattr(module, "read_as_recorded", module.read) if source.as_recorded else module.read
         return read(_only_path(source), frames)
-    images = _generated(source, frames)
+    images = read_generated(source, frames)
     return images if images.ndim == 4 else np.stack([images] * 3, axis=-1)
 
 
@@ -206,7 +206,7 @@ def _raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str
         stored = format_named(source.reader).read_raw(origin, frames, *clip)
     else:
         origin = few([path for path in source.paths if path], 2) or source.reader
-        stored = _generated(source, frames)
+        stored = read_generated(source, frames)
     for frame, raw in zip(frames, stored, strict=True):
         yield frame, f"{origin} (frame {frame})", masks.grey_if_equal(raw)
 
@@ -227,7 +227,7 @@ def read_stream(source: Source, frames: Sequence[int]) -> Array:
         return np.ascontiguousarray(read_images(source, frames).transpose(0, 3, 1, 2))
     if source.kind == "mask":
         by_file = source.reader == "frames" or _is_file(source)
-        images = read_images(source, frames) if by_file else _generated(source, frames)
+        images = read_images(source, frames) if by_file else read_generated(source, frames)
         return np.ascontiguousarray((images if images.ndim == 3 else images[..., 0])[:, None])
     if source.kind not in _SHAPES:
         raise DataError(f"A stream is of the kind image, mask, vector, points or numbers, not {source.kind!r}.")
@@ -270,20 +270,7 @@ def image_size(source: Source) -> tuple[int, int]:
         return format_named("frames").size(first)
     if _is_file(source):
         return format_named(source.reader).size(_only_path(source))
-    shape = _generated(source, [0]).shape
-    return shape[1], shape[2]
-
-
-def frame_size(case: Case) -> tuple[int, int]:
-    """Return height and width of the frames; for drawn videos those of a mask, which is faster to draw.
-
-    Raises:
-        DataError: a file cannot be read.
-    """
-    video, masks = case.streams["video"], case.streams.get("mask")
-    if video.paths or masks is None or ":" not in masks.reader or case.labelled == ():
-        return image_size(video)
-    shape = _generated(masks, [min(case.labelled or (0,))]).shape  # without a list, all are annotated
+    shape = read_generated(source, [0]).shape
     return shape[1], shape[2]
 
 
@@ -292,7 +279,7 @@ def _call_reader(source: Source, frames: Sequence[int]) -> Array:
     return reader(source, frames)
 
 
-def _generated(source: Source, frames: Sequence[int]) -> Array:
+def read_generated(source: Source, frames: Sequence[int]) -> Array:
     """Call the source's own reader and check what it gives: uint8 [T,H,W] or [T,H,W,3]."""
     array = _call_reader(source, frames)
     shape: tuple[int, ...] = getattr(array, "shape", ())

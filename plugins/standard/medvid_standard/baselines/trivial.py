@@ -10,13 +10,14 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid.media.fan import find_crop
+from medvid.media.sizes import frame_size
 from medvid.statistics.forecasting import extend_line, list_courses
 from medvid.statistics.mixed_model import fit
 from medvid_core.arrays import Floats
 from medvid_core.box import Box
 from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
-from medvid_core.data.readers import frame_size, image_size, read_case_masks
+from medvid_core.data.readers import image_size, read_case_masks
 from medvid_core.data.transforms import fractions, positions
 from medvid_core.errors import DataError
 from medvid_core.inference.running import Answers

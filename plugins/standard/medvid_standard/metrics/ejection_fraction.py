@@ -33,11 +33,11 @@ from medvid.measuring.reasons import SWAPPED, WITHHELD, Reason
 from medvid.measuring.shapes import largest_piece
 from medvid.measuring.surroundings import Sector, find_sector, survey_frame
 from medvid.measuring.ventricle import DISCS, Surroundings, elongation, left_ventricle, summed_discs
+from medvid.media.sizes import frame_size
 from medvid.statistics.agreement import agreement, list_pairs
 from medvid_core.arrays import Array, Floats
 from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED, Case, is_same_scale
-from medvid_core.data.readers import frame_size
 from medvid_core.metrics import Metric, ScoredFrames
 from medvid_core.specs import OutputSpec
 

@@ -1,0 +1,17 @@
+"""The size of a case's frames."""
+
+from medvid_core.cases import Case
+from medvid_core.data.readers import image_size, read_generated
+
+
+def frame_size(case: Case) -> tuple[int, int]:
+    """Return height and width of the frames; for drawn videos those of a mask, which is faster to draw.
+
+    Raises:
+        DataError: a file cannot be read.
+    """
+    video, masks = case.streams["video"], case.streams.get("mask")
+    if video.paths or masks is None or ":" not in masks.reader or case.labelled == ():
+        return image_size(video)
+    shape = read_generated(masks, [min(case.labelled or (0,))]).shape  # without a list, all are annotated
+    return shape[1], shape[2]
