@@ -98,7 +98,7 @@ class Provided:
         """``distribution/name``: unique whatever else is installed."""
         return f"{self.distribution}/{self.spec.name}"
 
-    @property
+    @functools.cached_property
     def names(self) -> set[str]:
         """Every name that refers to it, normalised."""
         homes = (self.distribution, *self.formerly)

@@ -87,7 +87,7 @@ def require_abnormal_cases(training: Sequence[Case], outputs: Sequence[OutputSpe
             return
     raise DataError(
         f"All training videos are normal, so labels cannot teach {outputs[0].name!r}. Add abnormal ones, or use "
-        "--model cnn-mamba with preset=auto, which learns from normal videos alone."
+        "--model cnn-mamba with preset=auto and loss=normal-only, which learns from normal videos alone."
     )
 
 

@@ -21,7 +21,7 @@ from medvid.evaluation.baselines import score_baselines
 from medvid.evaluation.cache import FOLDER as UNFINISHED
 from medvid.evaluation.cache import RowCache, forget
 from medvid.evaluation.exchanged import warn_of_exchanged_classes
-from medvid.evaluation.metric_choice import build_metrics, find_directions
+from medvid.evaluation.metric_choice import build_metrics, describe_absent_metrics, find_directions
 from medvid.evaluation.own_test import compare_with_own_test
 from medvid.evaluation.plan import EvaluationPlan, check_settings, plan_evaluation
 from medvid.evaluation.pointing import pointing_of
@@ -262,10 +262,11 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
     is_estimated = not scorer.others and any("estimated_dice" in row for row in rows)
     exchanged = warn_of_exchanged_classes(rows, plan.outputs) if not plan.own else ()
     unfamiliar = group_remarks({name: [each.note if is_estimated else each.caution] for name, each in unlike.items()})
-    for note in (*_notes_on(cases, rows, plan.outputs), *exchanged, *unused, *unfamiliar):
+    results = summarise(rows, scorer.metrics)
+    absent = describe_absent_metrics([name for name in plan.metrics if name in plan.composed.config.metrics], results)
+    for note in (*_notes_on(cases, rows, plan.outputs), *exchanged, *unused, *unfamiliar, *absent):
         notes.append(note)
         progress.note(note)
-    results = summarise(rows, scorer.metrics)
     run = StoredRun(loaded.home).training_record
     is_repeated = plan.own and plan.part == run.get("split") and _repeats(results, run.get("results") or {})
     if is_repeated and run.get("baselines"):

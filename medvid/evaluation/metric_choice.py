@@ -52,6 +52,17 @@ def build_metrics(names: Sequence[str], outputs: tuple[OutputSpec, ...]) -> tupl
     return tuple(metrics)
 
 
+def describe_absent_metrics(names: Sequence[str], summary: Mapping[str, float]) -> list[str]:
+    """Return a note for each metric that was asked for by name, but has found nothing to measure in the cases."""
+    scored = {column.partition("/")[0] for column in summary}
+    specs = (registry().get(MetricSpec, name) for name in names if name != "auto")
+    return [
+        f"{spec.name} is left out, because these cases lack what it measures. {spec.card.summary}".strip()
+        for spec in specs
+        if spec.name not in scored
+    ]
+
+
 def find_directions(names: Sequence[str]) -> dict[str, bool]:
     """Return whether higher is better for some metrics, under the names that tables give them."""
     specs = (registry().get(MetricSpec, name) for name in names)

@@ -19,7 +19,7 @@ def describe_training(run: RunData) -> list[str]:
     """Return a few words each on the tasks, the weights, the size, the data and the time."""
     model = _get_group(run, "model")
     data = _get_group(run, "dataset")
-    phrases = [f"{output.name}: {output.task.replace('_', ' ')}" for output in run.others]
+    phrases = [f"{output.name}: {output.task.replace('_', ' ')}" for output in run.outputs if run.others]
     if preset := run.record.get("preset"):
         phrases.append(f"preset {preset}")
     phrases.append(f"weights: {initial_weights(run.record.get('weights'), run.record)['name']}")

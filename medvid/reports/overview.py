@@ -11,6 +11,7 @@ from medvid.reports.names import name_class, name_mean_error, name_number
 from medvid.reports.render.tables import Table
 from medvid.reports.result_tables import tabulate_overview
 from medvid.reports.rundata import RunData
+from medvid_core.tasks import task_of
 
 MOST_ROWS = 12
 
@@ -55,6 +56,9 @@ def list_titles(run: RunData) -> dict[str, str]:
     if len(labels) == 1 and math.isclose(run.result(f"{run.headline}/{labels[0]}"), run.result(run.headline)):
         titles[run.headline] = of_classes.popitem()[1]  # the headline is that of the only class
     titles |= of_classes
+    for output in run.others if run.mask_classes else ():  # the headline is about the masks alone
+        scored = [name for name in task_of(output).metrics if not math.isnan(run.result(name))]
+        titles |= {name: name_number(run, name) for name in scored[:1] if name not in titles}
     beside = (*_BESIDE_HEADLINE, *_OF_ANOMALIES, *(name for name in LESION_METRICS if name not in titles))
     titles |= {column: name_number(run, column) for column in beside if not math.isnan(run.result(column))}
     for column in filter(run.values, _MEASURED):

@@ -2,9 +2,12 @@
 
 import re
 
+from medvid_core.plugins import normalise, registry
+
 _OPTION = re.compile(
     r"""medvid-run train --resume (?P<run>(?:"[^"]*"|'[^']*'|\S)+)|medvid-run .*?(?=\. |$)"""  # others stay as they are
     r"""|--weights (?P<file>"[^"]*\.safetensors"|'[^']*\.safetensors'|\S+\.safetensors)"""
+    r"|--model (?P<model>[a-z][\w/-]*)"
     r"|(?<![\w/\\.-])--(?P<name>model|data|config|out|resume|weights|source|device|split|by|folds|seeds)(?![\w/\\-])"
     r"(?: (?P<value>[A-Z]{3,}|auto|cpu|cuda(?::\d+)?|mps|random|encoder|other-task|train|val|test|all)\b)?",
     re.MULTILINE,
@@ -25,6 +28,8 @@ def in_python(message: str) -> str:
             return f"medvid.train(resume={_unquote(run)!r})"
         if file:
             return f"weights={_unquote(file)!r}"
+        if model := found["model"]:  # the next word may also be part of the sentence
+            return f"model={model!r}" if normalise(model) in registry().names("model") else f"`model` {model}"
         if value:
             return f"{name}={value if value.isupper() else repr(value)}"
         return f"`{name}`" if name else found[0]

@@ -12,6 +12,7 @@ from torch import nn
 from medvid.cohort.unlabelled import add_unlabelled
 from medvid.evaluation.alarms import own_alarms
 from medvid.evaluation.baselines import score_baselines
+from medvid.evaluation.metric_choice import describe_absent_metrics
 from medvid.evaluation.output_cache import OutputCache
 from medvid.evaluation.results import read_results
 from medvid.evaluation.scored import Scored
@@ -141,6 +142,8 @@ def evaluate(fitted: Fitted, observers: Observers) -> Results:
     rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
     if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
         session.note(remark)
+    for line in describe_absent_metrics(session.config.metrics, summary):
+        session.note(line)
     single_frames = score_single_frames(rows, session.scorer)  # with these, no video needs to be encoded again
     with_untrained = not (single_frames or session.abilities.revises_answers)
     baselines = {} if is_sampled else _baselines(session, cases, with_untrained) | single_frames

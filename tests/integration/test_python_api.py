@@ -144,6 +144,7 @@ def test_a_wrong_argument_gets_a_sentence(call, said):
     [
         ('Resume with: medvid-run train --resume "a b"', "Resume with: medvid.train(resume='a b')"),
         ("runs/a--out is not empty. Choose another --out.", "runs/a--out is not empty. Choose another `out`."),
+        ("Use --model cnn-mamba. Leave out --model and more.", "Use model='cnn-mamba'. Leave out `model` and more."),
         ("Use --device cpu, or --weights FILE.", "Use device='cpu', or weights=FILE."),
         ('Start with --weights "a b/model.safetensors".', "Start with weights='a b/model.safetensors'."),
         ("(--weights r/best.safetensors takes over)", "(weights='r/best.safetensors' takes over)"),

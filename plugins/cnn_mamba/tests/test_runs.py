@@ -278,8 +278,8 @@ def test_normal_only_refuses_what_it_cannot_learn_from(clips, refused, tmp_path)
     weak = manifest(clips, "weak.csv", lambda n: n % 2)
     assert refused(*words, "--data", weak) == (
         "The loss 'normal-only' is for networks whose anomaly score is an error, small where all is normal; that of "
-        "this one is not. Set model.anomaly=forecast where the model has it, or learn from the labels with "
-        "loss=by-task."
+        "this one is not. Set model.anomaly=forecast where the model has it, as --model cnn-mamba does, or learn from "
+        "the labels with loss=by-task."
     )
     assert not any(tmp_path.glob("run/[!.]*"))
 

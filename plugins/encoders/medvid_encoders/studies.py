@@ -13,7 +13,7 @@ from medvid_core.arrays import Array
 from medvid_core.config.settings import check_setting
 from medvid_core.data.cases import Case, Index, Source
 from medvid_core.data.readers import read_images
-from medvid_core.errors import DataError, did_you_mean, few
+from medvid_core.errors import ConfigError, DataError, did_you_mean, few, quoted
 from medvid_core.tasks import task_of
 from medvid_standard.datasets import ManifestConfig, manifest
 
@@ -77,24 +77,30 @@ def index(root: Path | None, config: StudiesConfig) -> Index:
         DataError: as for a manifest; or a row names no study, or the rows of a study contradict each other.
         ConfigError: the views are not among those of the table.
     """
-    return _studies(manifest.index(_table(root), config), config)
+    return _studies(manifest.index(_table(root), config), config, _table(root))
 
 
 def unlabelled(root: Path | None, config: StudiesConfig) -> Index:
     """List the studies to predict on, as `index` does."""
-    return _studies(manifest.unlabelled(_table(root), config), config)
+    return _studies(manifest.unlabelled(_table(root), config), config, _table(root))
 
 
 def _table(root: Path | None) -> Path | None:
     return root / TABLE if root is not None and (root / TABLE).is_file() else root
 
 
-def _studies(videos: Index, config: StudiesConfig) -> Index:
+def _studies(videos: Index, config: StudiesConfig, table: Path | None) -> Index:
     if alone := [case.case_id for case in videos.cases if not case.study_id]:
         raise DataError(f"The column study_id is empty for {few(alone)}. Name the study of every video.")
     counts = Counter(case.view for case in videos.cases)
     known = f"a list of views in the table's column view: {', '.join(filter(None, counts)) or 'it has none'}"
     views = tuple(counts if config.views is None else config.views)
+    if not views and any(counts):
+        all_views = quoted(f"model.views=[{','.join(filter(None, counts))}]")
+        raise ConfigError(
+            f"No views of the studies are named. To read a study as one case, give --model probe {all_views}. Any "
+            f"model can read each video as a case: dataset=manifest {quoted(f'dataset.root={table}')}"
+        )
     check_setting(any(view in counts for view in views), "model.views", list(views), known)
     absent = [view for view in views if view not in counts]
     # other people's data may lack a view; another spelling is a mistake

@@ -187,8 +187,8 @@ class NormalOnly:
         if not find_abilities(model).scores_error:
             raise ConfigError(
                 "The loss 'normal-only' is for networks whose anomaly score is an error, small where all is normal; "
-                "that of this one is not. Set model.anomaly=forecast where the model has it, or learn from the labels "
-                "with loss=by-task."
+                "that of this one is not. Set model.anomaly=forecast where the model has it, as --model cnn-mamba "
+                "does, or learn from the labels with loss=by-task."
             )
         if not any(self._may_be_normal(case) for case in cases):
             raise DataError(

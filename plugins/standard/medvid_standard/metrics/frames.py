@@ -130,8 +130,8 @@ class _OfSegments(OutputMetric):
         self.left_out = {output.name: find_background(output.classes) if foreground else -1 for output in outputs}
         if foreground and max(self.left_out.values()) < 0:
             raise ConfigError(
-                f"No class is called {BACKGROUND}: {', '.join(outputs[0].classes)}. Name it so in the data, or choose "
-                "segmental-f1 and edit-score, which count every class."
+                f"No class is called {BACKGROUND}: {', '.join(outputs[0].classes)}. Name it so in the data, or set "
+                '"metrics=[segmental-f1,edit-score]", which count every class.'
             )
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from accelerate import Accelerator
 
+from medvid.audience import for_commands
 from medvid.cohort.preparation import PreparedCases
 from medvid.own.preprocessor_probes import PROBE_CASE_ID
 from medvid.system.cache_folder import find_root
@@ -42,6 +43,7 @@ class Staged:
         version: version of the preprocessor and its output.
         stages: the stages that the model's streams need, in order.
         keeps_refused: whether a case with an `Assessment.refusal` counts as prepared, although it lacks the streams.
+        advice: what to do if no case can be prepared.
     """
 
     name: str
@@ -49,6 +51,7 @@ class Staged:
     version: str
     stages: tuple[Stage, ...]
     keeps_refused: bool = False
+    advice: str = ""
 
     @property
     def provides(self) -> tuple[str, ...]:
@@ -90,7 +93,8 @@ class Staged:
         skipped = {case.case_id: got for case in cases if isinstance(got := found[case.case_id], str)}
         if not prepared and cases:
             reasons = "\n".join(f"  {name}: {reason}" for name, reason in list(skipped.items())[:5])
-            raise DataError(f"None of {len(cases)} case(s) could be prepared by {self.name}:\n{reasons}")
+            advice = for_commands(f"\n{self.advice}") if self.advice else ""
+            raise DataError(f"None of {len(cases)} case(s) could be prepared by {self.name}:\n{reasons}{advice}")
         record = {
             **self.to_dict(),
             "stages": [stage.name for stage in self.stages],

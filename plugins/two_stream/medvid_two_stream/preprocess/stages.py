@@ -7,6 +7,7 @@ only those that it reads.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from types import ModuleType
 
@@ -110,7 +111,15 @@ def _list_assessing_stages(config: GaitConfig, landmarker: Landmarker) -> tuple[
 
 def prepare(name: str, config: GaitConfig, streams: Sequence[str]) -> Staged:
     """Return the preparation of videos for a model that reads these streams."""
-    return in_stages(name, config, stages(config), streams)
+    return replace(in_stages(name, config, stages(config), streams), advice=_advise_without_person(config, streams))
+
+
+def _advise_without_person(config: GaitConfig, streams: Sequence[str]) -> str:
+    """Say how to train on videos that show no walking person; empty if the settings need none."""
+    advice = f"To train on videos that show no walking person, set preprocess.person={WHOLE}"
+    if {"person_mask", "joints"}.intersection(streams):
+        return f"{advice} and take a network that reads only frames and flow, such as --model two-stream."
+    return "" if config.person == WHOLE else f"{advice}."
 
 
 def _finder(key: str, name: str) -> Published | Landmarker:
