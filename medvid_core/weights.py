@@ -107,7 +107,7 @@ def _read_pickled(path: Path) -> Any:
         is_archive = zipfile.is_zipfile(path)
         names = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_archive else ["argparse.Namespace"]
         stand_ins = dict.fromkeys(filter(_CLASS.fullmatch, names), _UnreadObject)
-        stand_ins |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_OF_NUMPY), _Unread)  # type: ignore[arg-type]
+        stand_ins |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_OF_NUMPY), _Unread)
         with torch.serialization.safe_globals([(kind, name) for name, kind in stand_ins.items()]):
             large = is_archive and path.stat().st_size > 2**30  # mostly an optimiser's state
             return torch.load(path, map_location="cpu", weights_only=True, mmap=large)

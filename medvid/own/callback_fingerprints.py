@@ -99,7 +99,8 @@ def describe_changed_callbacks(record: Mapping[str, Any], is_resumed: bool) -> s
         return ""
     stored = read_stored(record["callbacks"], list[CallbackFingerprint])
     current = list(_brought)
-    if (failed := record.get(FAILED_CALLBACK)) in range(len(stored)) and not stored[failed].is_method:
+    failed: int | None = record.get(FAILED_CALLBACK)
+    if failed is not None and failed in range(len(stored)) and not stored[failed].is_method:
         if len(current) == len(stored) and not current[failed].is_method:
             del current[failed]
         del stored[failed]

@@ -8,7 +8,7 @@ import fnmatch
 import inspect
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -24,6 +24,7 @@ from medvid.own.sketches import isolate
 from medvid.settings.heads import is_trained_as_declared
 from medvid.settings.parsing import quoted_setting
 from medvid.settings.resolved import ResolvedConfig
+from medvid_core.cases import Batch
 from medvid_core.errors import ConfigError, few
 from medvid_core.losses.base import Loss
 from medvid_core.models.build import describe
@@ -82,7 +83,7 @@ def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...
         reached: set[str] = set()
         for copied, outputs, batch in run_training_steps(network, trial_loss, streams):
             names: dict[Tensor, str] = {weight: name for name, weight in copied.named_parameters()}
-            reached |= _name_parameters(trial_loss(outputs, batch), names)
+            reached |= _name_parameters(trial_loss(outputs, cast(Batch, batch)), names)
             for key, value in outputs.items():
                 if key in predicted or not may_rewire:
                     behind.setdefault(key, set()).update(_name_parameters(value, names))

@@ -30,7 +30,7 @@ class LossSum(nn.Module):
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the counts of the parts of all terms."""
-        counts = {}
+        counts: dict[str, Tensor] = {}
         for term, loss in self.terms:
             returned = mapping_of(
                 loss.counts(batch), f"counts(batch) of the loss {term.name!r}", "a count of each part"
@@ -40,7 +40,7 @@ class LossSum(nn.Module):
 
     def forward(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return their sums, multiplied by the weights of the terms."""
-        sums = {}
+        sums: dict[str, Tensor] = {}
         for term, loss in self.terms:
             returned = mapping_of(loss(outputs, batch), f"The loss {term.name!r}", "the sum of each part")
             sums |= {_name_part(term, part): term.weight * value for part, value in returned.items()}

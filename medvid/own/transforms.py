@@ -287,4 +287,4 @@ def _has_moved(pixels: Tensor, region: Tensor) -> bool:
     if not region.any():  # a crop has cut it off, and may have left a sliver of the pixels
         return bool(pixels[:, 2:-2, 2:-2].any())
     centres = [points.nonzero()[:, 1:].float().mean(0) for points in (pixels, region)]
-    return bool(torch.dist(*centres) > _LEAST_SHIFT_PX)
+    return bool(torch.dist(centres[0], centres[1]) > _LEAST_SHIFT_PX)

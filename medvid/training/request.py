@@ -95,7 +95,7 @@ class TrainingRequest:
         model = self.model or given.get("model.name") or trained
         base = plugins.registry().get(ModelSpec, model).base if model and trained else ""
         is_other = trained != base and str(model).rpartition("/")[2] != str(trained).rpartition("/")[2]
-        recipe = plugins.registry().get(ModelSpec, model).overrides if base else {}
+        recipe = plugins.registry().get(ModelSpec, model).overrides if model and base else {}
         kept = [] if is_other else list_data_settings(self.weights, self.data, {**recipe, **given})
         return replace(self, model=model, settings=[*kept, *self.settings])
 

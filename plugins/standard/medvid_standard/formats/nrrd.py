@@ -80,9 +80,9 @@ def probe(path: str) -> CineInfo:
         spacing = None if (row, column) == (1, 1) and not affine[:3, 3].any() else (row, column)  # the default
     fps, times_s, notes = read_timing(found, axes.time)
     frames = 1 if axes.time is None else found.sizes[axes.time]
-    if affine is not None and axes.time in found.spatial and frames > 1 and not fps:
-        notes = (*notes, *describe_volume(affine))
-    return CineInfo(frames, fps, spacing, times_s, notes=notes)
+    has_slices = axes.time in found.spatial and frames > 1 and not fps
+    volume_notes = describe_volume(affine) if affine is not None and has_slices else []
+    return CineInfo(frames, fps, spacing, times_s, notes=(*notes, *volume_notes))
 
 
 def size(path: str) -> tuple[int, int]:

@@ -201,10 +201,10 @@ def _translate_published(net: Any) -> Translation:
         if getattr(net, "pruned_keys", ()):  # timm looks up the shapes of all layers
             with torch.device("meta"):
                 whole = create_backbone(architecture)
-        state = sys.modules[type(whole).__module__].checkpoint_filter_fn(state, whole)
-        if any(state[key].numel() not in sizes for key in list_stems(whole)):
+        converted: dict[str, Tensor] = sys.modules[type(whole).__module__].checkpoint_filter_fn(state, whole)
+        if any(converted[key].numel() not in sizes for key in list_stems(whole)):
             raise ValueError("timm has resampled the patches of another network")
-        return state
+        return converted
 
     return translate
 

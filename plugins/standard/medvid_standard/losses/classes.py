@@ -1,7 +1,7 @@
 """Cross-entropy and focal loss for the classes of clips and frames: labels, grades, phases, instants and anomalies."""
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import torch
@@ -85,7 +85,7 @@ class ClassLoss:
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return the summed loss."""
         stages = list_stages(outputs, self.output)
-        parts = {self.part: sum_class_losses}
+        parts: dict[str, Callable[..., Tensor]] = {self.part: sum_class_losses}
         if self.output.task == "anomaly":
             parts[self.video_part] = sum_video_losses
         return {
