@@ -158,7 +158,7 @@ def test_one_answer_per_study_from_the_view_that_holds_it(refused):
             rows.append(f"{study}{view}.avi,s{study},{view},{('dark', 'bright')[study % 2]}")
     Path("data/studies.csv").write_text("\n".join(rows))
     words = ("--model", "probe", "--data", "data", *TINY, "model.tuning=frozen", "model.clips=2", "metrics=[accuracy]")
-    assert "a list of views in the table's column view: B, A" in refused(*words)
+    assert 'give --model probe "model.views=[B,A]"' in refused(*words)
     assert "column view: B, A" in refused(*words, "model.views=[a,B]")
     run("data", "check", "data")
     run(*words, "model.views=[A,B]", "model.view_stride=2", "train.max_steps=40", "evaluate.overlays=1", "--out", "run")
