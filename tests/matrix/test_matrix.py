@@ -22,7 +22,7 @@ CONDITIONAL = {
 """The components that may refuse a partner with their task. All other cells whose loss fits must train as they are."""
 
 FAST_CELLS = 8
-SLOW_CELLS = 50
+SLOW_CELLS = 35
 
 list_design = functools.cache(cover_pairs)
 
