@@ -4,7 +4,7 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from torch import nn
 
 from medvid.cohort.fingerprints import fingerprint
 from medvid.cohort.index import check_processes_have_same_data
+from medvid.cohort.partial import mark_unknown_classes
 from medvid.cohort.preparation import PreparedCases
 from medvid.cohort.pseudonyms import key_fingerprint, write_paths
 from medvid.evaluation.alarms import own_alarms, set_alarms
@@ -65,7 +66,7 @@ from medvid_core.remarks import Note
 from medvid_core.runs.stored import StoredRun
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 from medvid_core.specs import OutputSpec
-from medvid_core.tasks import masks_of
+from medvid_core.tasks import drop_unneeded_masks, masks_of
 from medvid_core.tasks.scored_case import ScoredCase
 
 
@@ -268,13 +269,19 @@ def _score(plan: EvaluationPlan, predictor: Predictor, folder: Path, measured: M
         notes.append(note)
         progress.note(note)
     run = StoredRun(loaded.home).training_record
-    is_repeated = plan.own and plan.part == run.get("split") and _repeats(results, run.get("results") or {})
-    if is_repeated and run.get("baselines"):
+    is_own_test = plan.own and plan.part == run.get("split")
+    earlier_results = (run.get("results") or {}) if is_own_test else {}
+    if earlier_results and _repeats(results, earlier_results) and run.get("baselines"):
         baselines = {"baselines": run["baselines"]}
     else:
         readable = [case for case, row in zip(cases, rows, strict=True) if row["scored_frames"]]
-        found = _score_baselines(plan, readable, scorer, accelerator, progress)
-        baselines = {"baselines": found | score_single_frames(rows, scorer), "baselines_fitted_to": "scored"}
+        training = _list_training_cases(plan, run) if is_own_test and not measured else []
+        scores = _score_baselines(plan, training, readable, scorer, accelerator, progress)
+        scores |= score_single_frames(rows, scorer)
+        if training:
+            baselines = {"baselines": _add_earlier_baselines(scores, results, run)}
+        else:
+            baselines = {"baselines": scores, "baselines_fitted_to": "scored"}
     record = {
         **requested,
         "weights": loaded.initial_weights,
@@ -316,17 +323,49 @@ def _repeats(results: dict[str, float], of_run: dict[str, float | None]) -> bool
     return all(name in of_run and abs((of_run[name] or 0.0) - value) < 1e-4 for name, value in defined.items())
 
 
-def _score_baselines(
-    plan: EvaluationPlan, cases: Sequence[Case], scorer: Scorer, accelerator: Accelerator, progress: Progress
+def _list_training_cases(plan: EvaluationPlan, run: Mapping[str, Any]) -> list[Case]:
+    """Return the cases to which the run has fitted its baselines; none if other classes are scored now."""
+    if plan.matching:
+        return []
+    damaged = run.get("damaged", {})
+    cases = [case for case in plan.index.cases if plan.parts.get(case.case_id) == "train"]
+    cases = [drop_unneeded_masks(case, plan.outputs) for case in cases if case.case_id not in damaged]
+    partial_classes = plan.composed.config.train.partial_classes
+    return list(mark_unknown_classes(cases, plan.outputs, partial_classes)) if partial_classes else cases
+
+
+def _add_earlier_baselines(
+    scores: dict[str, dict[str, float]], results: dict[str, float], run: Mapping[str, Any]
 ) -> dict[str, dict[str, float]]:
-    """Score the trivial baselines. The training data need not be at hand, so they are fitted to the scored cases."""
+    """Keep a run's baselines, such as the untrained network, for its own metrics, if these give what they gave."""
+    earlier_results = run.get("results") or {}
+    shared = {name: value for name, value in results.items() if name in earlier_results}
+    if not _repeats(shared, earlier_results):
+        return scores
+    combined = dict(scores)
+    for baseline, values in (run.get("baselines") or {}).items():
+        if kept := {name: value for name, value in values.items() if name in shared and value is not None}:
+            combined[baseline] = scores.get(baseline, {}) | kept
+    return combined
+
+
+def _score_baselines(
+    plan: EvaluationPlan,
+    training: Sequence[Case],
+    cases: Sequence[Case],
+    scorer: Scorer,
+    accelerator: Accelerator,
+    progress: Progress,
+) -> dict[str, dict[str, float]]:
+    """Score the trivial baselines. Without ``training`` cases, they are fitted to the scored ones."""
     scorer = dataclasses.replace(without_further_metrics(scorer, plan.composed.config.metrics), matching=None)
 
     def score(baseline: nn.Module, name: str) -> dict[str, float]:
         track = functools.partial(progress.track, what=f"{name} baseline")
         return scorer.summarise(score_cases(baseline, cases, scorer, accelerator, track))
 
-    data = [video for case in cases for video in case.videos], cases, scorer.outputs, scorer.clips.config
+    fitted_to = training or [video for case in cases for video in case.videos]
+    data = fitted_to, cases, scorer.outputs, scorer.clips.config
     with progress:
         return score_baselines(accelerator, data, score, progress.note)
 

@@ -185,6 +185,13 @@ def test_evaluate_pools_the_folds_and_goes_on_after_a_stop(trained, steps, monke
         medvid.evaluate("cv", out=result.path)
 
 
+def test_a_further_metric_leaves_the_baselines_as_they_were(trained, steps):
+    baselines = medvid.evaluate("cv/fold0", metrics=["dice", "hd95"]).record["baselines"]
+    expected = StoredRun(trained / "both/fold0").record["baselines"]
+    assert baselines["constant"] == pytest.approx(expected["constant"])
+    assert baselines["untrained"]["dice"] == pytest.approx(expected["untrained"]["dice"])
+
+
 def test_finished_runs_get_the_metrics_that_they_lack(trained, steps, capsys):
     files = read_files("cv")
     words = ["compare", "A=cv", f"B={trained / 'both'}", "metrics=[hd95]", "--no-cost", "--out", "comparison"]
