@@ -249,6 +249,10 @@ def _describe_changed_arguments(run: StoredRun, inputs: Inputs) -> Iterator[str]
             continue
         if key == "model.name" and is_own(value) and shorten_name(str(stored[key])) == shorten_name(value):
             yield _describe_edit(value)
+        elif value == "":
+            yield f"was trained with {key}={stored.get(key)}, not without it."
+        elif stored.get(key) == "":
+            yield f"was trained without {key}, not with {value}."
         else:
             yield f"was trained with {key}={stored.get(key)}, not {value}."
     if inputs.metrics:

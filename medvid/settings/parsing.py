@@ -208,6 +208,8 @@ def as_plain(key: str, value: Any) -> Any:
         return value
     if isinstance(value, Sequence):
         return [as_plain(key, item) for item in value]
+    if callable(value) and key in ("optimizer", "transform", "metrics", "callbacks"):
+        raise ConfigError(f"Your own {key} cannot be a setting or part of a recipe. Give the call the argument {key}=.")
     raise ConfigError(f"{key} has the type {type(value).__name__}. Give a number, a text, a path or a list of these.")
 
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 from torch import nn
 
 import medvid
@@ -168,3 +169,8 @@ def test_a_comparison_is_reused_until_a_recipe_or_a_default_is_edited(tmp_path):
     for edited, key in ((derive_deep(), "loss"), (derive_deep(3, loss=["dice", smoothness]), "model.head_layers")):
         with pytest.raises(ConfigError, match=f"was trained with {key}"):
             compare(edited)
+
+
+def test_an_optimiser_in_a_recipe_is_sent_to_the_call():
+    with pytest.raises(ConfigError, match="Give the call the argument optimizer="):
+        medvid.derive("unet", name="ours", recipe={"optimizer": torch.optim.SGD})
