@@ -10,7 +10,8 @@ def frame_size(case: Case) -> tuple[int, int]:
     Raises:
         DataError: a file cannot be read.
     """
-    video, masks = case.streams["video"], case.streams.get("mask")
+    video = case.streams["video"]
+    masks = case.streams.get("mask")
     if video.paths or masks is None or ":" not in masks.reader or case.labelled == ():
         return image_size(video)
     shape = read_generated(masks, [min(case.labelled or (0,))]).shape  # without a list, all are annotated

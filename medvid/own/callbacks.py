@@ -43,9 +43,12 @@ class _AfterValidation:
     """Calls a function with those arguments of ``medvid_evaluated`` that it names. What it prints is not muted."""
 
     def __init__(self, function: Callable[..., object]) -> None:
-        self.function, self.stdout, self.stderr, self.was_called = function, sys.stdout, sys.stderr, False
+        self.function = function
+        self.stdout = sys.stdout
+        self.stderr = sys.stderr
+        self.was_called = False
         signature = read_signature(function)
-        takes_all = any(each.kind is each.VAR_KEYWORD for each in signature.parameters.values())
+        takes_all = any(argument.kind is argument.VAR_KEYWORD for argument in signature.parameters.values())
         self.wanted = [name for name in _OFFERED if takes_all or name in signature.parameters]
         try:
             signature.bind(**dict.fromkeys(self.wanted))

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from medvid.own.callbacks import register_callbacks
+from medvid.own.derivation import has_functions
 from medvid.own.fingerprints import keep_initial_loss
 from medvid.own.naming import choose_free_name
 from medvid.own.specs import bring, choose_name, name_with_options
@@ -80,7 +81,7 @@ def take_loss(settings: GivenSettings, loss: GivenLoss | None = None) -> tuple[G
         return settings, loss
     remaining = flatten(settings)
     for key in ("loss", "loss.name"):
-        if any(callable(term) for term, _ in pair_with_weights(remaining.get(key))):
+        if has_functions(remaining.get(key)):
             if loss is not None:
                 raise ConfigError("The loss is given twice. Give it either in the settings or as loss=.")
             loss = remaining.pop(key)

@@ -162,7 +162,7 @@ class TrainingRequest:
         typed = given.keys() & self.user.values.keys()  # a derived model is planned like its base
         architecture = any(key.startswith("model.") for key in typed - {*_SAME_NETWORK, *switches})
         # settings of the recipe's loss ask for the recipe, if a plan would take another loss
-        losses = [each.settings.get("loss") for each in model.candidates]
+        losses = [candidate.settings.get("loss") for candidate in model.candidates]
         has_other_loss = any(loss not in (None, model.recipe.get("loss")) for loss in losses)
         recipe = has_other_loss and "loss.name" not in given and any(key.startswith("loss.") for key in given)
         return bool(self.data or given.get("dataset.root")) and not (architecture or recipe or chosen)

@@ -25,21 +25,23 @@ _TOPICS = {
 """What each section of the settings is called in a paper, in the order of the caption."""
 
 
-def write_caption(found: Comparison) -> Iterator[str]:
+def write_caption(comparison: Comparison) -> Iterator[str]:
     """Yield the sentences that a reader needs who has only the table."""
-    run = found.first_run
-    tested = f"pooled over {counted(found.folds, 'fold')}" if found.folds else f"{run.record.get('split')} part"
-    seeds = sorted({len(entry.runs) for entry in found.rows})
+    run = comparison.first_run
+    folds = comparison.folds
+    tested = f"pooled over {counted(folds, 'fold')}" if folds else f"{run.record.get('split')} part"
+    seeds = sorted({len(entry.runs) for entry in comparison.rows})
     repeated = "one seed" if seeds == [1] else f"mean ± standard deviation over {' or '.join(map(str, seeds))} seeds"
-    yield f"{describe_cases(found)}, {tested}; {repeated}."
+    yield f"{describe_cases(comparison)}, {tested}; {repeated}."
     yield "Brackets hold 95 % intervals over patients."
-    if compared := sum(bool(entry.differences) for entry in found.rows):
+    if compared := sum(bool(entry.differences) for entry in comparison.rows):
         test = "a permutation test" + (" with Holm's correction" if compared > 1 else "")
-        yield f"Differences from {found.reference} are paired by patient; p is from {test}."
-    if found.differing_settings:
-        yield f"The rows differ in {joined(_name_topics(found.differing_settings))}."
-    yield from say_once({entry.name: _describe_departure(entry.trained) for entry in found.rows}, "All rows")
-    if cost := next((entry.cost for entry in found.rows if entry.cost), None):
+        yield f"Differences from {comparison.reference} are paired by patient; p is from {test}."
+    if comparison.differing_settings:
+        yield f"The rows differ in {joined(_name_topics(comparison.differing_settings))}."
+    departures = {entry.name: _describe_departure(entry.trained) for entry in comparison.rows}
+    yield from say_once(departures, "All rows")
+    if cost := next((entry.cost for entry in comparison.rows if entry.cost), None):
         machine = f"{cost.device}, {counted(cost.threads, 'thread')}{', not idle' if cost.was_busy else ''}"
         yield f"Operations and speed are those of a whole video ({machine})."
 
