@@ -137,6 +137,8 @@ def test_settings_named_in_sentences_exist(text):
     if text.path.name in ("CHANGELOG.md", "upgrading.md"):  # they tell of settings that were removed
         known["train"].add("published_network")
         known["augment"].add("backend")
+    if text.path.name == "change-a-model.md":  # its example declares this setting
+        known["model"].add("elu_alpha")
     named = [found for span in text.spans() for found in _KEY.findall(span)]
     assert [f"{section}.{key}" for section, key in named if key not in known[section] | _NO_SETTING] == []
 

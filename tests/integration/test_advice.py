@@ -124,12 +124,11 @@ def test_models_that_predict_different_things_are_compared_in_what_both_can(refu
 
 
 class Notes:
-    """What a training script may have kept beside its weights."""
+    def __reduce__(self):
+        return len, ("notes",)
 
 
-def test_weights_with_more_than_tensors_are_read_once_they_are_saved_bare(tmp_path, monkeypatch):
-    monkeypatch.setattr("__main__.Notes", Notes, raising=False)
-    monkeypatch.setattr(Notes, "__module__", "__main__")
+def test_weights_that_call_a_function_are_read_once_they_are_saved_bare(tmp_path):
     torch.save({"state_dict": {"a": torch.ones(2)}, "notes": Notes()}, tmp_path / "theirs.pth")
     with pytest.raises(CheckpointError, match="Save the bare state dict"):
         read_state(tmp_path / "theirs.pth")

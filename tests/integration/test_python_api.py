@@ -51,7 +51,7 @@ def test_the_short_name_offers_all_public_names():
     added = {"AsVolume", "FrameByFrame", "Lesion", "Remark", "Segment", "compare", "cross_validate", "export"}
     added |= {"Clips", "PlainLoss", "Prediction", "Predictor", "Videos", "add_device", "clips", "evaluate", "predict"}
     added |= {"create_loss", "create_metric", "list_datasets", "list_losses", "list_metrics", "open_dataset", "train"}
-    added |= {"derive"}
+    added |= {"StopTraining", "derive"}
     assert dir(medvid) == sorted({*medvid_core.__all__, *added})
     assert (medvid.OutputSpec, medvid.__version__) == (medvid_core.OutputSpec, medvid_core.__version__)
     with pytest.raises(AttributeError, match="trian"):
@@ -125,7 +125,7 @@ def test_python_values_arrive_as_they_are():
         (lambda: medvid.train(3), "model has the type int. Give a name, such as 'unet', a module"),
         (lambda: medvid.train("unet", data=[1]), "data has the type list. Give a text or a path"),
         (lambda: medvid.train("unet", settings="seed=1"), r"'seed=1' cannot be used. Give \{'train.epochs': 20\} or"),
-        (lambda: medvid.train("unet", settings={"loss": torch.nn.MSELoss()}), "loss has the type MSELoss"),
+        (lambda: medvid.train("unet", settings={"seed": torch.nn.MSELoss()}), "seed has the type MSELoss"),
         (lambda: medvid.train("unet", settings={"train.epoch": 1}), r"\(value 1, settings\).*train.epochs"),
         (lambda: medvid.train("unet", device="tpu"), "Give `device` one of auto"),
         (lambda: medvid.train(), "Choose one with model=NAME"),

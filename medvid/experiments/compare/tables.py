@@ -103,10 +103,8 @@ def list_tables(found: Comparison) -> list[Table]:
 
 def _tabulate_results(found: Comparison) -> Table:
     run = found.first_run
-    lead = (
-        f"{describe_cases(found)}, {run.record.get('split')} part of {run.data_name}. In brackets the 95 % "
-        "interval over patients."
-    )
+    tested = "pooled test folds" if found.folds else f"{run.record.get('split')} part"
+    lead = f"{describe_cases(found)}, {tested} of {run.data_name}. In brackets the 95 % interval over patients."
     if any(len(entry.runs) > 1 for entry in found.rows):
         lead += (
             " Several seeds: the mean, ± the standard deviation over seeds. Intervals and tests describe how "

@@ -167,6 +167,7 @@ OF_ANOTHER = {
 
 def test_every_setting_is_tried():
     elsewhere = ("wide", "sector", "deform", "scanner", "variants", "skip_encoder", "contraction", "preset", "pad")
+    elsewhere += ("transform",)
     assert {*ONE_BY_ONE, *OF_ANOTHER, *elsewhere} == {*vars(AugmentConfig())}
 
 
