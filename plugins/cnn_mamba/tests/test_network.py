@@ -518,7 +518,7 @@ def test_unknown_encoder():
     with pytest.raises(ConfigError) as error:
         network(encoder="resnet19")
     assert str(error.value).startswith(test_unknown_encoder.__doc__)
-    with pytest.raises(ConfigError, match=r"Near it: .*test_convnext"):
+    with pytest.raises(ConfigError, match="Did you mean 'test_resnet'"):
         network(encoder="test_resnet9")
 
 

@@ -124,9 +124,9 @@ def read_ranges(url: str, ranges: Sequence[Range], advice: str) -> list[bytes]:
         starts, ends = (list(each) for each in zip(*ranges, strict=True))
         parts: list[Any] = system.cat_ranges([path] * len(ranges), starts, ends, on_error="return")
         for part, (start, end) in zip(parts, ranges, strict=True):
-            if isinstance(part, Exception):
+            if isinstance(part, Exception) and "support range requests" not in str(part):
                 raise part
-            if len(part) > end - start:
+            if isinstance(part, Exception) or len(part) > end - start:  # fsspec before 2027.1 returns the whole file
                 raise NotImplementedError("the server ignores ranges; use one that serves them, or a folder")
             if len(part) < end - start:
                 raise OSError(f"{len(part)} bytes came instead of {end - start}")

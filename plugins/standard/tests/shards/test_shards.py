@@ -15,6 +15,7 @@ import fsspec
 import numpy as np
 import pytest
 import webdataset
+from fsspec import AbstractFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from PIL import Image
 
@@ -44,6 +45,12 @@ def impatient(monkeypatch):
     monkeypatch.setenv(store.PATIENCE, "0")
     monkeypatch.setattr(store, "_WORKED", set())
     reader._table.cache_clear()
+
+
+@pytest.fixture
+def by_requests(monkeypatch):
+    """Let a folder read each range with its own `cat_file`, as an object store does."""
+    monkeypatch.setattr(LocalFileSystem, "cat_ranges", AbstractFileSystem.cat_ranges)
 
 
 def words(settings):
@@ -177,7 +184,7 @@ def test_webdataset_reads_them(echo):
 
 
 @pytest.fixture
-def requests(monkeypatch):
+def requests(by_requests, monkeypatch):
     """Name, first byte and end of all that is read."""
     asked, read = [], LocalFileSystem.cat_file
 
@@ -383,6 +390,7 @@ def test_a_shard_that_is_not_whole_is_no_damaged_case(echo, packed, change, said
 
 
 @pytest.mark.parametrize("of_s3", [False, True])
+@pytest.mark.usefixtures("by_requests")
 def test_a_refusal_is_waited_for_only_after_a_success(packed, of_s3, monkeypatch):
     fault = pytest.importorskip("botocore.exceptions").NoCredentialsError() if of_s3 else PermissionError("expired")
     source, read, faults = open_dataset(packed).cases[0].streams["video"], LocalFileSystem.cat_file, [fault]
@@ -438,6 +446,7 @@ def test_a_truncated_index_is_noticed_and_can_be_written_again(echo, packed, nam
     assert files(packed) == files(echo)
 
 
+@pytest.mark.usefixtures("by_requests")
 def test_a_passing_fault_is_waited_for(packed, monkeypatch):
     source = open_dataset(packed).cases[0].streams["video"]
     wanted, read = read_images(source, [1]), LocalFileSystem.cat_file
