@@ -52,7 +52,7 @@ def test_the_script_gives_the_masks_of_predict(tmp_path, monkeypatch):
     model = build(0.9, "vivim", encoder="test_resnet", temporal_stage=True, mamba_depths=(0, 0, 0, 0))
     model.temporal_stage.strength.data.fill_(1)
     model.temporal_stage.is_lesion = torch.tensor([0.0, 1.0])
-    model._segment = lambda video, real: torch.stack([0 * video[:, :, 0], 3 * video[:, :, 0]], 2)
+    model._segment = lambda video, real: {"mask": torch.stack([0 * video[:, :, 0], 3 * video[:, :, 0]], 2)}
     frames = np.random.default_rng(0).integers(30, size=(70, 48, 40, 3), dtype=np.uint8)
     frames[:, 4:18, 4:18] = frames[:, 32:44, 24:36] = 150
     frames[60:62, 4:18, 4:18] = 255

@@ -275,7 +275,7 @@ def test_a_model_with_a_temporal_stage_chooses_the_orientation_by_single_frames(
     model = create_model("vivim", outputs=[MASK], preset="tiny", **settings).eval()
     model.medvid = replace(model.medvid, size=(48, 48), frames=1, form=build([MASK]).medvid.form)
     model.temporal_stage.strength.data.fill_(1)
-    model._segment = lambda video, real: Network([MASK]).forward({"video": video})["mask"]
+    model._segment = lambda video, real: Network([MASK]).forward({"video": video})
     export(model, tmp_path / "export")
     both = Predictor.load(model), predict.Model(tmp_path / "export/model.onnx")
     found = {name: compare(both, VARIATIONS[name](film(0))) for name in ("ordinary", "mirrored", "switched")}
