@@ -12,8 +12,8 @@ import pytest
 from medvid.evaluation import cache as kept_rows
 from medvid.evaluation.cache import RowCache
 from medvid.evaluation.scorer import Scorer
+from medvid.experiments.cv import evaluating
 from medvid.prediction import case_folders
-from medvid.reports import show
 from medvid.system.devices import create_accelerator
 from medvid_core.data.cases import Case, Source
 from medvid_core.evaluation.scoring import CaseRow
@@ -68,7 +68,7 @@ def test_an_evaluation_with_other_settings_starts_anew(medvid, stopped, tiny_run
 @pytest.mark.slow
 def test_an_evaluation_that_is_stopped_at_its_page(medvid, stopped, refused, tiny_run, tmp_path):
     words = ("evaluate", tiny_run, "evaluate.overlays=0", "--out", tmp_path / "e")
-    assert "the same command goes on" in stopped(show, "show_scored", 1, *words)
+    assert "the same command goes on" in stopped(evaluating, "show_scored", 1, *words)
     assert "already holds another evaluation" in refused(*words, "evaluate.at=model")
     medvid(*words)
     assert (tmp_path / "e" / "evaluation.html").exists()
