@@ -45,7 +45,8 @@ FEWEST_FRAMES = 5
 """No systole is shorter, and no cine has fewer frames."""
 FEWEST_STEPS = 3
 """In a cine, end systole is at least so many frames away from end diastole."""
-_COARSE_S, _COARSE_STEPS = 0.035, 5
+_COARSE_S = 0.035
+_COARSE_STEPS = 5
 """With frames this far apart, a fast heart contracts in at most so many steps, and its curve can pass for noise."""
 _STEEPEST = 0.75
 """A mask that loses this share of the stroke volume from one frame to the next has collapsed."""

@@ -30,7 +30,8 @@ _CONTRACT = "It gets (video, mask), uint8 [T,3,H,W] and [T,H,W], and returns bot
 _TRIAL_PIXELS = 2**22
 """A trial transforms about so many pixels, but at least 8 and at most 48 clips."""
 
-_DARK, _BRIGHT = 30, 220
+_DARK = 30
+_BRIGHT = 220
 _VISIBLE = 40
 """The grey levels of a marker in two trial clips. A smaller difference after a transform no longer locates it."""
 
