@@ -35,9 +35,21 @@ _BRIGHT = 220
 _VISIBLE = 40
 """The grey levels of a marker in two trial clips. A smaller difference after a transform no longer locates it."""
 
+_MARKER_PLACES = ((0, 1 / 8, 5 / 16), (1 / 2, 3 / 8, 9 / 16), (1 / 2, 11 / 16, 3 / 8))
+"""The frame, top and left of markers, as fractions of the clip, away from the axes of symmetry of a frame."""
+
 _STRAY_FRACTION = 0.25
 _LEAST_SHIFT_PX = 1.5
 """A marker has moved if so many of its pixels lie elsewhere, and its centre is so far away."""
+
+
+@dataclass(frozen=True)
+class _MarkerTrace:
+    """Where a marker was put in a clip, and where a transform has left it in the video and the mask; bool [T,H,W]."""
+
+    before: Tensor
+    in_video: Tensor
+    in_mask: Tensor
 
 
 @dataclass(frozen=True)
@@ -102,8 +114,16 @@ class ClipTransform:
         new_video = _check_video(returned[0], video.shape)
         return new_video, _check_mask(returned[1], mask.shape, self.highest_class) if self.highest_class else mask
 
-    def locate_marker(self, video: Tensor, marker: Tensor, seed: int) -> tuple[Tensor, Tensor]:
-        """Return where the pixels under a marker, bool [T,H,W], end up in the video, and where its mask does.
+    def trace_visible_marker(self, video: Tensor, seed: int) -> _MarkerTrace:
+        """Trace markers until one stays in the video. One that has vanished may be erased as well as cropped away."""
+        for marker in _make_markers(len(video), video.shape[-2:]):
+            trace = self._trace_marker(video, marker, seed)
+            if trace.in_video.any():
+                break
+        return trace
+
+    def _trace_marker(self, video: Tensor, marker: Tensor, seed: int) -> _MarkerTrace:
+        """Return where the pixels under a marker end up in the video, and where its mask does.
 
         The video is transformed with a dark marker and with a bright one. Their difference shows the marker, whatever
         has happened to the colours.
@@ -113,12 +133,12 @@ class ClipTransform:
             transformed, mask = self.apply_seeded(video.masked_fill(marker[:, None], level), marker.byte(), seed)
             videos.append(transformed.short())
         difference = (videos[1] - videos[0]).abs().amax(1)
-        return difference > max(_VISIBLE, int(difference.max()) // 2), (mask != 0) & (mask != UNLABELLED)
+        in_video = difference > max(_VISIBLE, int(difference.max()) // 2)
+        return _MarkerTrace(marker, in_video, in_mask=(mask != 0) & (mask != UNLABELLED))
 
     def _require_pixels_in_place(self, video: Tensor, seed: int, others: Sequence[str]) -> None:
-        marker = _make_marker(len(video), video.shape[-2:])
-        in_video, _ = self.locate_marker(_make_trial_video(len(video), video.shape[-2:]), marker, seed)
-        if _has_moved(in_video, marker):
+        trace = self.trace_visible_marker(_make_trial_video(len(video), video.shape[-2:]), seed)
+        if _has_moved(trace.in_video, trace.before):
             raise ConfigError(
                 f"Your transform moves pixels, but cannot move {', '.join(others)} with them. Let it change only "
                 "colours, and use the settings augment.… to move clips."
@@ -209,12 +229,11 @@ def check_transform(name: str, info: ModelInfo) -> None:
     if (transform := build_transform(name, info)) is None:
         return
     video = _make_trial_video(info.frames, info.size)
-    marker = _make_marker(info.frames, info.size)
     with leave_no_trace():
         for seed in range(_count_trials(info)):
             try:
-                in_video, in_mask = transform.locate_marker(video, marker, seed)
-                first, second = (transform.apply_seeded(video, marker.byte(), seed) for _ in range(2))
+                trace = transform.trace_visible_marker(video, seed)
+                first, second = (transform.apply_seeded(video, trace.before.byte(), seed) for _ in range(2))
             except ConfigError:
                 raise
             except Exception as error:
@@ -228,12 +247,13 @@ def check_transform(name: str, info: ModelInfo) -> None:
                     "from the global generators of torch, numpy.random or random, or seed your own from them in each "
                     "call."
                 )
-            if in_video.any() and not in_video[0].any():
+            is_marked_frame = trace.before.flatten(1).any(1)
+            if trace.in_video.any() and not trace.in_video[is_marked_frame].any():
                 raise ConfigError(
                     "Your transform moves frames in time, but their labels and times cannot follow. Keep their order, "
                     "and choose frames with the settings clip.…."
                 )
-            if transform.highest_class and _has_moved(in_video[:1], in_mask[:1]):
+            if transform.highest_class and _has_moved(trace.in_video[is_marked_frame], trace.in_mask[is_marked_frame]):
                 raise ConfigError(
                     f"Your transform does not move the masks with the frames. {_CONTRACT} Move both in the same way, "
                     "as torchvision.transforms.v2 does if it gets both in one call."
@@ -267,14 +287,14 @@ def _make_trial_video(frames: int, size: Sequence[int]) -> Tensor:
     return (128 + 64 * blotches).clamp(0, 255).to(torch.uint8)
 
 
-def _make_marker(frames: int, size: Sequence[int]) -> Tensor:
-    """Return a small rectangle in the first frame, away from all axes of symmetry, as bool [T,H,W]."""
+def _make_markers(frames: int, size: Sequence[int]) -> Iterator[Tensor]:
+    """Yield small rectangles, each in one frame, as bool [T,H,W]."""
     height, width = size
-    marker = torch.zeros(frames, height, width, dtype=torch.bool)
-    top = height // 8
-    left = 5 * width // 16
-    marker[0, top : top + max(4, height // 10), left : left + max(4, width // 10)] = True
-    return marker
+    for place in _MARKER_PLACES:
+        marker = torch.zeros(frames, height, width, dtype=torch.bool)
+        frame, top, left = (int(fraction * length) for fraction, length in zip(place, marker.shape, strict=True))
+        marker[frame, top : top + max(4, height // 10), left : left + max(4, width // 10)] = True
+        yield marker
 
 
 def _has_moved(pixels: Tensor, region: Tensor) -> bool:

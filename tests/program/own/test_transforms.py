@@ -23,6 +23,7 @@ from medvid.training.feeding.deferred import can_defer
 MASK = OutputSpec(name="mask", task="segmentation", classes=("background", "a", "b"))
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
 OWN_GENERATOR = np.random.default_rng(0)
+ZOOM = v2.Compose([v2.CenterCrop((24, 32)), v2.Resize((48, 64))])
 
 
 @pytest.fixture(autouse=True)
@@ -30,13 +31,13 @@ def few_trials(monkeypatch):
     monkeypatch.setattr(transforms, "_TRIAL_PIXELS", 16 * 2 * 48 * 64)
 
 
-def describe(output=MASK):
-    return SimpleNamespace(outputs=(output,), frames=2, size=(48, 64))
+def describe(output=MASK, frames=2):
+    return SimpleNamespace(outputs=(output,), frames=frames, size=(48, 64))
 
 
-def check(function, output=MASK):
+def check(function, output=MASK, frames=2):
     with bring("transform", "own-it", function):
-        transforms.check_transform("own-it", describe(output))
+        transforms.check_transform("own-it", describe(output, frames))
 
 
 def make_clip(**others):
@@ -52,6 +53,8 @@ def make_clip(**others):
         v2.Compose([v2.RandomEqualize(), v2.RandomInvert(), v2.GaussianBlur(9, (0.1, 4)), v2.RandomErasing()]),
         v2.Compose([v2.ToDtype(torch.float32, scale=True), v2.GaussianNoise(), v2.Grayscale()]),
         lambda video, mask: (np.flip(video.numpy(), -1), np.flip(mask.numpy(), -1)),
+        ZOOM,
+        lambda video: video * (torch.arange(48) > 15)[:, None],
         lambda video, gain=0.5: video / 255 * gain * random.random(),
     ],
 )
@@ -76,6 +79,7 @@ def test_usual_transforms_pass(function):
         (lambda video, mask: (video, mask[:, None]), "mask of shape"),
         (lambda video, mask: (video, mask / 2), "the value 0.5"),
         (lambda video, mask: (video, mask * 7), "the value 7. Masks hold the classes 0 to 2"),
+        (lambda video: ZOOM(video), "does not move the masks"),
         (lambda video: video.flip(-1), "does not move the masks"),
         (lambda video, mask: (v2.RandomRotation(20)(video), v2.RandomRotation(20)(mask)), "does not move the masks"),
         (lambda video, mask: (video.flip(0), mask.flip(0)), "moves frames in time"),
@@ -92,8 +96,15 @@ def test_without_masks_the_video_may_move_alone_but_not_away_from_points():
     check(lambda video: video.flip(-1), LABEL)
     check(v2.RandAugment(), LABEL)
     ClipTransform(v2.GaussianBlur(9, 4), 0)(make_clip(points={"apex": None}), seed=0)
-    with pytest.raises(ConfigError, match="cannot move apex with them"):
-        ClipTransform(v2.RandomHorizontalFlip(1), 0)(make_clip(points={"apex": None}), seed=0)
+    for moving in (v2.RandomHorizontalFlip(1), ZOOM):
+        with pytest.raises(ConfigError, match="cannot move apex with them"):
+            ClipTransform(moving, 0)(make_clip(points={"apex": None}), seed=0)
+
+
+def test_the_first_frame_may_be_blanked_but_not_skipped():
+    check(lambda video: video * (torch.arange(4) > 0)[:, None, None, None], frames=4)
+    with pytest.raises(ConfigError, match="moves frames in time"):
+        check(lambda video: video[[1, 2, 3, 3]], frames=4)
 
 
 def test_the_seed_alone_decides_and_the_callers_generators_stay():
