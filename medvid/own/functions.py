@@ -92,7 +92,9 @@ class FunctionLoss:
         """Return notes on the function, given a network's real outputs; see `LossProbe.check`."""
         if self.takes_batch or task_of(self.output).numeric:
             return []
-        logits = outputs[self.output.name][self._find_labelled(batch)]
+        logits = outputs[self.output.name]
+        if task_of(self.output).belongs_to != "clip":
+            logits = logits[batch["frame_real"]]
         is_log_softmax = logits.shape[1] > 1 and logits.logsumexp(1).abs().max() < 0.05
         probe = self._make_probe(outputs[self.output.name].shape)
         return [] if is_log_softmax else probe.check(probe.choose_form(), is_alone)
@@ -142,12 +144,12 @@ class FunctionLoss:
         if self.takes_batch:
             return real.any(1)
         if level == "pixel":
-            return batch["mask_labelled"]
+            return batch["mask_labelled"] & real
         present = batch["targets_present"] if level == "clip" else batch["frame_targets_present"]
         if self.output.name not in present:
             return torch.zeros_like(real)
         if level == "frame":
-            return present[self.output.name]
+            return present[self.output.name] & real
         return present[self.output.name] & batch["targets"][self.output.name].reshape(len(real), -1).isfinite().all(1)
 
     def _pair(self, logits: Tensor, batch: Batch, labelled: Tensor) -> tuple[Tensor, Tensor]:
