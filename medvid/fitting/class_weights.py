@@ -9,7 +9,7 @@ from medvid.fitting.layers.linear_probe import Line, LinearProbe
 from medvid.fitting.patients import LeftOut
 from medvid.fitting.session import Session
 from medvid.media.thinning import thin_videos
-from medvid.settings.loss_terms import LossTerm
+from medvid.settings.loss_terms import LossTerm, select_active_terms
 from medvid_core.arrays import Floats
 from medvid_core.data.sampling import draw_rare_start
 from medvid_core.specs import OutputSpec
@@ -50,7 +50,7 @@ def _find_weights(session: Session, output: OutputSpec) -> Floats:
 def average_class_weights(terms: Sequence[LossTerm], output: OutputSpec) -> Floats:
     """Return the class weights [K] of a loss: the weighted mean over those terms that can weigh an output's classes."""
     equal = np.ones(len(output.classes))
-    reading = [term for term in terms if term.weight and term.select_outputs([output])]
+    reading = [term for term in select_active_terms(terms) if term.select_outputs([output])]
     terms = [term for term in reading if "class_weights" in term.settings]
     if not terms:
         return equal

@@ -22,6 +22,7 @@ from medvid.own.probes import run_training_steps
 from medvid.own.probing import find_leaves
 from medvid.own.sketches import isolate
 from medvid.settings.heads import is_trained_as_declared
+from medvid.settings.loss_terms import select_active_terms
 from medvid.settings.parsing import quoted_setting
 from medvid.settings.resolved import ResolvedConfig
 from medvid_core.cases import Batch
@@ -62,9 +63,10 @@ def needs_trial(composed: ResolvedConfig, outputs: tuple[OutputSpec, ...]) -> bo
         return True
     values = composed.settings.items()
     heads = [head for head in composed.model.heads if not (head.without and head.without.items() <= values)]
-    if not all(is_trained_as_declared(registry(), head, composed.loss_terms) for head in heads):
+    terms = select_active_terms(composed.loss_terms)
+    if not all(is_trained_as_declared(registry(), head, terms) for head in heads):
         return True
-    return len(outputs) > 1 and any(is_editable("loss", term.name) for term in composed.loss_terms)
+    return len(outputs) > 1 and any(is_editable("loss", term.name) for term in terms)
 
 
 def find_untrained_heads(network: nn.Module, loss: Loss, streams: tuple[str, ...] = ()) -> dict[str, list[str]]:

@@ -7,7 +7,7 @@ from torch import Tensor, nn
 
 from medvid.own.functions import FunctionLoss
 from medvid.own.probing import copy_for_trial
-from medvid.settings.loss_terms import LossSumConfig, LossTerm, require_matching_outputs
+from medvid.settings.loss_terms import LossSumConfig, LossTerm, require_matching_outputs, select_active_terms
 from medvid_core.cases import Batch, Case
 from medvid_core.contract import mapping_of
 from medvid_core.losses.base import ChecksTraining, Loss, build_loss
@@ -69,13 +69,14 @@ def _name_part(term: LossTerm, part: str) -> str:
 
 
 def build_loss_sum(config: LossSumConfig, outputs: tuple[OutputSpec, ...]) -> LossSum:
-    """Build each term for the outputs of its tasks.
+    """Build each term for the outputs of its tasks, unless its weight is 0.
 
     Raises:
         ConfigError: a term reads no output, or no term trains one.
     """
     require_matching_outputs(config.terms, outputs)
-    terms = [(term, build_loss(term.spec, term.config, term.select_outputs(outputs))) for term in config.terms]
+    active_terms = select_active_terms(config.terms)
+    terms = [(term, build_loss(term.spec, term.config, term.select_outputs(outputs))) for term in active_terms]
     has_stages = any(find_methods(inspect.unwrap(loss)).has_stages for _, loss in terms)
     return _StagedLossSum(terms) if has_stages else LossSum(terms)
 

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from medvid.settings.layers import Layers
-from medvid.settings.loss_terms import LossTerm
+from medvid.settings.loss_terms import LossTerm, select_active_terms
 from medvid.settings.origins import Giver, Origin
 from medvid.settings.parsing import format_value
 from medvid.settings.resolved import ResolvedConfig
@@ -22,11 +22,12 @@ def leave_out_untrained_heads(registry: Registry, layers: Layers, composed: Reso
         Whether there was any.
     """
     values = composed.settings
+    terms = select_active_terms(composed.loss_terms)
     has_changed = False
     for head in composed.model.heads:
         keys = [key for key, value in head.without.items() if format_value(values[key]) != format_value(value)]
         is_optional = keys and all(layers.origin(key).giver in _GIVERS_WITH_A_LOSS for key in keys)
-        if is_optional and not _may_be_trained(registry, head, composed.loss_terms):
+        if is_optional and not _may_be_trained(registry, head, terms):
             layers.add({key: head.without[key] for key in keys}, Origin(Giver.UNTRAINED_HEAD, (head.name,)))
             has_changed = True
     return has_changed

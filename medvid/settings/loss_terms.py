@@ -153,6 +153,11 @@ def is_sum(terms: Sequence[LossTerm]) -> bool:
     return terms[0].section != "loss"
 
 
+def select_active_terms(terms: Sequence[LossTerm]) -> list[LossTerm]:
+    """Return the terms that are computed. One of weight 0 is not, so it trains nothing and needs nothing."""
+    return [term for term in terms if term.weight]
+
+
 def name_loss(terms: Sequence[LossTerm]) -> str:
     """Return the value of ``loss.name`` for these terms."""
     return format_loss([(term.name, term.weight) for term in terms])
@@ -162,14 +167,14 @@ def combine_terms(terms: Sequence[LossTerm]) -> tuple[LossSpec, Any]:
     """Return the spec and the configuration from which the loss of these terms is built."""
     if not is_sum(terms):
         return terms[0].spec, terms[0].config
-    specs = [term.spec for term in terms]
+    active_specs = [term.spec for term in select_active_terms(terms)]
     spec = LossSpec(
         name=name_loss(terms),
-        tasks=tuple(dict.fromkeys(task for spec in specs for task in spec.tasks)),
+        tasks=tuple(dict.fromkeys(task for term in terms for task in term.spec.tasks)),
         build="medvid.own.loss_sum:build_loss_sum",
-        streams=tuple(dict.fromkeys(stream for spec in specs for stream in spec.streams)),
-        unlabelled=any(term.spec.unlabelled and term.weight > 0 for term in terms),
-        capturable=all(spec.capturable for spec in specs),
+        streams=tuple(dict.fromkeys(stream for spec in active_specs for stream in spec.streams)),
+        unlabelled=any(spec.unlabelled for spec in active_specs),
+        capturable=all(spec.capturable for spec in active_specs),
         card=Card(summary="A weighted sum of losses."),
     )
     return spec, LossSumConfig(tuple(terms))
@@ -217,7 +222,7 @@ def require_matching_outputs(terms: Sequence[LossTerm], outputs: Sequence[Output
     Raises:
         ConfigError: it names the term to add or to leave out.
     """
-    trained = {output.name for term in terms if term.weight for output in term.select_outputs(outputs)}
+    trained = {output.name for term in select_active_terms(terms) for output in term.select_outputs(outputs)}
     untrained = [output for output in outputs if output.name not in trained]
     missing = " and ".join(dict.fromkeys(task_of(output).loss for output in untrained))
     if idle := [term for term in terms if not term.select_outputs(outputs)]:

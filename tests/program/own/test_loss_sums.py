@@ -95,12 +95,19 @@ def test_a_sum_that_does_not_fit_is_refused_with_one_that_does(example, terms, o
     assert medvid.create_loss(working, outputs).mean(*example).isfinite()
 
 
+def test_a_term_of_weight_0_cannot_spoil_the_sum(example):
+    loss = medvid.create_loss(["dice", (lambda outputs, batch: torch.nan * outputs["mask"].mean(), 0)], [MASK])
+    assert loss.mean(*example) == medvid.create_loss("dice", [MASK]).mean(*example)
+
+
 def test_a_sum_needs_what_any_term_needs():
     dice, focal = find_terms(registry(), ["dice", "focal"])
     assert combine_terms([dice, focal])[0].capturable
     demanding = replace(focal, spec=replace(focal.spec, streams=("flow",), unlabelled=True, capturable=False))
     spec, _ = combine_terms([dice, demanding])
     assert (spec.streams, spec.unlabelled, spec.capturable) == (("flow",), True, False)
+    spec, _ = combine_terms([dice, replace(demanding, weight=0)])
+    assert (spec.streams, spec.unlabelled, spec.capturable) == ((), False, True)
     assert not find_methods(medvid.create_loss(["dice", area], [MASK])).has_stages
 
 

@@ -59,6 +59,12 @@ class TwoHeads(nn.Module):
         return {"mask": self.mask(pixels).movedim(-1, 2), "edge": self.edge(pixels), "features": pixels}
 
 
+def list_small_paper_settings():
+    tiny = registry().find("model", "vivim").spec.presets["tiny"]
+    words = [f"{key}={list(value)}" for key, value in tiny.items() if key.startswith("model.") and type(value) is tuple]
+    return [*words, *QUICK, "train.method=paper", "model.decoder_width=8", "clip.size=[32,32]"]
+
+
 def check(model, outputs, *words, loss=None, loaded=None):
     with bring_model(model) as name, bring_components(loss, ()) as chosen:
         composed = compose(registry(), name, overrides=["preset=tiny", *words, *chosen])
@@ -79,6 +85,8 @@ def check(model, outputs, *words, loss=None, loaded=None):
         ("dice-ce", [], False),
         (of_masks, [], False),
         (None, ["loss.edge=none"], False),
+        ([("structure", 0), "focal"], [], False),
+        ([(reads_both, 0), "focal"], [], False),
     ],
 )
 def test_a_method_loses_the_head_that_came_with_its_loss(loss, words, has_edges):
@@ -94,7 +102,9 @@ def test_a_method_loses_the_head_that_came_with_its_loss(loss, words, has_edges)
     ("model", "output", "words", "head"),
     [
         ("vivim", MASK, ["model.edge=true", "loss=dice-ce"], "edge branch"),
+        ("vivim", MASK, ["model.edge=true", "loss=[dice-ce,0*structure]", "loss.edge=released"], "edge branch"),
         ("attention-branch", GRADE, ["loss=cross-entropy"], "attention branch"),
+        ("attention-branch", GRADE, ["loss=[cross-entropy,0*two-stream]"], "attention branch"),
     ],
 )
 def test_a_head_that_stays_is_refused_with_choices_that_work(model, output, words, head):
@@ -107,6 +117,8 @@ def test_a_head_that_stays_is_refused_with_choices_that_work(model, output, word
 def test_a_head_of_ones_own_must_be_read_frozen_or_loaded():
     with pytest.raises(ConfigError, match=r"the head 'edge' .*\(network\.edge\.bias, network\.edge\.weight\)"):
         check(TwoHeads(), [MASK], loss=reads_mask)
+    with pytest.raises(ConfigError, match="the head 'edge'"):
+        check(TwoHeads(), [MASK], loss=[reads_mask, (reads_both, 0)])
     check(TwoHeads(), [MASK], loss=reads_both)
     check(TwoHeads(), [MASK], loss=ReadsEdgesLate())
     check(TwoHeads(), [MASK], loss=reads_mask, loaded=("network.edge.bias", "network.edge.weight"))
@@ -122,15 +134,23 @@ def test_an_output_that_a_function_forgets_is_refused():
 
     with pytest.raises(ConfigError, match=r"the head 'phase' .*outputs=\[grade\].*add the term auto"):
         check("cnn-mamba", [GRADE, PHASE], loss=reads_grade)
+    with pytest.raises(ConfigError, match="the head 'phase'"):
+        check("cnn-mamba", [GRADE, PHASE], loss=[reads_grade, ("auto", 0)])
     check("cnn-mamba", [GRADE, PHASE], loss=[reads_grade, "auto"])
+
+
+@pytest.mark.slow
+def test_a_run_leaves_out_the_head_that_only_terms_of_weight_0_read(tmp_path):
+    loss = ["dice-ce", ("structure", 0), (reads_both, 0)]
+    run = medvid.train("vivim", None, list_small_paper_settings(), weights="random", loss=loss, out=tmp_path / "run")
+    assert sum("the edge branch is left out" in note for note in run.record["notes"]) == 1
+    assert not any("edge" in name for name in medvid.load_model(run).state_dict())
 
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_a_series_that_began_with_an_untrained_head_goes_on_with_it(monkeypatch, tmp_path):
-    tiny = registry().find("model", "vivim").spec.presets["tiny"]
-    words = [f"{key}={list(value)}" for key, value in tiny.items() if key.startswith("model.") and type(value) is tuple]
-    words += [*QUICK, "train.method=paper", "loss=dice-ce", "model.decoder_width=8", "clip.size=[32,32]"]
+    words = [*list_small_paper_settings(), "loss=dice-ce"]
     with monkeypatch.context() as as_in_0_9_0:
         as_in_0_9_0.setattr("medvid.settings.composition.leave_out_untrained_heads", lambda *arguments: False)
         as_in_0_9_0.setattr("medvid.own.heads.needs_trial", lambda *arguments: False)
