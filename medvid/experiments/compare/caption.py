@@ -24,6 +24,12 @@ _TOPICS = {
 }
 """What each section of the settings is called in a paper, in the order of the caption."""
 
+_WITHOUT_EFFECT_ON_SCORES = (
+    *("evaluate.frames_alone", "evaluate.changed_cases", "evaluate.overlays"),
+    *("evaluate.prevalence", "evaluate.consecutive", "evaluate.batch_size"),
+)
+"""Settings that only add diagnostics to a report, or divide the work. The caption leaves them out."""
+
 
 def write_caption(comparison: Comparison) -> Iterator[str]:
     """Yield the sentences that a reader needs who has only the table."""
@@ -37,8 +43,8 @@ def write_caption(comparison: Comparison) -> Iterator[str]:
     if compared := sum(bool(entry.differences) for entry in comparison.rows):
         test = "a permutation test" + (" with Holm's correction" if compared > 1 else "")
         yield f"Differences from {comparison.reference} are paired by patient; p is from {test}."
-    if comparison.differing_settings:
-        yield f"The rows differ in {joined(_name_topics(comparison.differing_settings))}."
+    if topics := _name_topics(key for key in comparison.differing_settings if key not in _WITHOUT_EFFECT_ON_SCORES):
+        yield f"The rows differ in {joined(topics)}."
     departures = {entry.name: _describe_departure(entry.trained) for entry in comparison.rows}
     yield from say_once(departures, "All rows")
     if cost := next((entry.cost for entry in comparison.rows if entry.cost), None):
