@@ -12,7 +12,6 @@ from typing import Any
 from accelerate.utils import patch_environment
 
 from medvid.api import Place, as_path, as_text, run_as_command
-from medvid.experiments.compare.cost import CostSettings
 from medvid.experiments.compare.experiment import CompareOptions, train_and_compare
 from medvid.experiments.cv import cv
 from medvid.experiments.cv.options import CvOptions
@@ -161,7 +160,6 @@ def compare(
             models=rows,
             folds=None if folds is None else _as_integer("folds", folds),
             seeds=_as_integer("seeds", seeds),
-            cost_settings=CostSettings(measures_cpu_memory=False),
         )
         folder = _as_folder(out)
         flags: dict[str, object] = {

@@ -4,26 +4,21 @@ The true cost is that of a whole video, from its file to the answers (`VideoCost
 on one window of the model's clip length that is already in memory.
 """
 
-import contextlib
-import json
 import math
-import os
 import platform
 import statistics
-import subprocess
-import sys
 import time
+import weakref
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import psutil
 import torch
 from accelerate import Accelerator
 from torch import nn
+from torch.nn.modules.module import register_module_forward_pre_hook
 
 from medvid.cohort.preparation import plan_clip_steps, plan_preparation
 from medvid.evaluation.pointing import pointing_of
@@ -33,16 +28,15 @@ from medvid.experiments.compare.whole_video import WholeVideo, find_own_case
 from medvid.media.fan import find_crop
 from medvid.prediction.predictor import Predictor
 from medvid.system.devices import create_accelerator
-from medvid.system.environment import describe_device, measure_process_peak_mib
+from medvid.system.environment import describe_device
 from medvid.system.gpu_errors import is_out_of_memory
-from medvid.system.lifetime import skip_teardown
+from medvid.system.memory import peak_bytes
 from medvid.system.progress import Progress
 from medvid.system.reuse import indexed_once
 from medvid.system.workers import Share
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.cases import Batch, Sample, drop_masks
 from medvid_core.data.loader import ClipPlan
-from medvid_core.io.json import parse_json
 from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
 
@@ -55,39 +49,32 @@ _REPEATS = 3
 
 @dataclass(frozen=True)
 class CostSettings:
-    """How long to measure. The defaults take a few seconds, or two passes of a video if these take longer.
+    """How long to measure. The defaults take a few seconds, or three passes of a video if these take longer.
 
     Attributes:
         runs: timed calls for one clip. With 20, the slowest is about the 95th percentile.
         seconds: time after which fewer calls are enough; energy is measured over the same time.
         idle_seconds: time over which the energy of the idle device is measured.
         batch_sizes: clips at once, for throughput; batches that are too large or too slow are left out.
-        measures_cpu_memory: whether a fresh process is started for that. It cannot load a network of a user's script.
     """
 
     runs: int = 20
     seconds: float = 1.0
     idle_seconds: float = 0.5
     batch_sizes: tuple[int, ...] = (1, 2, 4, 8, 16, 32)
-    measures_cpu_memory: bool = True
 
 
 @dataclass(frozen=True)
 class Memory:
-    """Memory that a model needs for one clip, in MiB; None if it could not be measured.
+    """The peak memory of tensors, weights included, in MiB. Libraries and decoders of video are not counted.
 
     Attributes:
-        model_and_clip: memory of the model and its computation: on a GPU, the peak of allocated memory; on a CPU, the
-            peak of a fresh process minus its memory before the model was loaded.
-        process: the peak of that whole process, libraries included; only on a CPU.
-        note: why there is no value.
-        whole_video: as ``model_and_clip``, while a whole video is read, prepared and predicted.
+        model_and_clip: while the network computes one clip.
+        whole_video: while a whole video is read, prepared and predicted.
     """
 
-    model_and_clip: float | None
-    process: float | None = None
-    note: str = ""
-    whole_video: float | None = None
+    model_and_clip: float
+    whole_video: float
 
 
 @dataclass(frozen=True)
@@ -205,12 +192,9 @@ def measure_cost(directory: Path, device: torch.device, settings: CostSettings, 
     batch = to_device(collate([sample]), device)
     run = caller(model, batch, device)
     whole = WholeVideo(predictor, directory)
-    with ThreadPoolExecutor(1) as pool:  # nothing is timed while the child process runs
-        has_child = device.type == "cpu" and settings.measures_cpu_memory
-        child = pool.submit(memory_of_child, directory, torch.get_num_threads()) if has_child else None
-        counted = count_operations(model, lambda: model(batch))
-        of_video = count_operations(model, whole)
-        memory = child.result() if child else _measure_device_memory(run, whole, device)
+    counted = count_operations(model, lambda: model(batch))
+    of_video = count_operations(model, whole)
+    memory = Memory(measure_memory_mib(model, run, device), measure_memory_mib(model, whole, device))
     time_calls(run, 1, settings.seconds)  # to warm up
     times = time_calls(run, settings.runs, settings.seconds)
     latency_s = statistics.median(times)
@@ -315,7 +299,7 @@ def throughput(
     sample: Sample,
     device: torch.device,
     settings: CostSettings,
-    clip_mib: float | None,
+    clip_mib: float,
     clip_s: float,
 ) -> tuple[int, float]:
     """Return the batch size with the highest throughput, and its clips per second.
@@ -325,8 +309,7 @@ def throughput(
         sample: the clip to repeat.
         device: where it runs.
         settings: batch sizes, and how long to measure.
-        clip_mib: memory of one clip. A batch that would take more than half of the free memory is not tried; if either
-            is unknown, none is.
+        clip_mib: memory of one clip. A batch that would take more than half of the free memory is not tried.
         clip_s: the time of one clip. A batch that would take too long is not tried: less already fills the device.
     """
     best = 1
@@ -334,7 +317,7 @@ def throughput(
     room = _free_mib(device) / 2
     deadline = time.perf_counter() + 2 * settings.seconds
     for size in sorted(set(settings.batch_sizes) - {1}):
-        if clip_mib is None or size * clip_mib > room:
+        if size * clip_mib > room:
             break
         if time.perf_counter() + 2 * size / best_rate > deadline:  # one call warms up, and one is timed
             break
@@ -365,46 +348,14 @@ def _free_mib(device: torch.device) -> float:
     return Share.here().memory / MIB
 
 
-def _measure_device_memory(run: Callable[[], None], whole: WholeVideo, device: torch.device) -> Memory:
-    if device.type == "cuda":
-        torch.cuda.reset_peak_memory_stats(device)
-        run()
-        of_clip = torch.cuda.max_memory_allocated(device) / MIB
-        whole()
-        return Memory(of_clip, whole_video=torch.cuda.max_memory_allocated(device) / MIB)
-    if device.type != "cpu":
-        return Memory(None, note=f"devices of type {device.type!r} do not report their peak")
-    return Memory(None, note="which only medvid-run compare measures on a CPU")
+def measure_memory_mib(model: nn.Module, work: Callable[[], object], device: torch.device) -> float:
+    """Return the peak memory of some work with a model: the weights that it keeps, and the tensors that it makes.
 
-
-def memory_of_child(directory: Path, threads: int) -> Memory:
-    """Return the memory that a run's model takes on the CPU, measured in a fresh process."""
-    code = "import sys; from medvid.system import lifetime; lifetime.collect_seldom()\n"
-    code += "from medvid.experiments.compare import cost; cost.print_memory(*sys.argv[1:])"
-    words = [sys.executable, "-c", code, str(directory), str(threads)]
-    alone = os.environ | {"WORLD_SIZE": "1", "LOCAL_RANK": "-1"}  # it must not join a launcher's processes
-    done = subprocess.run(words, capture_output=True, text=True, check=False, env=alone)
-    if done.returncode != 0:
-        lines = done.stderr.strip().splitlines()
-        return Memory(None, note=f"the process that measured it ended with {done.returncode}: {(lines or [''])[-1]}")
-    base, peak, of_video = parse_json(done.stdout.strip().splitlines()[-1])
-    return Memory(peak - base, peak, whole_video=of_video - base)
-
-
-@indexed_once()
-def print_memory(directory: str, threads: str) -> None:
-    """Print this process's memory before a run's model was loaded, and its peaks with a clip and a video, in MiB."""
-    device = torch.device("cpu")
-    torch.set_num_threads(int(threads))
-    batch = collate([own_sample(Path(directory))])
-    base = psutil.Process().memory_info().rss / MIB if psutil.LINUX else measure_process_peak_mib()
-    predictor = Predictor.load(directory, device=device)
-    run = caller(predictor.model, batch, device)
-    with contextlib.suppress(OSError):  # memory used to read the file does not belong to the model
-        Path("/proc/self/clear_refs").write_text("5")
-    run()
-    run()
-    of_clip = measure_process_peak_mib()
-    WholeVideo(predictor, Path(directory))()
-    print(json.dumps([base, of_clip, measure_process_peak_mib()]))
-    skip_teardown()
+    The weights of other networks that it calls count too. Nothing else that the process holds does, so that the result
+    is the same after any other row. Only a CUDA GPU also reports the workspace inside a single operation.
+    """
+    modules = weakref.WeakSet([model])  # a network that the work loads and drops is among the tensors that it makes
+    with register_module_forward_pre_hook(lambda module, inputs: modules.add(module)):
+        made_bytes = peak_bytes(work, device)
+    weights = {tensor for module in modules for tensor in (*module.parameters(), *module.buffers())}
+    return (sum(tensor.nbytes for tensor in weights) + made_bytes) / MIB

@@ -229,7 +229,8 @@ def _tabulate_costs(costs: Mapping[str, Cost]) -> Iterator[Table]:
     lead = (
         "One test video as prediction takes it, with empty caches: decoding, preprocessing, frozen encoders, every "
         "window, and any temporal stage or decoder. Operations are counted only in PyTorch's networks, "
-        "and so leave out decoding and classical methods, such as DIS flow. Time and memory include these."
+        "and so leave out decoding and classical methods, such as DIS flow. Time includes these. Memory is that of "
+        "the weights and of the tensors that are computed."
     )
     yield tabulate("Cost of a video", OF_VIDEO, lead, "")
     lead = "The network alone, on one clip in memory, or several for clips/s. A multiply-add counts as two FLOP."
@@ -257,8 +258,6 @@ def _describe_conditions(cost: Cost) -> Iterator[str]:
         yield f"the machine was not idle when the command started (load average {cost.load_average:.1f})"
     scan = f", scan by {cost.scan}" if cost.scan else ""
     yield f"{counted(cost.frames, 'frame')} of {cost.size[0]} x {cost.size[1]} per clip{scan}"
-    if cost.memory.note:
-        yield f"no memory, {cost.memory.note}"
     yield "; ".join(filter(None, (f"energy: {cost.energy.source}", cost.energy.note)))
 
 

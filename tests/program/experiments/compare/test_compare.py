@@ -580,7 +580,7 @@ def a_cost(joules=None, rates=None, acs=0):
         timed_calls=100,
         clips_per_s=140.0,
         best_batch=8,
-        memory=Memory(None, note="it was killed"),
+        memory=Memory(12.0, 34.0),
         energy=Energy(joules, None if joules is None else joules / 2, source),
         estimate=Estimate(1_250_000_000, acs, rates or {}, 5.75e-3),
         frames=5,
@@ -619,8 +619,8 @@ def test_measured_and_estimated_stand_apart(with_cost, tmp_path):
     measured, estimated = by_title["Cost, measured"], by_title["Energy, estimated"]
     assert not any("estimate" in name or "MAC" in name for name in measured.head)
     assert [row[-2:] for row in measured.rows] == [["0.8", "0.4"], ["n/a", "n/a"]]
-    assert "memory, MiB" not in measured.head  # no row has it, and the reason is said below
-    assert measured.after.count("no memory, it was killed") == 1
+    assert [row[measured.head.index("memory, MiB")] for row in measured.rows] == ["12", "12"]
+    assert measured.after.count("5 frames of 32 x 32 per clip") == 1
     assert measured.after.startswith("All rows: measured on x86_64, CPU, 2 threads, float32, torch 2; ")
     assert "cnn-mamba: energy: n/a on this machine: no counter." in measured.after
     assert measured.after.count("the machine was not idle when the command started (load average 4.2)") == 1
@@ -709,6 +709,21 @@ def test_the_caption_names_no_setting(with_cost):
     differing = {key: {"cnn": "1", "other": "2"} for key in keys}
     table = list_tables(dataclasses.replace(with_cost, differing_settings=differing))[0]
     assert "The rows differ in loss, optimiser and other details of training." in table.lead
+
+
+@pytest.mark.parametrize(
+    ("keys", "sentences"),
+    [
+        (["evaluate.frames_alone", "evaluate.changed_cases", "evaluate.overlays"], []),
+        (["evaluate.prevalence", "evaluate.consecutive", "evaluate.batch_size"], []),
+        (["model", "evaluate.frames_alone"], ["The rows differ in network"]),
+        (["evaluate.at", "evaluate.frames_alone"], ["The rows differ in scoring"]),
+    ],
+)
+def test_the_caption_leaves_out_settings_that_change_no_score(with_cost, keys, sentences):
+    differing = {key: {"cnn": "1", "other": "2"} for key in keys}
+    table = list_tables(dataclasses.replace(with_cost, differing_settings=differing))[0]
+    assert [sentence for sentence in table.lead.split(". ") if "rows differ" in sentence] == sentences
 
 
 def test_the_latex_keeps_the_cautions(tmp_path):

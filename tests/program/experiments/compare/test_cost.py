@@ -1,7 +1,6 @@
 """What a model costs is counted by formulas one can check, and measured on a clip of its own data."""
 
 import math
-import subprocess
 import types
 
 import pytest
@@ -12,7 +11,7 @@ from medvid.experiments.compare import cost
 from medvid.experiments.compare.cost import (
     CostSettings,
     measure_cost,
-    memory_of_child,
+    measure_memory_mib,
     own_sample,
     throughput,
     time_calls,
@@ -157,11 +156,10 @@ def test_batches_that_outlast_their_time_are_not_tried(sample, monkeypatch):
 
 
 def test_batches_that_do_not_fit_are_not_tried(sample, monkeypatch):
-    """More than half of the free memory, or unknown memory, or a card that says no."""
+    """More than half of the free memory, or a card that says no."""
     each = dict.fromkeys((1, 2, 4, 8), 1.0)
     assert best_of(pauses(each), sample, monkeypatch)[0] == 8
     assert best_of(pauses(each), sample, monkeypatch, clip_mib=20.0)[0] == 2
-    assert best_of(pauses(each), sample, monkeypatch, clip_mib=None)[0] == 1
     assert best_of(pauses(each, out_of_memory_at=4), sample, monkeypatch)[0] == 2
 
 
@@ -185,7 +183,7 @@ def test_cost_of_a_run_on_its_own_data(tiny_run):
     assert found.precision == "float32"
     assert found.versions["torch"] == torch.__version__
     assert found.load_average == 0.3
-    assert found.memory.process > found.memory.model_and_clip
+    assert found.memory.model_and_clip > 4 * found.parameters / 2**20
     assert (found.energy.joules_per_call is None) == found.energy.source.startswith("n/a on this machine: ")
 
 
@@ -229,13 +227,32 @@ def test_preprocessing_is_timed(medvid, tmp_path):
     assert count_whole_video(medvid, tmp_path / "run", *words)[2].preparing_s > 0.01
 
 
-def test_a_process_that_fails_leaves_no_figure(tmp_path, monkeypatch):
-    """The reason takes the figure's place."""
-    done = subprocess.CompletedProcess([], -9, stdout="", stderr="…\nKilled\n")
-    monkeypatch.setattr(cost.subprocess, "run", lambda words, **options: done)
-    assert memory_of_child(tmp_path, threads=1) == cost.Memory(
-        None, note="the process that measured it ended with -9: Killed"
-    )
+def square_layer():
+    """Return a layer with 1 MiB of weights."""
+    return nn.Linear(512, 512, bias=False)
+
+
+def test_memory_is_the_weights_and_the_peak_of_the_tensors():
+    """Three layers of 1 MiB, and two of their outputs of 2 MiB at a time, whatever else the process holds."""
+    model = OfVideo(nn.Sequential(square_layer(), square_layer(), square_layer()))
+    run = cost.caller(model, {"video": torch.zeros(1024, 512)}, CPU)
+    assert measure_memory_mib(model, run, CPU) == 3 + 2 * 2
+    held = torch.ones(2**22)
+    assert measure_memory_mib(model, lambda: (run(), held[0]), CPU) == 3 + 2 * 2
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_the_weights_of_another_network_count_once(is_kept):
+    """Such as a frozen encoder, whether it stays in memory or is loaded for each video."""
+    kept = square_layer()
+    features = torch.zeros(1024, 512)
+
+    def encode():
+        encoder = kept if is_kept else square_layer()
+        with torch.inference_mode():
+            encoder(features)
+
+    assert measure_memory_mib(square_layer(), encode, CPU) == 1 + 1 + 2
 
 
 def test_a_run_whose_configuration_is_gone_is_refused(tmp_path):
