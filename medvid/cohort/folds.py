@@ -2,7 +2,6 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +9,10 @@ import numpy as np
 
 from medvid.cohort.concealing import conceal_id
 from medvid.cohort.contents import Content
-from medvid.cohort.identity import name_cases_stably
-from medvid.cohort.parts import find_classes
 from medvid.cohort.pseudonyms import is_pseudonym
-from medvid.cohort.strata import PatientPool, separate_patients
+from medvid.cohort.strata import PatientPool, list_contents, order_cases, separate_patients
 from medvid.settings.split import SplitConfig
+from medvid_core.arrays import Bools
 from medvid_core.data.cases import Case
 from medvid_core.errors import ConfigError, DataError, did_you_mean, few, raise_if_unavailable
 from medvid_core.io.json import parse_json
@@ -143,17 +141,11 @@ class Folds:
         """
         if not self.lacks_validation:
             return self
-        ordered = [case for _, case in sorted(zip(name_cases_stably(cases), cases, strict=True), key=itemgetter(0))]
-        held = [contents.get(case.case_id) or Content(find_classes(case, outputs)) for case in ordered]
-        pool = PatientPool.of(ordered, outputs, held, config)
+        ordered = [cases[index] for index in order_cases(cases)]
+        pool = PatientPool.of(ordered, outputs, list_contents(ordered, outputs, contents), config)
         ids = np.array([case.case_id for case in ordered])
-        validation = []
-        for number, test in enumerate(self.test):
-            scored_groups = pool.groups[np.isin(ids, [*test, *self.held_out])]
-            is_eligible = ~np.isin(pool.groups, scored_groups)
-            is_drawn = pool.draw_part(is_eligible, config.val, [config.seed, number], max(1, config.attempts))
-            validation.append(tuple(ids[is_drawn].tolist()))
-        return replace(self, val=tuple(validation), lacks_validation=False)
+        scored = [np.isin(ids, [*test, *self.held_out]) for test in self.test]
+        return replace(self, val=draw_validation_ids(pool, ordered, scored), lacks_validation=False)
 
     def check(self, cases: Sequence[Case], where: str) -> None:
         """Refuse folds that do not divide these cases; those of `unused` are ignored.
@@ -187,6 +179,25 @@ class Folds:
             if not test:
                 raise DataError(f"{where}: fold {number} has no test case. Move some to it, or take the fold out.")
             _check_validation(number, set(test), set(val), set(self.held_out), known, where)
+
+
+def draw_validation_ids(
+    pool: PatientPool, cases: Sequence[Case], scored: Sequence[Bools]
+) -> tuple[tuple[str, ...], ...]:
+    """Return the ids of each fold's validation cases, drawn from the patients who have no scored case in that fold.
+
+    Args:
+        pool: that of the cases.
+        cases: N of them.
+        scored: for each fold, the cases that it tests or that are held out, [N].
+    """
+    ids = np.array([case.case_id for case in cases])
+    validation = []
+    for number, is_scored in enumerate(scored):
+        is_eligible = ~np.isin(pool.groups, pool.groups[is_scored])
+        is_drawn = pool.draw_part(is_eligible, pool.config.val, number)
+        validation.append(tuple(ids[is_drawn].tolist()))
+    return tuple(validation)
 
 
 def _convert_nnunet_folds(folds: list[Any], path: Path) -> dict[str, Any]:

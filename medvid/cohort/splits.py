@@ -14,10 +14,9 @@ import numpy as np
 from medvid.cohort.contents import MOST_MASKS, Content
 from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.folds import Folds, split_by_file
-from medvid.cohort.identity import name_cases_stably
 from medvid.cohort.lineage import Lineage, find_earlier_test
-from medvid.cohort.parts import Splits, find_classes, list_classes
-from medvid.cohort.strata import PatientPool, groups_of, separate_patients
+from medvid.cohort.parts import Splits, list_classes
+from medvid.cohort.strata import PatientPool, groups_of, list_contents, order_cases, separate_patients
 from medvid.faults import summarise_failures
 from medvid.runs.flaws import Flaw
 from medvid.settings.resolved import ResolvedConfig
@@ -72,9 +71,9 @@ def split_cases(
         given = separate_patients({part: [case for case in cases if case.split == part] for part in PARTS}, config)
         staying_ids = {case.case_id for members in given.values() for case in members}
         cases = [case for case in cases if case.case_id in staying_ids]
-    order = sorted(range(len(cases)), key=name_cases_stably(cases).__getitem__)
+    order = order_cases(cases)
     ordered = [cases[number] for number in order]
-    known = [contents[case.case_id] if contents else Content(find_classes(case, outputs)) for case in ordered]
+    known = list_contents(ordered, outputs, contents or {})
     parts = np.array([PARTS.index(case.split or "train") for case in ordered] if fixed else [0] * len(ordered), np.int8)
     fractions = {"test": config.test, "val": config.val / (1 - config.test)}
     if fixed:
@@ -87,11 +86,10 @@ def split_cases(
         if pool is not None and part == "test" and kept.any():
             parts[np.isin(pool.groups, pool.groups[kept])] = PARTS.index(part)
         elif pool is not None:
-            seed, draws = [config.seed, number], max(1, config.attempts)
-            chosen = pool.draw_part(parts == 0, fraction, seed, draws, staying)
+            chosen = pool.draw_part(parts == 0, fraction, number, staying)
             if part == "test" and unfit[chosen].any() and not unfit.all():  # draw as many from the others
                 share = len(set(pool.groups[chosen])) / len(set(pool.groups[~unfit]))
-                unseen = pool.draw_part(parts == 0, share, seed, draws, unfit)
+                unseen = pool.draw_part(parts == 0, share, number, unfit)
                 chosen = unseen if unseen.any() else chosen
             parts[chosen] = PARTS.index(part)
     if training and config.test and not fixed and len(cases) > 1 and PARTS.index("test") not in parts:

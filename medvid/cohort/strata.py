@@ -10,7 +10,7 @@ import numpy as np
 
 from medvid.cohort.contents import Content
 from medvid.cohort.identity import name_cases_stably, name_groups_stably
-from medvid.cohort.parts import Splits
+from medvid.cohort.parts import Splits, find_classes
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
 from medvid_core.data.cases import Case
@@ -29,6 +29,7 @@ class PatientPool:
         holds: which classes occur in a case, [N,K].
         shares: what is balanced across parts, from 0 to 1, [N,J].
         weights: how much a case counts, [N].
+        config: the seed of the draws, and their number.
     """
 
     groups: Integers
@@ -36,6 +37,7 @@ class PatientPool:
     holds: Bools
     shares: Floats
     weights: Floats
+    config: SplitConfig
 
     @classmethod
     def of(
@@ -47,7 +49,7 @@ class PatientPool:
             cases: any.
             outputs: what is predicted.
             contents: of each case, see `medvid.cohort.contents.Content.of`.
-            config: what stays together, and what is stratified by.
+            config: what stays together, what is stratified by, and how parts are drawn.
         """
         words = strata(cases, outputs, contents, config.stratify)
         kinds, kind_of = _numbered([content.classes for content in contents], key=sorted)
@@ -62,6 +64,7 @@ class PatientPool:
             holds=np.array([[name in classes for name in names] for classes in kinds], bool)[kind_of],
             shares=_even(words, contents),
             weights=np.array([content.annotated for content in contents], np.float64).clip(1),
+            config=config,
         )
 
     @staticmethod
@@ -76,9 +79,7 @@ class PatientPool:
         by_model.difference_update(itertools.compress(groups, known))
         return np.array([group in by_model for group in groups], bool)
 
-    def draw_part(
-        self, rest: Bools, fraction: float, seed: Sequence[int], draws: int, staying: Bools | None = None
-    ) -> Bools:
+    def draw_part(self, rest: Bools, fraction: float, number: int, staying: Bools | None = None) -> Bools:
         """Return which cases, [N], make a part: whole groups, drawn from the training cases.
 
         Of several draws, the one is kept that leaves the most classes for training, then holds the most, then is the
@@ -87,8 +88,7 @@ class PatientPool:
         Args:
             rest: the training cases, [N].
             fraction: of their groups; at least one is drawn if it is above 0, and one is left.
-            seed: of the draws.
-            draws: how many, at least 1.
+            number: of the part or the fold. Together with ``split.seed``, it seeds the draws.
             staying: training cases that are never drawn, and do not count in the fraction, [N].
         """
         staying = np.zeros(len(rest), bool) if staying is None else staying & rest
@@ -100,8 +100,8 @@ class PatientPool:
         held[of_name[cases], classes] = True
         count = min(max(round(fraction * len(names)), 1), len(names) - (not staying.any())) if fraction > 0 else 0
         best, least = np.zeros(len(names), bool), (np.inf, np.inf, np.inf)
-        rng = np.random.default_rng(seed)
-        for _ in range(draws if count > 0 else 0):
+        rng = np.random.default_rng([self.config.seed, number])
+        for _ in range(max(1, self.config.attempts) if count > 0 else 0):
             drawn = np.zeros(len(names), bool)
             drawn[_classes_first(rng.permutation(len(names)), held)[:count]] = True
             uneven = imbalance_of(drawn[of_name].astype(np.int64), shares, weights)
@@ -118,6 +118,18 @@ class PatientPool:
     def imbalance(self, fold: Integers) -> float:
         """Return how uneven these folds are, given that of each case [N]; see `imbalance_of`."""
         return imbalance_of(fold, self.shares, self.weights)
+
+
+def order_cases(cases: Sequence[Case]) -> list[int]:
+    """Return the indices of the cases in an order that depends neither on the given one nor on the pseudonym key."""
+    return sorted(range(len(cases)), key=name_cases_stably(cases).__getitem__)
+
+
+def list_contents(
+    cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content]
+) -> list[Content]:
+    """Return what each case holds: its entry in ``contents``, which are by case id, or else its targets' classes."""
+    return [contents.get(case.case_id) or Content(find_classes(case, outputs)) for case in cases]
 
 
 def _numbered[T](values: Sequence[T], key: Callable[[T], Any] | None = None) -> tuple[list[T], Integers]:

@@ -12,7 +12,7 @@ import numpy as np
 import numpy.typing as npt
 
 from medvid.cohort.contents import Content
-from medvid.cohort.folds import Folds, require_groups
+from medvid.cohort.folds import Folds, draw_validation_ids, require_groups
 from medvid.cohort.strata import PatientPool, groups_of
 from medvid.settings.split import SplitConfig
 from medvid_core.arrays import Bools, Floats, Integers
@@ -116,11 +116,10 @@ def make_folds(
     tried = [stratified_folds(pool.groups, pool.labels, count, seed, pool.weights) for seed in seeds or [None]]
     fold = min(tried, key=lambda fold: (*_lacking(fold, pool.holds), pool.imbalance(fold)))
     ids = np.array([case.case_id for case in cases])
-    draws = max(1, config.attempts)
-    validation = [pool.draw_part(fold != n, config.val, [config.seed, n], draws) for n in range(count)]
+    tested = [fold == number for number in range(count)]
     return Folds(
-        test=tuple(tuple(ids[fold == number].tolist()) for number in range(count)),
-        val=tuple(tuple(ids[part].tolist()) for part in validation),
+        test=tuple(tuple(ids[is_tested].tolist()) for is_tested in tested),
+        val=draw_validation_ids(pool, cases, tested),
         made_with={"folds": count, **made_with(config)},
         imbalance=pool.imbalance(fold),
         training_only=training_only,
