@@ -58,6 +58,7 @@ class _ScoredFold:
     cases: Sequence[Case]
     rows: Sequence[CaseRow]
     columns: dict[str, Sequence[str]]
+    mapping_notes: Sequence[str]
 
 
 @open_console("evaluate")
@@ -117,7 +118,8 @@ def _score_fold(run: FinishedRun, out: Path, request: EvaluationRequest) -> _Sco
     evaluated = run.with_scores(out)
     evaluated = replace(evaluated, info=replace(evaluated.info, pooling=describe(scored.model).pooling))
     assert scored.index is not None
-    return _ScoredFold(evaluated, scored.index, scored.cases, scored.rows, dict(scored.columns))
+    mapping_notes = scored.scorer.matching.record()["said"] if scored.scorer.matching else []
+    return _ScoredFold(evaluated, scored.index, scored.cases, scored.rows, dict(scored.columns), mapping_notes)
 
 
 def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progress: Progress) -> None:
@@ -125,9 +127,10 @@ def _write_pooled(cv: StoredRun, folds: Sequence[_ScoredFold], out: Path, progre
     runs = [fold.run for fold in folds]
     videos = tuple(video for fold in folds for case in fold.cases for video in case.videos)
     data = CurrentData(replace(folds[0].index, cases=videos), runs[0].info.outputs)
-    pooled = pool(runs, Divided(Folds.read(cv.folds_file), data=data), out, RESAMPLES)
+    pooled = pool(runs, Divided(Folds.read(cv.folds_file), data=data), out, RESAMPLES, folds[0].index)
     breakdowns = [_break_down_folds(column, folds, pooled.joined) for column in folds[0].columns]
-    notes = [*pooled.notes, *make_remarks("note", looked_at(breakdowns))]
+    mapping_notes = dict.fromkeys(f"{note}." for fold in folds for note in fold.mapping_notes)
+    notes = [*make_remarks("note", list(mapping_notes)), *pooled.notes, *make_remarks("note", looked_at(breakdowns))]
     pooled = replace(pooled, breakdowns=breakdowns, notes=notes)
     write_breakdowns(out, breakdowns)
     write_cv(pooled)

@@ -30,6 +30,7 @@ from medvid.prediction.studies import merge_into_studies
 from medvid.reports.render.figures import confusion_plot
 from medvid.runs.records import count_frames_holding
 from medvid_core.arrays import Integers
+from medvid_core.data.cases import Index
 from medvid_core.metrics import ScoredCase
 from medvid_core.remarks import Remark
 from medvid_core.specs import OutputSpec
@@ -129,7 +130,9 @@ class CrossValidation(Results[Row]):
     breakdowns: Sequence[Breakdown] = ()
 
 
-def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: int) -> CrossValidation:
+def pool(
+    runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: int, unmapped: Index | None = None
+) -> CrossValidation:
     """Combine the results of the folds.
 
     Args:
@@ -137,6 +140,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
         divided: all folds, and what is known about the cases.
         out: the folder of the cross-validation.
         resamples: number of resamples of patients, for intervals.
+        unmapped: the data set as it was read, if ``evaluate.map`` may have changed the cases of ``divided``.
     """
     joined = join_folds(runs, out)
     outputs = joined.info.outputs
@@ -166,7 +170,7 @@ def pool(runs: Sequence[FinishedRun], divided: Divided, out: Path, resamples: in
     held_out = set(divided.folds.held_out)
     in_folds = [case for case in divided.data.index.cases if case.case_id not in held_out]
     studies = merge_into_studies(in_folds, joined.info.pooling, divided.data.index.cases)
-    shortcuts = find_shortcuts(studies, outputs, divided.data.index)
+    shortcuts = find_shortcuts(studies, outputs, unmapped or divided.data.index)
     answers = [list(run.scored.values()) for run in runs]
     return CrossValidation(
         rows=[row for row in (pooled, per_patient, over_folds, live) if row.values],
