@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from medvid.cohort.fingerprints import fingerprint_test_annotations
 from medvid.cohort.index import index_data
 from medvid.evaluation.analysis.finished import FinishedRun
 from medvid.evaluation.evaluator import score_model
@@ -18,8 +19,10 @@ from medvid.settings.parsing import as_word, format_value, parse_overrides
 from medvid.settings.resolved import ResolvedConfig
 from medvid.system.devices import create_accelerator
 from medvid.system.folder import from_main
-from medvid_core.errors import ConfigError
+from medvid_core.data.cases import Index
+from medvid_core.errors import ConfigError, DataError
 from medvid_core.plugins import registry
+from medvid_core.specs import OutputSpec
 from medvid_core.tasks import without_masks
 
 FOLDER = "scores"
@@ -54,7 +57,9 @@ class Rescoring:
         metrics = [*at_hand, *lacking] or ["auto"]
         words = [as_word(key, value) for key, value in {"metrics": metrics, **changed}.items()]
         part = str(run.record.get("split"))
-        index = index_data(_compose_run(run))
+        composed = _compose_run(run)
+        index = index_data(composed)
+        _require_same_annotations(run, index, composed.outputs(index.outputs))
         tested = set(run.splits[part])
         index = replace(index, cases=tuple(case for case in index.cases if case.case_id in tested))
         data = CurrentData(index, without_masks(index.outputs))  # masks are compared by their files
@@ -68,6 +73,18 @@ class Rescoring:
             score_model(run.directory, None, part, folder, words, show_scored)
             create_accelerator().wait_for_everyone()  # the main process writes the tables
         return run.with_scores(folder)
+
+
+def _require_same_annotations(run: FinishedRun, index: Index, outputs: Sequence[OutputSpec]) -> None:
+    """Raise a `DataError` if a run's test cases were edited: the runs that lack no metric keep the earlier scores."""
+    recorded = run.data.get("test_annotations")
+    tested = set(run.splits.get("test", ()))
+    is_complete = tested <= {case.case_id for case in index.cases}
+    if recorded and is_complete and recorded != fingerprint_test_annotations(index, outputs, tested):
+        raise DataError(
+            f"The annotations of the test cases of {run.directory} have changed, so its new scores cannot be compared "
+            "with stored ones. Restore them, or score each run on its own with medvid-run evaluate."
+        )
 
 
 def _compose_run(run: FinishedRun) -> ResolvedConfig:
