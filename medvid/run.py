@@ -56,11 +56,15 @@ def train_settled(
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
     from medvid.training.precision import check_precision
     from medvid.training.replay import replay_steps
+    from medvid.training.rescoring import score_again, was_scored_again
     from medvid.training.scaling.strategies import enable_checkpointing
     from medvid.training.setup import assemble_session, build_learner
     from medvid.training.trainer import build_trackers, build_trainer, choose_method, choose_strategy, keep_frames
     from medvid_core.training.loop import train_loop
 
+    if resume and was_scored_again(resume):  # its parts must not be fitted again with today's settings of scoring
+        score_again(resume, composed, expect_processes)
+        return resume
     with reserve_run(composed, settled, out, resume, expect_processes) as start, shrink_checkpoints_when_done(start):
         prepare_feeder(start.accelerator.device, composed.config.train.workers)
         precision_notes = check_precision(start)

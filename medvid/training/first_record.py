@@ -29,7 +29,6 @@ from medvid.own.heads import require_trained_heads
 from medvid.own.recipes import record_recipe
 from medvid.runs.experiment import describe_experiment
 from medvid.runs.flaws import collect_flaws
-from medvid.runs.records import IS_SCORING
 from medvid.runs.weights import initial_weights
 from medvid.settings.heads import list_left_out_heads
 from medvid.settings.method import summarise_method
@@ -71,7 +70,6 @@ def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
     if not is_new:
         restore_session(session)
         accept_repaired_callback(session.run.record)
-        session.run.record.pop(IS_SCORING, None)  # its status says from now on that it has not finished
         update_metric_fingerprints(session)
     first_notes = _write_first_record(session, is_new)
     if session.begun is not None:

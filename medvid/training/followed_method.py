@@ -6,6 +6,7 @@ from typing import Any
 from medvid.fitting.session import Session
 from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.method import Length, build_published_clips, describe_method, summarise_method
+from medvid.settings.origins import read_origins
 from medvid.training.epoch import plan_batches
 from medvid.training.inputs import epoch_items
 from medvid_core.data.sampling import steps_per_epoch
@@ -37,7 +38,8 @@ def record_epochs(session: Session) -> None:
 def record_scoring_of_method(session: Session) -> None:
     """Say in the method of a run that is scored again how today's scoring differs from the paper's."""
     record = session.run.record
-    if "method" not in record or (current := describe_method(session.composed)) is None:
+    origins = {**session.composed.origins, **read_origins(record)}  # else all would be that of the run's config.yaml
+    if "method" not in record or (current := describe_method(replace(session.composed, origins=origins))) is None:
         return
     method = dict(record["method"])
     for key in method.keys() & {"differences", "without_origins"}:

@@ -46,7 +46,12 @@ _OPTIONAL_RESULTS = ("live", "frames_alone", "changed_cases")
 """The entries of a record that a scoring writes only if it has something to say."""
 
 
-def score_again(directory: Path, composed: ResolvedConfig) -> None:
+def was_scored_again(directory: Path) -> bool:
+    """Whether `score_again` has replaced the results of a run, or has begun to."""
+    return VALIDATED_WITH in StoredRun(directory).training_record
+
+
+def score_again(directory: Path, composed: ResolvedConfig, expect_processes: int | None = None) -> None:
     """Replace the scores, the tables and the report of a finished run. ``composed`` has today's settings of scoring.
 
     Raises:
@@ -54,7 +59,7 @@ def score_again(directory: Path, composed: ResolvedConfig) -> None:
     """
     try:
         with (
-            reserve_run(composed, PlanAndWeights(), None, directory, None) as start,
+            reserve_run(composed, PlanAndWeights(), None, directory, expect_processes) as start,
             shrink_checkpoints_when_done(start),
         ):
             _score_and_write(start)

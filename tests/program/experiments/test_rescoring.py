@@ -1,8 +1,10 @@
 """Other metrics or settings of scoring train nothing: the stored weights are scored again."""
 
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
+import nibabel
 import numpy as np
 import pytest
 import torch
@@ -14,7 +16,10 @@ from medvid.training import rescoring
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io import checkpoint
 from medvid_core.io.json import read_json
+from medvid_core.io.tables import read_rows, write_rows
+from medvid_core.plugins import registry
 from medvid_core.runs.stored import StoredRun
+from medvid_core.specs import Candidate, PublishedMethod
 
 pytestmark = pytest.mark.slow
 
@@ -248,3 +253,94 @@ def test_two_processes_score_again_and_evaluate(trained, steps, forked):
     words = ["cv", "--model", "unet", *VALIDATED, "metrics=[dice,hd95]", "--folds", "2", "--out", "cv"]
     forked.run_two("-m", "medvid", *words)
     assert pooled(StoredRun("cv")) == expected
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("folds", [None, 2])
+def test_a_row_that_follows_a_method_gets_other_metrics(folds, steps, monkeypatch):
+    provided = registry().find("model", "unet")
+    network = Candidate(summary="a narrow U-Net", sides=(32,), least_steps=1)
+    published = {**provided.spec.presets["tiny"], "loss": "dice", "train.epochs": 2, "metrics": ["dice", "mae"]}
+    method = PublishedMethod(name="mine", source="my paper", settings=published, network=network, short=network)
+    spec = replace(provided.spec, methods=(method,))
+    monkeypatch.setitem(registry().provided, "model", [replace(provided, spec=spec)])
+
+    def compare(*scoring):
+        settings = [*VALIDATED[1:], "train.short_run=true", *scoring]
+        words = ["--models", "unet", "--row", "Paper: train.method=mine", "--data", "echo-phantom", "--no-cost"]
+        main(["compare", *words, *settings, *(["--folds", str(folds)] if folds else []), "--out", "comparison"])
+        return [StoredRun.find(Path("comparison", name))[0].record for name in ("Paper", "unet")]
+
+    trained, _ = compare()
+    steps.clear()
+    paper, plain = compare("metrics=[dice,hd95]")
+    assert list(paper["metrics"]) == list(plain["metrics"]) == ["dice", "hd95"]
+    assert paper["results"]["dice"] == trained["results"]["dice"]
+    assert paper["method"] == trained["method"]
+    for metrics in ("metrics=[dice,hd95]", "metrics=[dice]"):
+        paper, _ = compare(metrics, "evaluate.at=model")
+        added = set(paper["method"]["differences"]) ^ set(trained["method"]["differences"])
+        assert added == {"evaluate.at=model instead of source (command line)"}
+    paper, _ = compare()
+    assert not steps
+    assert (paper["metrics"], paper["method"]) == (trained["metrics"], trained["method"])
+
+
+def test_pooled_folds_are_mapped_and_say_so(steps):
+    settings = ["evaluate.map=[myocardium:-]"]
+    of_folds = [row for fold in ("cv/fold0", "cv/fold1") for row in medvid.evaluate(fold, settings=settings).cases]
+    result = medvid.evaluate("cv", settings=settings)
+    assert "dice/myocardium" not in pooled(result)
+    dice = [float(row["dice"]) for row in result.cases]
+    assert dice == [float(row["dice"]) for row in of_folds]
+    assert pooled(result)["dice"] == pytest.approx(np.mean(dice))
+    assert "scored on lv only" in (result.path / "cv.md").read_text("utf-8")
+
+
+@pytest.fixture
+def labelled(steps):
+    """A cross-validation on videos of noise, whose column ``code`` restates their label."""
+    rows = []
+    for number in range(36):
+        frames = np.random.default_rng(number).integers(0, 255, (32, 32, 2), np.uint8)
+        nibabel.save(nibabel.Nifti1Image(frames, np.eye(4)), f"{number}.nii")
+        rows.append({"file": f"{number}.nii", "label": "abc"[number % 3], "code": "abc"[number % 3]})
+    write_rows(Path("manifest.csv"), rows)
+    settings = ["preset=tiny", "clip.size=[32,32]", "clip.frames=2", "train.max_steps=1", "train.workers=0"]
+    settings += ["train.measure=false", "evaluate.overlays=0", "evaluate.changed_cases=0"]
+    return medvid.cross_validate("cnn-mamba", "manifest.csv", settings, metrics=["accuracy"], folds=2, out="labels")
+
+
+@pytest.mark.exhaustive
+def test_finished_runs_are_not_scored_on_edited_labels(labelled):
+    shutil.copytree("labels", "copy")
+    words = ["compare", "A=labels", "B=copy", "metrics=[f1]", "--no-cost", "--out"]
+    main([*words, "before"])
+    assert "f1" in read_json(Path("before/comparison.json"))["metrics"]
+    swap = str.maketrans("ab", "ba")
+    rows = list(read_rows(Path("manifest.csv")))
+    write_rows(Path("manifest.csv"), [row | {"label": row["label"].translate(swap)} for row in rows])
+    with pytest.raises(DataError, match=r"annotations of the test cases of .* have changed"):
+        medvid.compare([Path("labels"), Path("copy")], None, ["metrics=[f1]"], out="after")
+    assert "f1" in pooled(medvid.evaluate("labels", metrics=["f1"]))
+
+
+@pytest.mark.exhaustive
+def test_pooled_folds_with_merged_labels_know_the_columns_that_restate_them(labelled):
+    result = medvid.evaluate("labels", settings=["evaluate.map=[a+b:ill]"])
+    merged = [float(row["p/label/a"]) + float(row["p/label/b"]) for row in labelled.cases]
+    assert [float(row["p/label/ill"]) for row in result.cases] == pytest.approx(merged, abs=1e-4)
+    assert result.record["shortcuts"] == labelled.record["shortcuts"] == []
+
+
+def test_resuming_a_run_that_was_scored_again_changes_nothing(steps, monkeypatch):
+    scored = cross_validate("metrics=[dice,hd95]", "evaluate.at=model").runs[0].record
+    fits = []
+    monkeypatch.setattr("medvid.training.finish.fit_parts", lambda *_: fits.append(1))
+    main(["--resume", "cv/fold0"])
+    resumed = StoredRun("cv/fold0").record
+    for key in ("status", "results", "baselines", "best", "metrics", "notes", "validated_with"):
+        assert resumed[key] == scored[key]
+    assert not steps
+    assert not fits  # they would be fitted with other settings of validation than the record says
+    assert "kept     run 1 of 2" in cross_validate("metrics=[dice,hd95]", "evaluate.at=model").printed
