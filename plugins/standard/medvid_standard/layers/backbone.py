@@ -1,6 +1,6 @@
 """Any network of timm as a backbone: how it is built, which frames it takes, and its last feature maps."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -11,6 +11,7 @@ from torch import Tensor
 from medvid_core.errors import ConfigError, did_you_mean
 
 _TRIAL_SIDE = 128
+_SIZE_ERRORS = (AssertionError, RuntimeError, ValueError)
 
 
 def create_backbone(name: str, channels: int = 3, setting: str = "model.encoder", **options: Any) -> Any:
@@ -66,13 +67,27 @@ def get_only_size(net: Any) -> tuple[int, int] | None:
 
 def fit_frames(net: Any, frames: Tensor) -> Tensor:
     """Enlarge frames [M,C,H,W] to the next multiple of a ViT's patches. Other networks get them unchanged."""
-    if not (getattr(net, "dynamic_img_size", False) and hasattr(net.patch_embed, "feat_ratio")):
+    patch = _find_patch_size(net)
+    if patch is None:
         return frames
-    patch = net.patch_embed.feat_ratio(as_scalar=False)
     size = tuple(side + -side % step for side, step in zip(frames.shape[2:], patch, strict=True))
     if size == frames.shape[2:]:
         return frames
     return F.interpolate(frames, size, mode="bilinear", align_corners=False)
+
+
+def _find_patch_size(net: Any) -> tuple[int, int] | None:
+    """Return the height and width of the patches of a network that takes any number of them, and else None."""
+    body = getattr(net, "encoder", net)  # some classifiers wrap their ViT
+    embedding: Any = getattr(body, "patch_embed", None)
+    if hasattr(body, "pooling_kernel_size"):  # Gemma's ViT may pool squares of patches
+        pooled = body.pooling_kernel_size if body.global_pool == "soft" else 1
+        return pooled * embedding.patch_size[0], pooled * embedding.patch_size[1]
+    is_flexible = getattr(net, "dynamic_img_size", False) or not getattr(embedding, "strict_img_size", True)
+    if not is_flexible or not hasattr(embedding, "feat_ratio"):
+        return None
+    height, width = embedding.feat_ratio(as_scalar=False)
+    return height, width
 
 
 @contextmanager
@@ -80,15 +95,37 @@ def explain_wrong_size(net: Any, frames: Tensor) -> Iterator[None]:
     """Raise a `ConfigError` if a network fails on frames [M,C,H,W] for which it is not built."""
     try:
         yield
-    except (AssertionError, RuntimeError) as error:
-        size = get_only_size(net)
-        if size is None or size == frames.shape[2:] or "memory" in str(error):
+    except _SIZE_ERRORS as error:
+        if "memory" in str(error):
+            raise
+        size = get_only_size(net) or _suggest_size(net, frames)
+        if size is None or size == frames.shape[2:]:
             raise
         raise ConfigError(
             f"The backbone {net.pretrained_cfg['architecture']} cannot take frames of {frames.shape[3]}x"
             f'{frames.shape[2]} pixels. Set "clip.size=[{size[0]},{size[1]}]", or choose a backbone for any size, '
             "such as convnext_tiny."
         ) from error
+
+
+def _suggest_size(net: Any, frames: Tensor) -> tuple[int, int] | None:
+    """Return a network's usual height and width, if it takes these, but not those of the frames [M,C,H,W]."""
+    about = getattr(net, "pretrained_cfg", {})
+    if "architecture" not in about or _takes_size(about["architecture"], frames.shape[2:]):
+        return None
+    _, height, width = about["input_size"]
+    return (height, width) if _takes_size(about["architecture"], (height, width)) else None
+
+
+def _takes_size(name: str, size: Sequence[int]) -> bool:
+    """Whether timm's network, without any changes of a user, runs on frames of this height and width."""
+    try:
+        with torch.device("meta"), torch.no_grad():
+            net = create_backbone(name).eval()
+            net(fit_frames(net, torch.zeros(1, 3, *size)))
+    except _SIZE_ERRORS:
+        return False
+    return True
 
 
 def compute_last_maps(net: Any, frames: Tensor) -> tuple[Tensor, Tensor]:

@@ -81,7 +81,7 @@ class Pyramid(nn.Module):
         levels = [level for reduction, level in sizes.items() if reduction <= coarsest]
         self.is_vit = len(sizes) == 1 or not levels
         if self.is_vit:
-            levels = _spread_blocks(maps, coarsest)
+            levels = _spread_blocks(_list_maps(self.net, channels, norm=True), coarsest)  # SAM's norm narrows them
         self.indices = [level.number for level in levels]
         prune_backbone(self.net, self.indices, prune_norm=not self.is_vit)
         self.reductions = [level.reduction for level in levels]
@@ -150,10 +150,10 @@ class _Level(NamedTuple):
     reduction: int
 
 
-def _list_maps(net: Any, channels: int) -> list[_Level]:
-    """Describe all feature maps of a network."""
+def _list_maps(net: Any, channels: int, norm: bool = False) -> list[_Level]:
+    """Describe all feature maps of a network, before or after its last norm."""
     with try_backbone(net, channels) as frame:
-        shapes = [maps.shape for maps in net.forward_intermediates(frame, intermediates_only=True)]
+        shapes = [maps.shape for maps in net.forward_intermediates(frame, norm=norm, intermediates_only=True)]
     ratios = (frame.shape[-1] / shape[-1] for shape in shapes)
     reductions = [2 ** round(math.log2(ratio)) for ratio in ratios]  # convolutions without padding lose a few pixels
     return [_Level(index, shape[1], reductions[index]) for index, shape in enumerate(shapes)]
