@@ -78,6 +78,12 @@ def _parse_recipe(recipe: Settings) -> dict[str, Any]:
     if not isinstance(recipe, Mapping):
         raise ConfigError(f"recipe has the type {type(recipe).__name__}. Give settings, such as {{'loss': 'focal'}}.")
     given = flatten(recipe)
+    if "weights" in given:
+        raise ConfigError(
+            "A recipe cannot hold weights. Give them to the call, as weights=NAME, or to one row of compare, as "
+            "(model, {'weights': NAME}). A recipe can choose the backbone's architecture, with model.encoder or, in "
+            "the two-stream models, model.trunk."
+        )
     loss = given.pop("loss", given.pop("loss.name", None))
     parsed = parse_overrides(to_words(given))
     if foreign := [key for key in parsed if key.startswith(_NOT_OF_A_MODEL)]:
