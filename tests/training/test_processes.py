@@ -196,3 +196,29 @@ def test_processes_meet_patiently_before_they_share_buffers(monkeypatch):
     monkeypatch.setattr(torch.distributed, "broadcast", lambda *_, **__: calls.append("broadcast"))
     share_buffers(accelerator, torch.nn.BatchNorm1d(1))
     assert calls == ["meet", "broadcast", "broadcast"]  # one for the statistics, and one for the count
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(
+    "model",
+    [
+        'medvid.derive("vivim", name="smooth", recipe={"loss": ["structure", (smoothness, 0.1)]})',
+        'medvid.derive("vivim", name="on-vit", recipe={"model.encoder": "test_vit"})',
+    ],
+    ids=["loss", "vit"],
+)
+def test_two_processes_train_a_recipe(forked, tmp_path, model):
+    settings = ["preset=tiny", "dataset.cases=6", "dataset.frames=3", "dataset.size=[32,32]", "train.max_steps=2"]
+    settings += ["train.batch_size=2", "train.workers=0", "evaluate.overlays=0"]
+    (tmp_path / "script.py").write_text(
+        "import medvid\n"
+        "def smoothness(logits, target):\n"
+        "    return logits.diff(dim=-1).square().mean()\n"
+        f"medvid.train({model}, 'echo-phantom', {settings}, out='run')\n"
+    )
+    forked.run_two("script.py", cwd=tmp_path)
+    record = json.loads((tmp_path / "run" / "run.json").read_text("utf-8"))
+    assert (record["status"], record["hardware"]["processes"]) == ("done", 2)
+    last = [line for line in log(tmp_path / "run") if line["kind"] == "train"][-1]
+    assert last["step"] == 2
+    assert ("smoothness" in json.dumps(last)) == ("smoothness" in model)
