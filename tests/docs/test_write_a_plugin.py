@@ -91,6 +91,21 @@ def test_the_steps_of_the_page_work(is_released, docs, released, forked, tmp_pat
     assert "predicted/area" in (tmp_path / "runs/areas/frames.csv").read_text("utf-8")
 
 
+@pytest.mark.slow
+def test_the_plugin_of_the_readme_trains(docs, forked, tmp_path):
+    blocks = docs.text("README.md").blocks("python")
+    sources = {block.splitlines()[0].removeprefix("# "): block for block in blocks}
+    site = install(tmp_path / "site", "medvid-tiny", sources, {"tiny": "tiny_plugin"})
+    environment = {"PYTHONPATH": os.pathsep.join([str(site), os.environ.get("PYTHONPATH", "")])}
+
+    arguments = ("--model", "tiny", "--data", "echo-phantom", "clip.size=[32,32]", *SHORT, "--out", "run")
+    forked.run("-m", "medvid", *arguments, cwd=tmp_path, env=environment)
+
+    record = json.loads((tmp_path / "run/run.json").read_text("utf-8"))
+    assert record["status"] == "done"
+    assert "model:\n  name: tiny\n" in (tmp_path / "run/config.yaml").read_text("utf-8")
+
+
 def test_nothing_of_the_template_s_name_is_left(home):
     for path in home.rglob("*"):
         assert "pulse" not in path.name
