@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import numpy as np
 
 from medvid.cohort.concealing import conceal_id
 from medvid.cohort.contents import Content
+from medvid.cohort.drawn import scores_drawn_only
 from medvid.cohort.pseudonyms import is_pseudonym
 from medvid.cohort.strata import PatientPool, list_contents, order_cases, separate_patients
 from medvid.settings.split import SplitConfig
@@ -129,7 +131,12 @@ class Folds:
         return replace(read, held_out=unnamed, lacks_validation=True)
 
     def draw_validation(
-        self, cases: Sequence[Case], outputs: Sequence[OutputSpec], contents: Mapping[str, Content], config: SplitConfig
+        self,
+        cases: Sequence[Case],
+        outputs: Sequence[OutputSpec],
+        contents: Mapping[str, Content],
+        config: SplitConfig,
+        model_labelled: bool,
     ) -> Folds:
         """Return the folds with validation cases, drawn from each fold's training patients if the file names none.
 
@@ -138,9 +145,12 @@ class Folds:
             outputs: what is predicted.
             contents: by case id, what the cases hold; for any other case, this is taken from its targets.
             config: the fraction of the training patients, the seed, and what is balanced.
+            model_labelled: whether such masks are scored. If not, a patient who has no others stays in training.
         """
         if not self.lacks_validation:
             return self
+        if scores_drawn_only(cases, model_labelled):
+            cases = list(compress(cases, ~PatientPool.training_only(cases, config)))
         ordered = [cases[index] for index in order_cases(cases)]
         pool = PatientPool.of(ordered, outputs, list_contents(ordered, outputs, contents), config)
         ids = np.array([case.case_id for case in ordered])
@@ -242,7 +252,11 @@ def _check_known(name: str, known: Collection[str], place: str, where: str) -> N
 
 
 def split_by_file(
-    cases: Sequence[Case], config: SplitConfig, outputs: Sequence[OutputSpec], contents: Mapping[str, Content]
+    cases: Sequence[Case],
+    config: SplitConfig,
+    outputs: Sequence[OutputSpec],
+    contents: Mapping[str, Content],
+    model_labelled: bool,
 ) -> dict[str, list[Case]]:
     """Return the parts that ``split.file`` and ``split.fold`` name, with each patient in one of them.
 
@@ -254,7 +268,7 @@ def split_by_file(
     folds.check(cases, config.file)
     if config.fold is not None and config.fold >= len(folds.test):
         raise ConfigError(f"split.fold={config.fold}: {config.file} holds the folds 0 to {len(folds.test) - 1}.")
-    folds = folds.draw_validation(cases, outputs, contents, config)
+    folds = folds.draw_validation(cases, outputs, contents, config, model_labelled)
     return separate_patients(folds.parts(cases, config.fold), config, folds.parts(cases, None)["test"])
 
 

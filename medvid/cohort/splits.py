@@ -66,7 +66,7 @@ def split_cases(
             no group that can be held out for the test.
     """
     if config.file:
-        return split_by_file(cases, config, outputs, contents or {})
+        return split_by_file(cases, config, outputs, contents or {}, model_labelled)
     if fixed := fixes_parts(cases):
         given = separate_patients({part: [case for case in cases if case.split == part] for part in PARTS}, config)
         staying_ids = {case.case_id for members in given.values() for case in members}
@@ -143,7 +143,8 @@ def split_usable_cases(
         named = {name for names in (*folds.test, *folds.val, folds.held_out, folds.training_only) for name in names}
         # the file does not name cases that could not be used when it was made
         known = named if preprocessed_later else {*named, *usable}
-        planned = split_cases([case for case in cases if case.case_id in known], config, True, index.outputs, contents)
+        known_cases = [case for case in cases if case.case_id in known]
+        planned = split_cases(known_cases, config, True, index.outputs, contents, by_model)
     else:
         planned = split_cases(cases, config, True, index.outputs, contents, by_model, learnt, tested)
     parts = planned

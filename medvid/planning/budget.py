@@ -13,7 +13,7 @@ from medvid.planning.rules import is_for_detail
 from medvid.planning.survey import Survey
 from medvid.planning.workload import FRAME_S, Workload
 from medvid.prediction.adapting.matching import TURNS
-from medvid.settings.loss_terms import list_term_names
+from medvid.settings.loss_terms import parse_loss
 from medvid_core.specs import Candidate, Settings
 
 START_S = 8.0
@@ -87,7 +87,9 @@ class Schedule(Workload):
     @classmethod
     def minimises_error(cls, fixed: Settings) -> bool:
         """Whether the anomaly score is an error in frozen features, which training makes small on normal videos."""
-        return "normal-only" in list_term_names(fixed.get("loss.name"))
+        loss = fixed.get("loss.name")
+        terms = parse_loss(loss) if loss else []
+        return any(name == "normal-only" and weight > 0 for name, weight in terms)
 
     @classmethod
     def read_labels(cls, data: Survey, fixed: Settings) -> Survey:

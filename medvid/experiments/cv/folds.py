@@ -105,7 +105,9 @@ def _divide(
         folds.check([case for case in index.cases if case.case_id in expected], str(source))
         if folds.lacks_validation:
             usable = [case for case in cases if case.case_id in contents]
-            folds = folds.draw_validation(usable, outputs, contents, composed.config.split)
+            folds = folds.draw_validation(
+                usable, outputs, contents, composed.config.split, composed.config.evaluate.model_labelled
+            )
             folds = replace(folds, made_with=made_with(composed.config.split))
     check_classes(folds, contents, str(source), Content.list_optional_classes(outputs))
     if source != path:

@@ -100,3 +100,19 @@ def test_a_run_that_took_them_for_drawn_resumes_so_and_is_joined_with_no_new_one
     monkeypatch.setattr(StoredRun, "training_record", {"dataset": {"fingerprint": fingerprint(then)}})
     with pytest.raises(DataError, match=r"model-labelled.*another --out"):
         check_result(tmp_path, Inputs(data=CurrentData(now, now.outputs)))
+
+
+@pytest.mark.parametrize(("model_labelled", "expected"), [(False, {"d"}), (True, {"d", "m"})])
+def test_folds_of_nnunet_validate_on_masks_that_are_scored(tmp_path, model_labelled, expected):
+    cases = cohort(4, 8)
+    names = [case.case_id for case in cases]
+    folds = [{"train": [name for name in names if name != val], "val": [val]} for val in ("d0", "d1")]
+    write_json(tmp_path / "splits_final.json", folds)
+    contents = dict.fromkeys(names, CONTENT)
+    kinds = set()
+    for seed in range(8):
+        config = SplitConfig(file=str(tmp_path / "splits_final.json"), fold=0, val=0.3, seed=seed)
+        splits = split_cases(cases, config, True, (MASK,), contents, model_labelled)
+        kinds.update(case.case_id[0] for case in splits["val"])
+        assert len(splits["train"]) + len(splits["val"]) == 11
+    assert kinds == expected

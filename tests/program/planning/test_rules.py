@@ -943,6 +943,14 @@ def test_labels_of_videos_leave_the_other_methods_as_they_are():
     assert "normal videos alone" in reason(plan, "network")
 
 
+@pytest.mark.parametrize(
+    ("loss", "expected"),
+    [(None, False), ("normal-only", True), ("0.5*normal-only", True), ("cross-entropy + 0*normal-only", False)],
+)
+def test_a_loss_term_of_weight_zero_minimises_no_error(loss, expected):
+    assert Schedule.minimises_error({"loss.name": loss}) is expected
+
+
 LESIONS = replace(MASKS, outputs=(NODULE,), has_lesions=True)
 
 
