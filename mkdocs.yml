@@ -88,6 +88,7 @@ nav:
       - Settings and presets of the models: reference/model-settings.md
       - Settings of the data sets: reference/dataset-settings.md
       - Fitting after training: reference/fitting.md
+      - Detecting edits: reference/edits.md
       - Losses and metrics: reference/losses-and-metrics.md
       - Warnings about results: reference/warnings.md
       - How a heart is measured: reference/cardiac-measurements.md
