@@ -340,7 +340,8 @@ def keep(folder: Path, record: Path) -> None:
             continue
         is_picture = kind in ("png", "jpg", "webp", "gif", "webm", "mp4")
         listed.append(f"{name} {hash_pixels(path.read_bytes(), kind)}\n" if is_picture else f"{name}\n")
-        if not is_picture and path.name != "log.txt":  # which lines a log has depends on the clock
+        # The lines of a log depend on the clock, and each PDF has the same figure as a PNG beside it.
+        if not is_picture and kind != "pdf" and path.name != "log.txt":
             (record / name).parent.mkdir(parents=True, exist_ok=True)
             (record / f"{name}.txt").write_text(normalise(describe(path), folder), "utf-8")
     (record / "files.txt").write_text("".join(listed), "utf-8")
