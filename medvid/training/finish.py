@@ -136,6 +136,7 @@ def evaluate(fitted: Fitted, observers: Observers) -> Results:
     network = session.network
     part = session.reported_split
     omitted = run.record["dataset"].get("omitted", {}).get(part)
+    num_earlier_notes = len(run.record["notes"])
     pooling, alarms = describe(network).pooling, describe(network).alarms
     for line in (*describe_pooling(session.data.list_used(part), pooling), *describe_alarms(describe(network))):
         session.note(line)
@@ -152,6 +153,8 @@ def evaluate(fitted: Fitted, observers: Observers) -> Results:
         baselines = {"untrained": summary, **baselines}
     observers.notify("medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary)
     fits = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in describe(network).calibration}
+    if scoring_notes := run.record["notes"][num_earlier_notes:]:  # they are dropped if the run is scored again
+        run.record["scoring_notes"] = scoring_notes
     run.update(  # not yet done: the tables that comparisons need are still missing
         split=part,
         studies=count_studies(session.data.list_used(part), pooling),

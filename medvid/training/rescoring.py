@@ -117,7 +117,7 @@ def _record_scoring(session: Session) -> None:
     earlier = read_settings(run.directory)
     validated_with = {key: earlier[key] for key in VALIDATION_KEYS} | {"metric": read_validation_metric(record)}
     validated_with |= record.get(VALIDATED_WITH, {})
-    outdated = _describe_other_validation(validated_with, earlier)
+    outdated = {_describe_other_validation(validated_with, earlier), *record.pop("scoring_notes", ())}
     origins = {key: str(session.composed.origins[key]) for key in list_changed_scoring(run.stored, session.composed)}
     for key in _OPTIONAL_RESULTS:
         record.pop(key, None)
@@ -125,7 +125,7 @@ def _record_scoring(session: Session) -> None:
         metrics=describe_metrics(session),
         dataset=describe_dataset(session),
         origins=record.get("origins", {}) | origins,
-        notes=[note for note in record.get("notes", ()) if note != outdated],
+        notes=[note for note in record.get("notes", ()) if note not in outdated],
         **{VALIDATED_WITH: validated_with},
     )
     update_metric_fingerprints(session)

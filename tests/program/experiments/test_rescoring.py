@@ -12,7 +12,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import medvid
 from medvid.cli.main import main
-from medvid.training import rescoring
+from medvid.training import finish, rescoring
 from medvid_core.errors import ConfigError, DataError
 from medvid_core.io import checkpoint
 from medvid_core.io.json import read_json
@@ -90,6 +90,14 @@ def test_settings_that_validation_used_are_named_while_they_differ(steps):
     assert pooled(result) == before
     assert not any("validation used" in note for note in result.notes)
     assert not steps
+
+
+def test_notes_of_an_earlier_scoring_are_dropped(steps, monkeypatch):
+    before = StoredRun("cv/fold0").notes
+    with monkeypatch.context() as patch:
+        patch.setattr(finish, "describe_absent_metrics", lambda *_: ["hd95 is left out"])
+        assert cross_validate("metrics=[dice,hd95]").runs[0].notes == [*before, "hd95 is left out"]
+    assert cross_validate("metrics=[dice]").runs[0].notes == before
 
 
 def test_the_metric_that_chose_the_checkpoints_stays_first(steps):
