@@ -1,4 +1,7 @@
-"""A run, from the user's request to its report. Start reading here. Imports no torch until the settings are final."""
+"""A training run, from the user's request to its report. Start reading here.
+
+torch is imported only once the settings are final, so that a wrong setting is reported without that delay.
+"""
 
 import os
 from dataclasses import replace
@@ -21,16 +24,16 @@ def train(request: TrainingRequest) -> Path:
     Raises:
         MedvidError: the data, the settings, the weights or a checkpoint cannot be used.
     """
-    composed, settled = settle_run(request)  # check the data, time this machine, plan, and fetch the weights
-    config = composed.config
+    resolved, plan_and_weights = settle_run(request)  # check the data, time this machine, plan, and fetch the weights
+    config = resolved.config
     if os.environ.get("RANK", "0") == "0":
-        Progress().say(f"training {composed.model.name} on {config.dataset.name}, preset {config.preset}")
-    return train_settled(composed, settled, request.out, request.resume, request.expect_processes)
+        Progress().say(f"training {resolved.model.name} on {config.dataset.name}, preset {config.preset}")
+    return train_settled(resolved, plan_and_weights, request.out, request.resume, request.expect_processes)
 
 
 def train_settled(
-    composed: ResolvedConfig,
-    settled: PlanAndWeights,
+    resolved: ResolvedConfig,
+    plan_and_weights: PlanAndWeights,
     out: Path | None = None,
     resume: Path | None = None,
     expect_processes: int | None = None,
@@ -38,11 +41,11 @@ def train_settled(
     """Train, evaluate and report a model whose settings are final; return the folder of the run.
 
     Args:
-        composed: the settings.
-        settled: the initial weights.
+        resolved: the settings.
+        plan_and_weights: the initial weights.
         out: the folder to create; None for a new one under ``runs/``.
-        resume: the folder of a stopped run to go on with instead.
-        expect_processes: refuse to start with a different number of processes.
+        resume: the folder of a stopped run to continue instead.
+        expect_processes: raise an error if the number of processes is a different one.
     """
     from medvid.training.batch_size import choose_batches
     from medvid.training.callback_watch import CallbackWatch
@@ -51,7 +54,7 @@ def train_settled(
     from medvid.training.criterion import rescore_earlier_best
     from medvid.training.feeding.cuda import build_feeder, prepare_feeder
     from medvid.training.feeding.folder import open_output_cache
-    from medvid.training.finish import evaluate, fit_after_training, keep_last_validation, write_report
+    from medvid.training.finish import cache_last_validation, evaluate, fit_after_training, write_report
     from medvid.training.first_record import begin_run
     from medvid.training.outcome import end_if_interrupted, reserve_run, save_if_interrupted, supervise
     from medvid.training.precision import check_precision
@@ -62,52 +65,56 @@ def train_settled(
     from medvid.training.trainer import build_trackers, build_trainer, choose_method, choose_strategy, keep_frames
     from medvid_core.training.loop import train_loop
 
-    if resume and was_scored_again(resume):  # its parts must not be fitted again with today's settings of scoring
-        score_again(resume, composed, expect_processes)
+    if resume and was_scored_again(resume):  # post-training fits must not be repeated with the changed scoring settings
+        score_again(resume, resolved, expect_processes)
         return resume
-    with reserve_run(composed, settled, out, resume, expect_processes) as start, shrink_checkpoints_when_done(start):
-        prepare_feeder(start.accelerator.device, composed.config.train.workers)
-        precision_notes = check_precision(start)
-        trackers = build_trackers(composed.config)
+    with (
+        reserve_run(resolved, plan_and_weights, out, resume, expect_processes) as setup,
+        shrink_checkpoints_when_done(setup),
+    ):
+        prepare_feeder(setup.accelerator.device, resolved.config.train.workers)
+        precision_notes = check_precision(setup)
+        trackers = build_trackers(resolved.config)
 
-        # The cases and the model. Preparing videos may take hours, so a model that cannot be built is refused before.
-        listed = load_cohort(start)
-        learner = build_learner(start, listed)
-        cohort = prepare_cohort(start, listed)
-        if cohort.info.outputs != listed.info.outputs:  # numbers are standardised over the cases that are left
-            learner = build_learner(start, cohort)
+        # The data and the model. Preprocessing may take hours, so the model is built first, to fail early.
+        unprepared_cohort = load_cohort(setup)
+        learner = build_learner(setup, unprepared_cohort)
+        cohort = prepare_cohort(setup, unprepared_cohort)
+        if cohort.info.outputs != unprepared_cohort.info.outputs:  # target statistics change if cases were skipped
+            learner = build_learner(setup, cohort)
 
-        # How it is trained. Trial steps find the batch size, if that is left open.
-        session = assemble_session(start, cohort, learner)
+        # The batches, the distributed strategy and the training method. With `batch_size=auto`, trial steps run here.
+        session = assemble_session(setup, cohort, learner)
         enable_checkpointing(session)
-        batches, batch_notes = choose_batches(start, session)
+        batches, batch_notes = choose_batches(setup, session)
         session = replace(session, batches=batches)
         strategy = choose_strategy(session)
         method = choose_method(session)
 
-        begin_run(start, session, [*precision_notes, *cohort.changes, *strategy.notes, *batch_notes])
+        begin_run(setup, session, [*precision_notes, *cohort.change_notes, *strategy.notes, *batch_notes])
         callbacks = CallbackWatch(session)
-        trainer = build_trainer(start, session, strategy, method, trackers, callbacks)
+        trainer = build_trainer(setup, session, strategy, method, trackers, callbacks)
 
         with (
             callbacks,
-            supervise(start, session, trainer),
+            supervise(setup, session, trainer),
             open_output_cache(session.config, session.network, session.accelerator) as cache,
         ):
-            with save_if_interrupted(start, trainer), keep_frames(session, trainer) as caching_trainer:
-                rescore_earlier_best(trainer)  # only for a run that an earlier release has begun
+            with save_if_interrupted(setup, trainer), keep_frames(session, trainer) as caching_trainer:
+                rescore_earlier_best(trainer)  # only for a run that an earlier release has started
                 with replay_steps(session, caching_trainer) as replaying_trainer:
-                    train_loop(keep_last_validation(replaying_trainer, cache), build_feeder)
-            with end_if_interrupted(start, trainer):
+                    train_loop(cache_last_validation(replaying_trainer, cache), build_feeder)
+            with end_if_interrupted(setup, trainer):
                 fitted = fit_after_training(session, strategy, cache)
                 results = evaluate(fitted, trainer.observers)
                 write_report(fitted, results, trainer.observers)
-    return start.directory
+    return setup.directory
 
 
 def train_or_print(request: TrainingRequest) -> None:
     """Do what ``medvid-run train`` does: train, or only print the settings."""
     if request.print_config:
-        print(printable(explain_settings(settle_run(request)[0])))
+        resolved, _ = settle_run(request)
+        print(printable(explain_settings(resolved)))
     else:
         train(request)

@@ -1,4 +1,4 @@
-"""The session of a training: what the steps of fitting, the reports and plugins get to know about a run."""
+"""`Session`: the settings, data and network of a training run, as post-training fits, reports and plugins see them."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -41,24 +41,24 @@ class Session(RunContext):
     The hook ``medvid_method`` receives it before the first step, and a layer's ``after_training`` after the last.
 
     Attributes:
-        composed: the settings, where each came from, and the specs that they name. `config` is the settings alone.
+        composed: the settings, the origin of each, and the plugin specs that they name. `config` is the settings alone.
         registry: the installed plugins.
         data: the cases (videos with their labels), under ``data.splits["train"]``, ``["val"]`` and ``["test"]``.
-        training_cases: the training cases as the network reads them: harmonised, and thinned to ``clip.rate``.
+        training_cases: the training cases as the network reads them: harmonised, and subsampled to ``clip.rate``.
         items: the clips of one epoch. Each names a training case and, unless that is random, its first frame.
-        batches: which clips this process loads in each step, up to ``batches.last_step``.
-        prepared: for the record, how whole videos were preprocessed before training.
+        batches: the batch sampler: which clips this process loads in each step, up to ``batches.last_step``.
+        prepared: how whole videos were preprocessed before training, for the run's record.
         network: the PyTorch module as the plugin built it.
         info: what the network predicts and how its clips are made, as the model file will record it.
-        clips: the `ClipPlan`, which says how the frames of a video become the network's input.
-        average: the moving average of the network's weights; None unless ``train.ema`` is set.
+        clips: the `ClipPlan`, which defines how the frames of a video become the network's input.
+        average: the exponential moving average of the network's weights; None unless ``train.ema`` is set.
         optimizer: the optimiser. Each parameter group has a factor on the learning rate, ``lr_scale``.
-        loss: gives a count and a sum for each of its parts; see `medvid_core.training.step`.
+        loss: returns a count and a sum for each of its terms; see `medvid_core.training.step`.
         loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
-        scorer: the metrics and window settings with which whole videos are scored.
-        backend: for the record, which kernels the network's layers chose and why; None if they have no choice.
+        scorer: the metrics and sliding-window settings with which whole videos are scored.
+        backend: which kernels the network's layers use and why, for the run's record; None if they have no choice.
         base: the file that holds the frozen weights, if model files store only the trained ones.
-        begun: the report on importing the initial weights; None if none were imported.
+        import_report: the report on importing the initial weights; None if none were imported.
     """
 
     progress: Progress
@@ -79,7 +79,7 @@ class Session(RunContext):
     scorer: Scorer
     backend: dict[str, Any] | None
     base: Base | None
-    begun: ImportReport | None
+    import_report: ImportReport | None
 
     @property
     def config(self) -> RunConfig:
@@ -88,7 +88,7 @@ class Session(RunContext):
 
     @cached_property
     def abilities(self) -> Abilities:
-        """What the network can do, found when first asked for."""
+        """The optional capabilities of the network, detected on first access."""
         return find_abilities(self.network)
 
     @property
@@ -98,12 +98,12 @@ class Session(RunContext):
 
     @property
     def training_clip_plan(self) -> ClipPlan:
-        """How training clips are made: as the network says, or else with cached features if the clips repeat."""
+        """How training clips are made: as the network requires, or else with cached features if the clips repeat."""
         return plan_training_clips(self.clips, self.network, self.config.augment)
 
     @property
     def reported_split(self) -> str:
-        """The split that is scored at the end: ``test``, or ``val`` or ``train`` if there is nothing better."""
+        """The split that is scored at the end: the first of ``test``, ``val`` and ``train`` that has cases."""
         return next(split for split in ("test", "val", "train") if self.data.splits[split])
 
     def build_dataset(self) -> TrainingClips:
@@ -113,31 +113,40 @@ class Session(RunContext):
         plan = self.training_clip_plan
         return build_training_clips(self.training_cases, self.items, plan, augment, self.config.seed, transform)
 
-    def list_cases_to_score(self, part: str, with_omitted: bool = False) -> list[Case]:
-        """Return the cases of the split named ``part``, with one case for each study if its videos share an answer."""
-        listed = self.data.splits[part] if with_omitted else self.data.list_used(part)
-        cases = [case for case in listed if case.case_id not in self.data.absent]
+    def list_cases_to_score(self, split: str, with_omitted: bool = False) -> list[Case]:
+        """Return the cases of a split. Videos that are pooled into one prediction per study are merged into a case."""
+        split_cases = self.data.splits[split] if with_omitted else self.data.list_used(split)
+        cases = [case for case in split_cases if case.case_id not in self.data.absent]
         if self.data.drawn_only:
             cases = [case.drop_model_labels() for case in cases]
         return merge_into_studies(cases, self.info.pooling, self.data.index.cases)
 
     def higher_is_better(self, metric: str) -> bool:
-        """Whether larger values of a metric are better. ``metric`` is its name in the settings or in the tables."""
-        named = find_directions(metric_names(self.config.metrics, self.scorer.outputs))
-        return named[metric] if metric in named else self.registry.get(MetricSpec, metric).higher_is_better
+        """Return whether larger values of a metric are better. ``metric`` is its name in the settings or the tables."""
+        directions = find_directions(metric_names(self.config.metrics, self.scorer.outputs))
+        return directions[metric] if metric in directions else self.registry.get(MetricSpec, metric).higher_is_better
 
 
 def score(
     session: Session,
     model: nn.Module,
     cases: Sequence[Case],
-    what: str,
+    description: str,
     alarms: Mapping[str, Mapping[str, float]] | None = None,
     final: bool = False,
 ) -> tuple[list[CaseRow], dict[str, float]]:
-    """Score cases with alarm thresholds that were chosen on other cases; ``final``: with every metric."""
+    """Score a model on cases; return a row of scores for each case, and their summary.
+
+    Args:
+        session: provides the scorer. Cases that cannot be read are noted in its run's record.
+        model: the trained network or a baseline.
+        cases: the cases to score.
+        description: the label of the progress bar, such as "test cases".
+        alarms: alarm thresholds that were chosen on other cases.
+        final: compute every metric, including those that validation skips.
+    """
     scorer = session.scorer if final else without_further_metrics(session.scorer, session.config.metrics)
-    rows = score_and_record(session, scorer, model, cases, what)
+    rows = score_and_record(session, scorer, model, cases, description)
     if alarms:
         set_alarms(rows, alarms)
     return rows, scorer.summarise(rows)

@@ -1,10 +1,10 @@
-"""The parts of a run. `medvid.run` calls them in this order:
+"""The pipeline steps of a training run. `medvid.run` calls them in this order:
 
-1. `planner` settles the settings and the weights that the `request` asks for, or reads a stopped run's.
-2. `outcome` reserves the folder, and gives the `start.Start`: settings, folder and device, but no data or network yet.
-3. `cohort` loads the cases, and `setup` builds the learner: the network with its loss, optimiser and scorer. Together,
-   they are the `Session`, which plugins and fitting see.
-4. `first_record` writes the first files, or loads a checkpoint. `trainer` makes the `Trainer`, which only the loop in
-   `medvid_core.training` needs.
-5. `finish` fits, scores and reports, and `outcome` records how the run has ended.
+1. `planner` resolves the settings and the initial weights of a `request`, or reads those of a stopped run.
+2. `outcome` reserves the run's folder and creates the `start.Start`: settings, folder and device, but no data yet.
+3. `cohort` loads the cases, and `setup` builds the network with its loss, optimiser and scorer. Together, they form the
+   `Session`, which plugins and post-training fits receive.
+4. `first_record` writes the run's first files, or loads a checkpoint. `trainer` builds the `Trainer`, which is the
+   input of the training loop in `medvid_core.training`.
+5. `finish` runs the post-training fits, scores the model and writes the report. `outcome` records how the run ended.
 """

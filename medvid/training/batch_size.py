@@ -8,8 +8,8 @@ from medvid.fitting.session import Session
 from medvid.system.workers import Share
 from medvid.training.epoch import plan_batches
 from medvid.training.rehearsal import TrialStep
-from medvid.training.scaling.strategies import unchanged
-from medvid.training.start import Start
+from medvid.training.scaling.strategies import preserve_buffers
+from medvid.training.start import RunSetup
 from medvid_core.cases import Sample
 from medvid_core.data.batches import collate, to_device
 from medvid_core.data.sampling import ClipKey, RankBatches
@@ -17,22 +17,23 @@ from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
 from medvid_core.training.step import freeze_batch_norms
 
-SHARE_OF_GPU, SHARE_OF_HOST = 0.8, 0.5
-"""How much of the memory a step may take. The rest is for fragmentation, loading and other programs."""
+# The fraction of the memory that a step may take. The rest is for fragmentation, data loading and other programs.
+GPU_MEMORY_FRACTION = 0.8
+HOST_MEMORY_FRACTION = 0.5
 
-FEWEST_STEPS = 8
-"""Steps that an epoch keeps, however much memory there is: few large steps learn little."""
+MIN_STEPS_PER_EPOCH = 8
+"""An epoch has at least this many steps, however much memory there is, because a few large steps learn little."""
 
 
-def choose_batches(start: Start, session: Session) -> tuple[RankBatches, list[str]]:
-    """Return the batches of this process, and notes on how they were chosen. A resumed run keeps their size.
+def choose_batches(setup: RunSetup, session: Session) -> tuple[RankBatches, list[str]]:
+    """Return the batch sampler of this process, and notes on how it was chosen. A resumed run keeps its batch size.
 
-    Batch normalisation gets two clips where the division among processes would leave it one.
+    If sharding a batch would leave batch normalisation with a single clip, each process also computes a second one.
     `torch.nn.SyncBatchNorm` is no remedy: it cannot replace subclasses, and it hangs if one process skips a layer.
     """
     accelerator = session.accelerator
     notes = []
-    size = StoredRun(start.directory).training_record.get("batch_size") if start.past else None
+    size = StoredRun(setup.directory).training_record.get("batch_size") if setup.resume_state else None
     if not size and session.config.train.batch_size == "auto":
         size, note = find_largest_batch(session)
         notes.append(note)
@@ -42,8 +43,8 @@ def choose_batches(start: Start, session: Session) -> tuple[RankBatches, list[st
     batches = plan_batches(session.config, cases, session.items, size, rank, accelerator.num_processes)
     if batches.processes == 1 or batches.clips_at_once > 1:
         return batches, notes
-    with freeze_batch_norms(session.network.train()) as learning_norms:  # only to list them
-        if learning_norms:
+    with freeze_batch_norms(session.network.train()) as active_batch_norms:  # only to list them
+        if active_batch_norms:
             batches = replace(batches, overlap=1)
             notes.append(
                 "batch normalisation cannot learn from a single clip, so each process also computes the next clip of "
@@ -56,43 +57,49 @@ def find_largest_batch(session: Session) -> tuple[int, str]:
     """Return the batch size over all processes, and a note on how it was chosen.
 
     All processes double their micro-batch while the memory of a trial step suggests that twice as much will fit. The
-    limit is a share of all memory, not of what is free, so that the same machine always gives the same answer.
+    limit is a fraction of the total memory, not of the free memory, so that a machine always gives the same result.
     """
-    accelerator, config = session.accelerator, session.config
+    accelerator = session.accelerator
+    config = session.config
     if config.train.shard and accelerator.num_processes > 1:  # trial steps need the whole network on one device
         raise ConfigError("train.batch_size=auto cannot measure a sharded network. Give the batch size.")
-    parts = accelerator.num_processes * config.train.accumulate
-    most = session.batches.items // (FEWEST_STEPS * parts)
+    micro_batches_per_step = accelerator.num_processes * config.train.accumulate
+    max_size = session.batches.items // (MIN_STEPS_PER_EPOCH * micro_batches_per_step)
     session.progress.say("trying batch sizes", "once")
     sample = session.build_dataset()[ClipKey(0, 0, 0)]
     session.network.to(accelerator.device).train()
     step = TrialStep(session).copy()
-    step.enter_last_stage()
-    room, size = min(accelerator.gather_objects(usable_bytes(accelerator.device) - step.held_bytes)), 1
-    while 2 * size <= most:
-        if (needed := max(accelerator.gather_objects(step_bytes(step.session, sample, 2 * size)))) > room:
+    step.enter_last_phase()
+    available_bytes = min(accelerator.gather_objects(get_usable_bytes(accelerator.device) - step.held_bytes))
+    size = 1  # of a micro-batch
+    while 2 * size <= max_size:
+        needed_bytes = max(accelerator.gather_objects(measure_step_bytes(step.session, sample, 2 * size)))
+        if needed_bytes > available_bytes:
             break
         size *= 2
-        if 2 * needed > room:  # not tried: on a CPU, the system would kill the process
+        if 2 * needed_bytes > available_bytes:  # do not try it: on a CPU, the system would kill the process
             break
-    has_batch_norm = any(isinstance(each, torch.nn.modules.batchnorm._BatchNorm) for each in session.network.modules())
-    if has_batch_norm and (most < 2 or accelerator.device.type != "cpu"):
+    modules = session.network.modules()
+    has_batch_norm = any(isinstance(module, torch.nn.modules.batchnorm._BatchNorm) for module in modules)
+    if has_batch_norm and (max_size < 2 or accelerator.device.type != "cpu"):
         size = max(size, 2)  # if a GPU cannot hold two clips, the run divides them and freezes the statistics
-    chosen: int = parts * size
-    why = "not fit into memory" if 2 * chosen <= parts * most else f"leave fewer than {FEWEST_STEPS} steps in an epoch"
+    batch_size: int = micro_batches_per_step * size
+    reason = (
+        "not fit into memory" if 2 * size <= max_size else f"leave fewer than {MIN_STEPS_PER_EPOCH} steps in an epoch"
+    )
     session.optimizer.zero_grad()  # the trial steps leave gradients in a loss that cannot be copied
-    return chosen, f"train.batch_size=auto chose {chosen}: twice as much would {why}"
+    return batch_size, f"train.batch_size=auto chose {batch_size}: twice as much would {reason}"
 
 
-def usable_bytes(device: torch.device) -> float:
+def get_usable_bytes(device: torch.device) -> float:
     """Return the memory that one process may use for training."""
     if device.type == "cuda":
-        return SHARE_OF_GPU * torch.cuda.get_device_properties(device).total_memory
-    share = Share.here()
-    return SHARE_OF_HOST * (share.memory + share.used_memory)
+        return GPU_MEMORY_FRACTION * torch.cuda.get_device_properties(device).total_memory
+    allowance = Share.here()
+    return HOST_MEMORY_FRACTION * (allowance.memory + allowance.used_memory)
 
 
-def step_bytes(session: Session, sample: Sample, size: int) -> float:
-    """Return the peak of what a step on ``size`` copies of a clip allocates; infinite if the GPU runs out."""
-    with unchanged(list(session.network.buffers())):
+def measure_step_bytes(session: Session, sample: Sample, size: int) -> float:
+    """Return the peak memory of a step on ``size`` copies of a clip; infinite if the GPU runs out of memory."""
+    with preserve_buffers(list(session.network.buffers())):
         return TrialStep(session).measure_bytes(lambda: to_device(collate([sample] * size), session.accelerator.device))

@@ -1,4 +1,4 @@
-"""Copy the buffers of modules, such as batch-norm statistics, with one operation for each type of number.
+"""Back up and broadcast the buffers of modules, such as batch-norm statistics, with one operation for each dtype.
 
 A network has hundreds of tiny buffers. One by one, they would cost a GPU more launches than some whole steps do.
 """
@@ -40,7 +40,7 @@ class BufferBackup:
             torch._foreach_copy_([self._copies[index] for index in group], [buffers[index] for index in group])
 
     def restore(self) -> None:
-        """Give the buffers the saved values back."""
+        """Write the saved values back into the buffers."""
         for (module, name, *_), saved in zip(self._layout, self._copies, strict=True):
             buffer = module.get_buffer(name)
             if buffer.shape == saved.shape and buffer.layout == torch.strided and buffer.stride() == saved.stride():
@@ -51,7 +51,7 @@ class BufferBackup:
 
 @torch.no_grad()
 def broadcast_buffers(accelerator: Accelerator, module: nn.Module) -> None:
-    """Give a module the buffers of the main process. All processes must be about to call this, as within a step."""
+    """Overwrite a module's buffers with those of the main process. All processes must call this at the same point."""
     if accelerator.num_processes == 1:
         return
     buffers = list(module.buffers())
@@ -59,12 +59,12 @@ def broadcast_buffers(accelerator: Accelerator, module: nn.Module) -> None:
         group = [buffers[index] for index in indices]
         joined = torch.cat([buffer.flatten() for buffer in group]).to(accelerator.device)  # NCCL needs it on the GPU
         distributed.broadcast(joined, src=0)
-        pieces = torch.split(joined, [buffer.numel() for buffer in group])
-        torch._foreach_copy_(group, [piece.view(buffer.shape) for piece, buffer in zip(pieces, group, strict=True)])
+        chunks = torch.split(joined, [buffer.numel() for buffer in group])
+        torch._foreach_copy_(group, [chunk.view(buffer.shape) for chunk, buffer in zip(chunks, group, strict=True)])
 
 
 def _group_by_type(tensors: Sequence[Tensor]) -> list[list[int]]:
-    """Return the indices of the tensors that share a device and a type."""
+    """Group the indices of the tensors by device and dtype."""
     groups = defaultdict(list)
     for index, tensor in enumerate(tensors):
         groups[tensor.device, tensor.dtype].append(index)

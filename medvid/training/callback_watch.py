@@ -1,7 +1,7 @@
-"""Let a program's callbacks end the training early, or stop the run with an exception.
+"""Handle exceptions from user-defined callbacks: `StopTraining` ends the training early, and any other stops the run.
 
-Callbacks run in the main process, in the middle of the loop's work. What they raise is therefore only noted. Between
-two steps, all processes learn of it, and act together.
+Callbacks run only in the main process, in the middle of the loop's work, so their exceptions are first only stored.
+Between two steps, all processes exchange them and act together.
 """
 
 import pickle
@@ -19,22 +19,22 @@ from medvid_core.training.validate import validate
 
 
 class CallbackWatch:
-    """Notes what callbacks raise in a run. As a context, it passes on an exception that came after the last step.
+    """Stores the exceptions of callbacks. As a context manager, it raises one that came after the last step.
 
     Attributes:
-        handlers: take the exceptions of the callbacks, by their names as observers.
+        handlers: the exception handler of each callback, keyed by the callback's name as an observer.
     """
 
     def __init__(self, context: RunContext) -> None:
         self._context = context
-        self.handlers = {name: partial(self._note, index) for index, name in enumerate(get_observer_names())}
+        self.handlers = {name: partial(self._store_error, index) for index, name in enumerate(get_observer_names())}
         self._has_callbacks = bool(context.accelerator.reduce_max([len(self.handlers)])[0])
         self._error: BaseException | None = None
         self._failed_index = 0
         self._stop_reason: str | None = None
         self._validated_step: int | None = None
 
-    def _note(self, index: int, error: BaseException) -> None:
+    def _store_error(self, index: int, error: BaseException) -> None:
         if isinstance(error, StopTraining):
             self._stop_reason = str(error)
         elif self._error is None:
@@ -46,8 +46,8 @@ class CallbackWatch:
         """Remember which weights have been validated."""
         self._validated_step = step
 
-    def obey(self, trainer: Trainer, log_steps: Callable[[], None]) -> None:
-        """Act on what has been raised so far. All processes call this together, between two steps.
+    def handle_pending(self, trainer: Trainer, log_steps: Callable[[], None]) -> None:
+        """Act on the exceptions that are stored so far. All processes call this together, between two steps.
 
         Raises:
             CallbackError: a callback has failed. The run is saved.
@@ -55,8 +55,8 @@ class CallbackWatch:
         if not self._has_callbacks:
             return
         state = trainer.state
-        is_asked_to_end = self._stop_reason is not None and not state.is_ended_early
-        has_failed, must_end = trainer.accelerator.reduce_max([self._error is not None, is_asked_to_end])
+        is_stop_requested = self._stop_reason is not None and not state.is_ended_early
+        has_failed, must_end = trainer.accelerator.reduce_max([self._error is not None, is_stop_requested])
         if not (has_failed or must_end):
             return
         log_steps()
@@ -66,7 +66,7 @@ class CallbackWatch:
         self._raise_if_failed()
 
     def _end_early(self, trainer: Trainer) -> None:
-        """Make this step the last, and let its weights compete for the best."""
+        """Make this step the last, and validate its weights, which may be the best."""
         state = trainer.state
         state.is_ended_early = True
         if state.step < trainer.batches.last_step:
@@ -111,7 +111,7 @@ class CallbackWatch:
 
 
 def _pickle_error(error: BaseException) -> bytes:
-    """Return an exception for the other processes. If it cannot be copied, they get a `MedvidError` that quotes it."""
+    """Serialise an exception for the other processes. If that fails, they get a `MedvidError` that quotes it."""
     try:
         pickled = pickle.dumps(error)
         pickle.loads(pickled)

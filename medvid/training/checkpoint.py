@@ -1,9 +1,9 @@
 """Load the checkpoint from which a run resumes, and shrink the checkpoints of a finished run.
 
 `medvid_core.training.checkpoint` writes them. Once a run has finished, its model file holds the best weights, and no
-step is left that would need the last weights or the optimiser's state. A *remnant* then replaces both checkpoints. It
-holds the progress, the parameters of the loss, and what fitting has changed in the best checkpoint, so that
-``--resume`` can still fit and score the run again.
+step is left that would need the last weights or the optimiser's state. A small *stub checkpoint* then replaces the best
+and the last one. It holds the training state, the parameters of the loss, and those tensors of the best checkpoint that
+post-training fits have changed in the model file, so that ``--resume`` can still fit and score the run again.
 """
 
 import os
@@ -22,7 +22,7 @@ from medvid.own.optimizers import STATE_ENTRY, unpack_state
 from medvid.runs.records import forget_after
 from medvid.runs.weights import hash_tensors
 from medvid.training.pretrained import OWN_WEIGHTS, read_weights
-from medvid.training.start import Start
+from medvid.training.start import RunSetup
 from medvid_core.errors import CheckpointError, quoted
 from medvid_core.io.checkpoint import peek, read, write
 from medvid_core.io.json import restored
@@ -36,10 +36,10 @@ def restore_session(session: Session) -> None:
     path = run.directory / StoredRun.LAST
     run.record = run.stored.training_record
     processes = session.accelerator.num_processes
-    before = run.record.get("hardware", {}).get("processes", processes)
-    if before != processes:
+    earlier_processes = run.record.get("hardware", {}).get("processes", processes)
+    if earlier_processes != processes:
         session.progress.say(
-            f"The run had {before} process(es) and continues with {processes}: equal, but not bit for bit."
+            f"The run had {earlier_processes} process(es) and continues with {processes}: equal, but not bit for bit."
         )
     if not path.exists():
         if session.info.weights.get("name", OWN_WEIGHTS) != OWN_WEIGHTS and not session.info.config.get("weights"):
@@ -72,7 +72,7 @@ def load_training(
     average: nn.Module | None,
     loss: nn.Module | None = None,
 ) -> dict[str, Any]:
-    """Load a training checkpoint in place and return its plain state.
+    """Load a training checkpoint in place, and return the values of its `State` as a dictionary.
 
     Raises:
         CheckpointError: the file is damaged, or belongs to another model or configuration.
@@ -80,18 +80,18 @@ def load_training(
     tensors, header = read(path)
     if header.get("kind") != "training":
         raise CheckpointError(f"{path} is not a training checkpoint; give the run directory to --resume.")
-    if "best" in header:  # a remnant: no step follows, so the best weights stand in for the last
+    if "best" in header:  # a stub checkpoint: no step follows, so the best weights can replace the last
         best = read_weights(path.parent.parent / StoredRun.BEST)
         tensors |= {f"{prefix}/{name}": tensor for prefix in ("model", "average") for name, tensor in best.items()}
     try:
-        model.load_state_dict(_unprefixed("model", tensors))
-        if "trainable" in tensors:  # the stage that the network had reached
+        model.load_state_dict(_select_by_prefix("model", tensors))
+        if "trainable" in tensors:  # which parameters the training phase had unfrozen
             for weight, is_trained in zip(model.parameters(), tensors["trainable"].tolist(), strict=True):
                 weight.requires_grad_(is_trained)
         if average is not None:
-            average.load_state_dict(_unprefixed("average", tensors))
-        if loss is not None and (of_loss := _unprefixed("loss", tensors)):  # earlier releases stored none
-            loss.load_state_dict(of_loss)
+            average.load_state_dict(_select_by_prefix("average", tensors))
+        if loss is not None and (loss_state := _select_by_prefix("loss", tensors)):  # earlier releases stored none
+            loss.load_state_dict(loss_state)
         _load_optimizer(optimizer, tensors)
     except (RuntimeError, ValueError, KeyError, pickle.UnpicklingError) as error:
         raise CheckpointError(f"{path} does not fit this run's model and optimiser: {error}") from error
@@ -102,48 +102,50 @@ def load_training(
 
 
 def _load_optimizer(optimizer: torch.optim.Optimizer, tensors: Mapping[str, Tensor]) -> None:
-    """Load the state of an optimiser from a checkpoint. ValueError: it is that of other weights."""
-    is_own = STATE_ENTRY in tensors
-    if is_own:
+    """Load the state of an optimiser from a checkpoint. Raises a ValueError if it belongs to other parameters."""
+    is_custom_optimizer = STATE_ENTRY in tensors
+    if is_custom_optimizer:
         optimizer.load_state_dict(unpack_state(tensors[STATE_ENTRY]))
     else:
         slots: dict[int, dict[str, Tensor]] = {}
-        for name, tensor in _unprefixed("optimizer", tensors).items():
-            number, _, slot = name.partition("/")
-            slots.setdefault(int(number), {})[slot] = tensor
+        for name, tensor in _select_by_prefix("optimizer", tensors).items():
+            parameter_index, _, slot = name.partition("/")
+            slots.setdefault(int(parameter_index), {})[slot] = tensor
         optimizer.load_state_dict({**optimizer.state_dict(), "state": slots})
     for parameter in (parameter for group in optimizer.param_groups for parameter in group["params"]):
         state = optimizer.state.get(parameter, {})
         for slot, value in state.items():
             if not isinstance(value, Tensor) or not value.ndim:
                 continue
-            if value.shape == parameter.shape:  # in the order of the weights in memory, as fused optimisers need it
+            if value.shape == parameter.shape:  # fused optimisers need the memory layout of the parameter
                 state[slot] = torch.empty_like(parameter, dtype=value.dtype).copy_(value)
-            elif not is_own:  # PyTorch accepts any state for a parameter number
+            elif not is_custom_optimizer:  # PyTorch accepts any state for a parameter number
                 raise ValueError(f"{slot} of shape {tuple(value.shape)} for weights {tuple(parameter.shape)}")
 
 
 @contextmanager
-def shrink_checkpoints_when_done(start: Start) -> Iterator[None]:
-    """Shrink them after the block if the run is done. It may be so despite an error, such as a refusal to resume."""
+def shrink_checkpoints_when_done(setup: RunSetup) -> Iterator[None]:
+    """After the block, shrink the checkpoints if the run is done. It may be so despite an error, as in a bad resume."""
     try:
         yield
     finally:
-        if start.accelerator.is_main_process and StoredRun(start.directory).training_record.get("status") == "done":
-            _shrink_checkpoints(start)
+        if setup.accelerator.is_main_process and StoredRun(setup.directory).training_record.get("status") == "done":
+            _shrink_checkpoints(setup)
 
 
-def _shrink_checkpoints(start: Start) -> None:
-    """Replace the checkpoints of a finished run by their remnant, unless the user wants them, or had kept them."""
-    run = StoredRun(start.directory)
+def _shrink_checkpoints(setup: RunSetup) -> None:
+    """Replace the checkpoints of a finished run by a stub, unless the user keeps them, or had kept them before."""
+    run = StoredRun(setup.directory)
     last_header = peek(run / run.LAST)
-    is_wanted = os.environ.get("MEDVID_KEEP_CHECKPOINTS", "").lower() not in ("", "0", "false", "no")
-    were_kept = start.past is not None and start.past.has_finished and "best" not in last_header
-    if is_wanted or were_kept:
+    keeps_checkpoints = os.environ.get("MEDVID_KEEP_CHECKPOINTS", "").lower() not in ("", "0", "false", "no")
+    were_kept = setup.resume_state is not None and setup.resume_state.has_finished and "best" not in last_header
+    if keeps_checkpoints or were_kept:
         return
     best, best_header = read(run / run.BEST)
-    final, _ = read(run.model_file)
-    tensors = {f"best/{name}": tensor for name, tensor in best.items() if not _are_equal(tensor, final.get(name))}
+    final_weights, _ = read(run.model_file)
+    tensors = {
+        f"best/{name}": tensor for name, tensor in best.items() if not _are_equal(tensor, final_weights.get(name))
+    }
     if last_header:  # a run without steps may have none
         with safe_open(run / run.LAST, "pt") as last:
             names = [name for name in list(last.keys()) if name.startswith("loss/") or name == "trainable"]
@@ -151,18 +153,18 @@ def _shrink_checkpoints(start: Start) -> None:
     header = {
         "kind": "training",
         "state": last_header.get("state", vars(State())),
-        "best": {"header": best_header, "lacks": sorted(final.keys() - best.keys())},
-        "model_hash": hash_tensors(sorted(final.items())),
+        "best": {"header": best_header, "lacks": sorted(final_weights.keys() - best.keys())},
+        "model_hash": hash_tensors(sorted(final_weights.items())),
     }
     try:
         write(run / run.LAST, tensors, header)
         (run / run.BEST).unlink()
     except (CheckpointError, OSError) as error:
-        start.progress.note(f"the run is complete, but its checkpoints could not be removed: {error}")
+        setup.progress.note(f"the run is complete, but its checkpoints could not be removed: {error}")
 
 
 def restore_best(run: StoredRun) -> None:
-    """Write the best checkpoint again, if a remnant has replaced it.
+    """Reconstruct the best checkpoint from the model file, if a stub has replaced it.
 
     Raises:
         CheckpointError: the model file is not the one with which the run has finished.
@@ -170,20 +172,21 @@ def restore_best(run: StoredRun) -> None:
     if (run / run.BEST).is_file() or "best" not in peek(run / run.LAST):
         return
     tensors, header = read(run / run.LAST)
-    final = read(run.model_file)[0] if run.model_file.exists() else {}
-    if hash_tensors(sorted(final.items())) != header["model_hash"]:
+    final_weights = read(run.model_file)[0] if run.model_file.exists() else {}
+    if hash_tensors(sorted(final_weights.items())) != header["model_hash"]:
         raise CheckpointError(
             f"{run.model_file} is missing or replaced, and a finished run has no other copy of its weights. Restore "
             "the file, or train again in another folder."
         )
-    shared = {name: tensor for name, tensor in final.items() if name not in header["best"]["lacks"]}
-    write(run / run.BEST, shared | _unprefixed("best", tensors), header["best"]["header"])
+    shared = {name: tensor for name, tensor in final_weights.items() if name not in header["best"]["lacks"]}
+    write(run / run.BEST, shared | _select_by_prefix("best", tensors), header["best"]["header"])
 
 
 def _are_equal(tensor: Tensor, other: Tensor | None) -> bool:
     return other is not None and tensor.dtype == other.dtype and torch.equal(tensor, other)
 
 
-def _unprefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    start = f"{prefix}/"
-    return {name.removeprefix(start): tensor for name, tensor in tensors.items() if name.startswith(start)}
+def _select_by_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors whose names begin with ``prefix/``, under their names without it."""
+    key_prefix = f"{prefix}/"
+    return {name.removeprefix(key_prefix): tensor for name, tensor in tensors.items() if name.startswith(key_prefix)}

@@ -1,4 +1,4 @@
-"""The clips of training as a data set for one's own loop: ``medvid.clips``."""
+"""``medvid.clips``: the training clips as a PyTorch data set, for a custom training loop."""
 
 import functools
 import math
@@ -40,8 +40,8 @@ from medvid.system import devices
 from medvid.system.progress import Progress
 from medvid.system.sharing import SharedList
 from medvid.training.epoch import Numerosity
-from medvid.training.feeding.folder import frame_caches
-from medvid.training.inputs import epoch_items, plan_model, plan_reading
+from medvid.training.feeding.folder import open_frame_caches
+from medvid.training.inputs import list_epoch_items, plan_model, plan_reading
 from medvid.training.transfer import match_classes
 from medvid_core import plugins
 from medvid_core.arrays import Integers
@@ -60,7 +60,7 @@ _Model = str | PathLike[str] | nn.Module
 
 
 class Clips(Dataset[Sample]):
-    """The clips of one part of the data, for a plain ``DataLoader``. `medvid.clips` makes it.
+    """The clips of one split, for a plain ``DataLoader``. `medvid.clips` creates it.
 
     A sample is a `Batch` without its first axis. It depends only on the seed, the epoch and its index, so it is the
     same for any number of workers. A clip that cannot be read raises a `DataError` that names the file. Decoded frames
@@ -76,10 +76,15 @@ class Clips(Dataset[Sample]):
     _notes: Sequence[str] = ()
 
     def __init__(self, info: ModelInfo, split: str, samples: TrainingClips) -> None:
-        self.info, self.split, self.cases, self._samples = info, split, samples.cases, samples
+        self.info = info
+        self.split = split
+        self.cases = samples.cases
+        self._samples = samples
         clip = samples.clips.config
-        self._limit = Numerosity(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
-        self._unknown = _unknown_targets(self.cases, clip.frames)
+        self._clip_limiter = (
+            Numerosity(samples.items, self.cases, clip) if clip.max_numerosity and split == "train" else None
+        )
+        self._target_placeholders = _build_target_placeholders(self.cases, clip.frames)
         self._epoch: Tensor = torch.zeros((), dtype=torch.long).share_memory_()  # type: ignore[no-untyped-call]
         self._order: tuple[int, Integers] | None = None
         with suppress(pickle.PicklingError, AttributeError, TypeError):  # only spawned workers need cases that pickle
@@ -92,7 +97,7 @@ class Clips(Dataset[Sample]):
         return self.info.outputs
 
     def create_model(self) -> nn.Module:
-        """Build the model, freshly initialised. It remembers how these clips are made, and predicts from such clips."""
+        """Build the model, freshly initialised. It stores how these clips are made, and predicts from such clips."""
         with bring_model(self._network, self.info.name):
             return build_model(self.info)
 
@@ -100,181 +105,224 @@ class Clips(Dataset[Sample]):
         return {**vars(self), "_network": None}  # a loader's worker could not import what a notebook defines
 
     def set_epoch(self, epoch: int) -> None:
-        """Draw the clips, their order and their augmentation for an epoch. It reaches persistent workers, too."""
+        """Sample the clips, their order and their augmentation for an epoch. This also affects persistent workers."""
         if not hasattr(epoch, "__index__") or epoch < 0:
             raise ConfigError(f"There is no epoch {epoch!r}. Give a whole number from 0.")
         self._epoch.fill_(epoch)
 
     def __len__(self) -> int:
-        return len(self._samples.items if self._limit is None else self._limit)
+        return len(self._samples.items if self._clip_limiter is None else self._clip_limiter)
 
     def __getitem__(self, index: int) -> Sample:
         if not hasattr(index, "__index__"):
             raise ConfigError(f"There is no clip {index!r}. Take one clip at a time, or use torch.utils.data.Subset.")
         if not -len(self) <= index < len(self):
             raise IndexError(f"There is no clip {index}: there are {len(self)}.")
-        epoch, position = int(self._epoch), int(index) % len(self)
-        item = self._items_of(epoch)[position] if self.split == "train" else position
+        epoch = int(self._epoch)
+        position = int(index) % len(self)
+        item = self._get_epoch_items(epoch)[position] if self.split == "train" else position
         sample = self._samples.load(ClipKey(epoch, position, int(item)))
-        if (cache := self._samples.clips.frame_cache) is not None and (remark := cache.remark()):
-            warnings.warn(remark, stacklevel=2)
-        return sample | {key: unknown | sample[key] for key, unknown in self._unknown.items()}
+        if (cache := self._samples.clips.frame_cache) is not None and (warning := cache.remark()):
+            warnings.warn(warning, stacklevel=2)
+        return sample | {key: placeholders | sample[key] for key, placeholders in self._target_placeholders.items()}
 
-    def _items_of(self, epoch: int) -> Integers:
-        """Return the item numbers of an epoch, in an order that does not depend on the size of its batches."""
+    def _get_epoch_items(self, epoch: int) -> Integers:
+        """Return the item indices of an epoch, in an order that does not depend on the batch size."""
         if self._order is None or self._order[0] != epoch:
             seed = self._samples.seed
             order = epoch_order(seed, epoch, len(self), len(self))[0]
-            self._order = epoch, order if self._limit is None else self._limit.items(seed, epoch)[order]
+            if self._clip_limiter is not None:
+                order = self._clip_limiter.items(seed, epoch)[order]
+            self._order = (epoch, order)
         return self._order[1]
 
     def __repr__(self) -> str:
-        clip, patients = self.info.trained_clip, len({case.group_id for case in self.cases})
+        clip = self.info.trained_clip
+        num_patients = len({case.group_id for case in self.cases})
+        output_names = ", ".join(output.name for output in self.outputs)
         return (
             f"<{len(self)} {self.split} clips of {clip.frames} frames, {clip.size[0]}x{clip.size[1]}, from "
-            f"{len(self.cases)} case(s) of {patients} patient(s); outputs: {', '.join(o.name for o in self.outputs)}>"
+            f"{len(self.cases)} case(s) of {num_patients} patient(s); outputs: {output_names}>"
         )
 
 
-def _unknown_targets(cases: Sequence[Case], frames: int) -> dict[str, dict[str, Tensor]]:
-    """Return what stands for the targets that a case lacks: PyTorch's collation needs the same keys in all samples."""
+def _build_target_placeholders(cases: Sequence[Case], frames: int) -> dict[str, dict[str, Tensor]]:
+    """Return placeholders for targets that a case lacks, since collation needs the same keys in all samples."""
     targets = {name: value for case in cases for name, value in case.targets.items()}
-    of_frames = {name: torch.zeros(frames) for case in cases for name in case.frame_targets}
-    pointed = {name: case for case in cases for name in case.points}
-    of_frames |= {name: torch.zeros(frames, *case.positions(name).shape[1:]) for name, case in pointed.items()}
+    frame_targets = {name: torch.zeros(frames) for case in cases for name in case.frame_targets}
+    case_by_point_output = {name: case for case in cases for name in case.points}
+    frame_targets |= {
+        name: torch.zeros(frames, *case.positions(name).shape[1:]) for name, case in case_by_point_output.items()
+    }
     return {
         "targets": {name: torch.zeros_like(torch.as_tensor(value)) for name, value in targets.items()},
         "targets_present": dict.fromkeys(targets, torch.tensor(False)),
-        "frame_targets": of_frames,
-        "frame_targets_present": {name: zeros.bool() for name, zeros in of_frames.items()},
+        "frame_targets": frame_targets,
+        "frame_targets_present": {name: zeros.bool() for name, zeros in frame_targets.items()},
         "history": {name: torch.full((LATEST, 2), math.nan) for case in cases for name in case.history},
     }
 
 
-def open_clips(data: str | None, model: _Model | Network, split: str, words: list[str], augment: bool) -> Clips:
-    """Open, divide and prepare the data as training does; see `medvid.clips`."""
+def open_clips(data: str | None, model: _Model | Network, split: str, overrides: list[str], augment: bool) -> Clips:
+    """Index, split and preprocess the data as training does; see `medvid.clips`."""
     if isinstance(model, str | PathLike) or (isinstance(model, nn.Module) and hasattr(model, "medvid")):
-        return _open_clips(data, model, split, words, augment)
+        return _open_clips(data, model, split, overrides, augment)
     with bring_model(model) as name:
-        clips = _open_clips(data, str(name), split, words, augment)
+        clips = _open_clips(data, str(name), split, overrides, augment)
     clips._network = model
     if isinstance(model, nn.Module) and (split == "train" or CLIPS_INFO not in vars(model)):
         vars(model)[CLIPS_INFO] = clips.info
     return clips
 
 
-def _open_clips(data: str | None, model: _Model, split: str, words: list[str], augment: bool) -> Clips:
+def _open_clips(data: str | None, model: _Model, split: str, overrides: list[str], augment: bool) -> Clips:
     notes: list[str] = []
-    composed, index, own, run = _read(data, model, words, notes)
-    parts = None if run is None else _parts_of(run, index, words, own_data=data is None)
-    opened = open_data(composed, index, recorded=parts)
-    info = _for_model(plan_model(composed, opened), own)
-    plan, preparation = plan_reading(composed, info, opened)
+    resolved, index, model_info, run = _resolve_settings_and_index(data, model, overrides, notes)
+    recorded_splits = None if run is None else _find_recorded_splits(run, index, overrides, is_run_data=data is None)
+    split_data = open_data(resolved, index, recorded=recorded_splits)
+    info = _merge_with_model(plan_model(resolved, split_data), model_info)
+    plan, preparation = plan_reading(resolved, info, split_data)
     if preparation is not None:
-        index, found = prepare_index(opened.index, composed, preparation, devices.create_accelerator(), Progress())
-        opened = open_data(composed, index, found.cases, parts)
-        info = _for_model(plan_model(composed, opened), own)
-    if not opened.splits[split]:
+        index, prepared = prepare_index(
+            split_data.index, resolved, preparation, devices.create_accelerator(), Progress()
+        )
+        split_data = open_data(resolved, index, prepared.cases, recorded_splits)
+        info = _merge_with_model(plan_model(resolved, split_data), model_info)
+    if not split_data.splits[split]:
         raise ConfigError(f"The data have no {split} cases. Set split.{split}, or ask for another split.")
-    omitted = choose_omitted({split: opened.splits[split]}, composed.config, info.outputs) if split == "train" else ()
-    cases = [case for case in opened.splits[split] if case.case_id not in omitted]
-    clips = Clips(info, split, _samples(composed, info, plan, cases, split, augment))
+    omitted = (
+        choose_omitted({split: split_data.splits[split]}, resolved.config, info.outputs) if split == "train" else ()
+    )
+    cases = [case for case in split_data.splits[split] if case.case_id not in omitted]
+    clips = Clips(info, split, _build_samples(resolved, info, plan, cases, split, augment))
     clips._notes = notes
     return clips
 
 
-def _samples(
-    composed: ResolvedConfig, info: ModelInfo, plan: ClipPlan, cases: Sequence[Case], split: str, augment: bool
+def _build_samples(
+    resolved: ResolvedConfig, info: ModelInfo, plan: ClipPlan, cases: Sequence[Case], split: str, augment: bool
 ) -> TrainingClips:
-    """Return what loads the clips of a part; held-out videos are covered from end to end."""
-    config = composed.config
+    """Return the data set that loads the clips of a split. Held-out videos are covered from end to end."""
+    config = resolved.config
     if split != "train":
-        whole = replace(config, clip=replace(config.clip, sampling="all"))
-        composed = replace(composed, config=replace(whole, train=replace(config.train, max_clips_per_case=0)))
+        clip = replace(config.clip, sampling="all")
+        train = replace(config.train, max_clips_per_case=0)
+        resolved = replace(resolved, config=replace(config, clip=clip, train=train))
         plan = replace(plan, config=replace(plan.config, patch=()))
-    items = epoch_items(composed, cases, info, {})
+    items = list_epoch_items(resolved, cases, info, {})
     cases = harmonise_all(info, cases)
-    changes = restrict_mirroring(config.augment, info.outputs) if augment else AugmentConfig()
-    check_transform(changes.transform, info)
-    transform = build_transform(changes.transform, info)
-    samples = build_training_clips(thin_videos(info, cases), items, plan, changes, config.seed, transform)
-    _keep_frames(samples, composed.config)
+    augment_config = restrict_mirroring(config.augment, info.outputs) if augment else AugmentConfig()
+    check_transform(augment_config.transform, info)
+    transform = build_transform(augment_config.transform, info)
+    samples = build_training_clips(thin_videos(info, cases), items, plan, augment_config, config.seed, transform)
+    _cache_frames(samples, resolved.config)
     return samples
 
 
-def _keep_frames(samples: TrainingClips, config: RunConfig) -> None:
-    """Keep decoded frames until the samples are dropped or Python ends."""
-    context = frame_caches(config, samples.cases, (), config.train.epochs, accelerator=None, display=Progress())
-    held, owner = ExitStack(), os.getpid()
-    if (caches := held.enter_context(context)) is not None:
+def _cache_frames(samples: TrainingClips, config: RunConfig) -> None:
+    """Cache decoded frames until ``samples`` is garbage collected or Python exits."""
+    context = open_frame_caches(config, samples.cases, (), config.train.epochs, accelerator=None, display=Progress())
+    exit_stack = ExitStack()
+    owner_pid = os.getpid()
+    caches = exit_stack.enter_context(context)
+    if caches is not None:
         samples.clips = replace(samples.clips, frame_cache=caches[0])
-    weakref.finalize(samples, lambda: held.close() if os.getpid() == owner else None)  # not in a forked worker
+
+    def close_in_owner() -> None:
+        if os.getpid() == owner_pid:  # a forked worker must not delete the cache
+            exit_stack.close()
+
+    weakref.finalize(samples, close_in_owner)
 
 
-def _read(
-    data: str | None, model: _Model, words: list[str], notes: list[str]
+def _resolve_settings_and_index(
+    data: str | None, model: _Model, overrides: list[str], notes: list[str]
 ) -> tuple[ResolvedConfig, Index, ModelInfo | None, StoredRun | None]:
-    """Return the settings and cases for a name, a module, a model file or a run; and the model and run, if any."""
+    """Return the settings, the index of the cases, the description of an existing model, and its run.
+
+    ``model`` is a name, a module, a model file or a run. The last two results are None where they do not apply.
+    """
     registry = plugins.registry()
     if isinstance(model, str) and (plugins.normalise(model) in registry.names("model") or not Path(model).exists()):
-        composed = compose(registry, model, data, words, command="train")
-        return composed, index_data(composed), None, None
+        resolved = compose(registry, model, data, overrides, command="train")
+        return resolved, index_data(resolved), None, None
     if not isinstance(model, str | PathLike):
         info = describe(model)
     else:
         file = choose_model_file(model)
         if not isinstance((header := checkpoint.peek(file)).get("model"), dict):
             raise CheckpointError(f"{file} is not a model file.")
-        info, run = ModelInfo.from_header(header), StoredRun.of_model(file)
+        info = ModelInfo.from_header(header)
+        run = StoredRun.of_model(file)
         if run.config_file is not None:
-            composed, index = _read_for_run(data, info, run, words, notes)
-            return replace(composed, weights_file=file), index, info, run
-    kept: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
-    if not any(word.startswith(("preprocess=", "preprocess.name=")) for word in words):
-        kept |= {f"preprocess.{key}": value for key, value in {"name": NO_PREPROCESSOR, **info.preprocess}.items()}
-    words = [*(as_word(key, value) for key, value in kept.items()), *words]
-    composed = compose(registry, info.name, data, words, weights=as_weights(info, info.spec))
-    return composed, index_data(composed), info, None
+            resolved, index = _read_for_run(data, info, run, overrides, notes)
+            return replace(resolved, weights_file=file), index, info, run
+    model_settings: dict[str, Any] = {"outputs": [output.name for output in info.outputs]}
+    if not any(override.startswith(("preprocess=", "preprocess.name=")) for override in overrides):
+        model_settings |= {
+            f"preprocess.{key}": value for key, value in {"name": NO_PREPROCESSOR, **info.preprocess}.items()
+        }
+    overrides = [*(as_word(key, value) for key, value in model_settings.items()), *overrides]
+    resolved = compose(registry, info.name, data, overrides, weights=as_weights(info, info.spec))
+    return resolved, index_data(resolved), info, None
 
 
 def _read_for_run(
-    data: str | None, info: ModelInfo, run: StoredRun, words: list[str], notes: list[str]
+    data: str | None, info: ModelInfo, run: StoredRun, overrides: list[str], notes: list[str]
 ) -> tuple[ResolvedConfig, Index]:
-    """Read data as ``evaluate`` does. Others than the run's own get its class numbers, and add to ``notes``."""
-    registry, inheritance = plugins.registry(), Inheritance(info, data, words, run.config_file)
-    compose_words = functools.partial(compose, registry, None, data, config_file=run.config_file)
-    copy = inheritance.read_copy(compose_words, [run])
-    composed, index = copy or inheritance.read(compose_words, index_data, info.outputs)
-    if copy or not inheritance.is_elsewhere:
-        return composed, index
+    """Read data as ``evaluate`` does. Data other than the run's are mapped to its class indices, and add ``notes``."""
+    registry = plugins.registry()
+    inheritance = Inheritance(info, data, overrides, run.config_file)
+    compose_overrides = functools.partial(compose, registry, None, data, config_file=run.config_file)
+    copy_of_run_data = inheritance.read_copy(compose_overrides, [run])
+    resolved, index = copy_of_run_data or inheritance.read(compose_overrides, index_data, info.outputs)
+    if copy_of_run_data or not inheritance.is_elsewhere:
+        return resolved, index
     notes += map(str, index.notes)
-    if matching := match(info.outputs, index, composed):
+    if matching := match(info.outputs, index, resolved):
         index = replace(index, cases=tuple(matching.cases), outputs=matching.outputs)
         notes += matching.record()["said"]
-    return composed, index
+    return resolved, index
 
 
-def _parts_of(run: StoredRun, index: Index, words: Sequence[str], own_data: bool) -> dict[str, list[str]] | None:
-    """Return the parts that a run recorded; None if the data are others, or the settings divide them anew."""
-    if any(word.startswith(("split.", "dataset.")) and not word.startswith("dataset.root=") for word in words):
+def _find_recorded_splits(
+    run: StoredRun, index: Index, overrides: Sequence[str], is_run_data: bool
+) -> dict[str, list[str]] | None:
+    """Return the case ids of a run's splits; None if the data are different, or the overrides split them anew."""
+    if any(
+        override.startswith(("split.", "dataset.")) and not override.startswith("dataset.root=")
+        for override in overrides
+    ):
         return None
-    same = own_data or run.training_record.get("dataset", {}).get("fingerprint") == fingerprint(index)
-    return run.splits if same and run.splits else None
+    is_same_data = is_run_data or run.training_record.get("dataset", {}).get("fingerprint") == fingerprint(index)
+    return run.splits if is_same_data and run.splits else None
 
 
-def _for_model(planned: ModelInfo, own: ModelInfo | None) -> ModelInfo:
-    """Return the description for the clips. A model that exists keeps its network and outputs.
+def _merge_with_model(planned: ModelInfo, model_info: ModelInfo | None) -> ModelInfo:
+    """Return the model description for the clips. An existing model keeps its network and outputs.
 
     Raises:
         ConfigError: the data have other classes, or the same in another order.
     """
-    if own is None:
+    if model_info is None:
         return planned
-    for ours, theirs in ((a, b) for a in own.outputs for b in planned.outputs if a.name == b.name):
-        if ours.task != theirs.task or list(map(match_classes(theirs, ours).get, theirs.classes)) != list(ours.classes):
-            raise ConfigError(
-                f"The model predicts {ours.name} as [{','.join(ours.classes)}], but the data have "
-                f"[{','.join(theirs.classes)}]. Give the model by name, and build it with clips.create_model()."
-            )
-    clip = replace(planned.clip, streams=own.clip.streams)
-    return replace(planned, config=own.config, outputs=own.outputs, clip=clip, weights={}, form=own.form)
+    for model_output in model_info.outputs:
+        for data_output in planned.outputs:
+            if model_output.name == data_output.name and not _has_same_classes(model_output, data_output):
+                raise ConfigError(
+                    f"The model predicts {model_output.name} as [{','.join(model_output.classes)}], but the data have "
+                    f"[{','.join(data_output.classes)}]. Give the model by name, and build it with "
+                    "clips.create_model()."
+                )
+    clip = replace(planned.clip, streams=model_info.clip.streams)
+    return replace(
+        planned, config=model_info.config, outputs=model_info.outputs, clip=clip, weights={}, form=model_info.form
+    )
+
+
+def _has_same_classes(model_output: OutputSpec, data_output: OutputSpec) -> bool:
+    """Return whether two outputs have the same task, and matching classes in the same order."""
+    if model_output.task != data_output.task:
+        return False
+    model_class_by_data_class = match_classes(data_output, model_output)
+    return [model_class_by_data_class.get(name) for name in data_output.classes] == list(model_output.classes)

@@ -1,4 +1,4 @@
-"""The cases of a run: list, check and split them, and prepare their videos. A resumed run gets its own cases back."""
+"""Load the cases of a run: index, check and split them, and preprocess their videos. A resumed run keeps its splits."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,7 @@ from medvid.cohort.preparation import Preparation, prepare_index
 from medvid.cohort.unlabelled import add_unlabelled, refuse_unlabelled_namesakes, uses_unlabelled
 from medvid.prediction.adapting.reading import survey_files
 from medvid.training.inputs import plan_model, plan_reading
-from medvid.training.start import Start
+from medvid.training.start import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.io import checkpoint
 from medvid_core.models.info import ModelInfo
@@ -21,15 +21,15 @@ from medvid_core.models.info import ModelInfo
 
 @dataclass(frozen=True)
 class Cohort:
-    """The cases of a run, and what follows from them for its model.
+    """The cases of a run, and the description of the model that follows from them.
 
     Attributes:
-        data: the cases of each part.
+        data: the cases of each split.
         info: what the model predicts, and how its clips are made.
         clips: how the frames of a video become the network's input.
-        preparation: what remains to be done to whole videos before training; see `prepare_cohort`.
-        prepared: for the record, what has been done to them.
-        changes: notes on what has happened to the data since a resumed run began.
+        preparation: the preprocessing of whole videos that is still to be done; see `prepare_cohort`.
+        prepared: the preprocessing that has been done, for the run's record.
+        change_notes: notes on how the data have changed since a resumed run began.
     """
 
     data: Data
@@ -37,58 +37,72 @@ class Cohort:
     clips: ClipPlan
     preparation: Preparation | None = None
     prepared: Mapping[str, Any] = field(default_factory=dict)
-    changes: Sequence[str] = ()
+    change_notes: Sequence[str] = ()
 
 
-def load_cohort(start: Start) -> Cohort:
-    """List, check and split the cases, and describe the model for them. No video is prepared yet."""
-    composed = start.composed
-    parts = start.past.parts if start.past is not None else None
-    index = index_data(composed, start.past.directory if start.past else None)
-    check_processes_have_same_data(start.accelerator, index.cases)
-    data = open_data(composed, index if start.past is None else start.past.restore_index(index), recorded=parts)
-    if start.past is not None:
-        start.past.check_unchanged(composed, data.index)
-    elif uses_unlabelled(composed):
-        refuse_unlabelled_namesakes(composed, data)
-    info = _describe_model(start, data)
-    omitted = start.past.omitted if start.past and parts else choose_omitted(data.splits, composed.config, info.outputs)
+def load_cohort(setup: RunSetup) -> Cohort:
+    """Index, check and split the cases, and describe the model for them. No video is preprocessed yet."""
+    resolved = setup.resolved
+    recorded_splits = setup.resume_state.split_ids if setup.resume_state is not None else None
+    index = index_data(resolved, setup.resume_state.directory if setup.resume_state else None)
+    check_processes_have_same_data(setup.accelerator, index.cases)
+    if setup.resume_state is not None:
+        index = setup.resume_state.restore_index(index)
+    data = open_data(resolved, index, recorded=recorded_splits)
+    if setup.resume_state is not None:
+        setup.resume_state.check_unchanged(resolved, data.index)
+    elif uses_unlabelled(resolved):
+        refuse_unlabelled_namesakes(resolved, data)
+    info = _describe_model(setup, data)
+    if setup.resume_state and recorded_splits:
+        omitted = setup.resume_state.omitted
+    else:
+        omitted = choose_omitted(data.splits, resolved.config, info.outputs)
     omitted -= {case.case_id for case in data.splits["test"]}  # a run of 0.8.0 may have omitted some
-    clips, preparation = plan_reading(composed, info, data)
+    clips, preparation = plan_reading(resolved, info, data)
     return Cohort(dataclasses.replace(data, omitted=omitted), info, clips, preparation)
 
 
-def prepare_cohort(start: Start, cohort: Cohort) -> Cohort:
-    """Prepare the videos, which may take hours; add the unlabelled ones, and restore those of a resumed run."""
+def prepare_cohort(setup: RunSetup, cohort: Cohort) -> Cohort:
+    """Preprocess the videos, which may take hours. Add the unlabelled videos, and restore a resumed run's cases."""
     if cohort.preparation is not None:
-        cohort = _prepare_videos(start, cohort, cohort.preparation)
-    train = start.composed.config.train
+        cohort = _prepare_videos(setup, cohort, cohort.preparation)
+    train = setup.resolved.config.train
     data = cohort.data
-    if uses_unlabelled(start.composed):
-        data = add_unlabelled(start.composed, data)
-    if names := train.partial_classes:
-        splits = {part: mark_unknown_classes(cases, cohort.info.outputs, names) for part, cases in data.splits.items()}
+    if uses_unlabelled(setup.resolved):
+        data = add_unlabelled(setup.resolved, data)
+    if partial_classes := train.partial_classes:
+        splits = {
+            split: mark_unknown_classes(cases, cohort.info.outputs, partial_classes)
+            for split, cases in data.splits.items()
+        }
         data = dataclasses.replace(data, splits=splits)
-    data, changes = (data, []) if start.past is None else start.past.restore_data(start.past.restore_unlabelled(data))
-    return dataclasses.replace(cohort, data=data, changes=changes)
+    if setup.resume_state is None:
+        return dataclasses.replace(cohort, data=data, change_notes=[])
+    data, change_notes = setup.resume_state.restore_data(setup.resume_state.restore_unlabelled(data))
+    return dataclasses.replace(cohort, data=data, change_notes=change_notes)
 
 
-def _prepare_videos(start: Start, cohort: Cohort, preparation: Preparation) -> Cohort:
-    """Return the cohort without the videos that cannot be prepared, and with numbers standardised over the rest."""
-    listed = cohort.data.index
+def _prepare_videos(setup: RunSetup, cohort: Cohort, preparation: Preparation) -> Cohort:
+    """Preprocess the videos. Drop those that fail, and compute the statistics of regression targets from the rest."""
+    original_index = cohort.data.index
     omitted = cohort.data.omitted
-    index, found = prepare_index(listed, start.composed, preparation, start.accelerator, start.progress, omitted)
-    raw = {case.case_id: case for case in listed.cases if case.case_id in omitted}
-    parts = start.past.parts if start.past is not None else None
-    data = dataclasses.replace(open_data(start.composed, index, {**raw, **found.cases}, parts), omitted=omitted)
-    return Cohort(data, _describe_model(start, data), cohort.clips, prepared=found.record)
+    index, prepared = prepare_index(
+        original_index, setup.resolved, preparation, setup.accelerator, setup.progress, omitted
+    )
+    omitted_cases = {case.case_id: case for case in original_index.cases if case.case_id in omitted}
+    recorded_splits = setup.resume_state.split_ids if setup.resume_state is not None else None
+    data = dataclasses.replace(
+        open_data(setup.resolved, index, {**omitted_cases, **prepared.cases}, recorded_splits), omitted=omitted
+    )
+    return Cohort(data, _describe_model(setup, data), cohort.clips, prepared=prepared.record)
 
 
-def _describe_model(start: Start, data: Data) -> ModelInfo:
-    """Describe the model; a resumed run keeps the outputs and the way of reading that it began with."""
-    info = plan_model(start.composed, data)
-    if start.composed.config.clip.adapt is not False:
-        if start.weights and start.source is None and (header := checkpoint.peek(start.weights)).get("model"):
+def _describe_model(setup: RunSetup, data: Data) -> ModelInfo:
+    """Return the model's description. A resumed run keeps the outputs and the input format that it began with."""
+    info = plan_model(setup.resolved, data)
+    if setup.resolved.config.clip.adapt is not False:
+        if setup.weights and setup.source is None and (header := checkpoint.peek(setup.weights)).get("model"):
             info = dataclasses.replace(info, form=ModelInfo.from_header(header).form)
         info = dataclasses.replace(info, form=survey_files(info, data.index.cases))
-    return info if start.past is None else start.past.restore_model_info(info)
+    return info if setup.resume_state is None else setup.resume_state.restore_model_info(info)

@@ -1,6 +1,7 @@
-"""The value that chooses a checkpoint: the first metric, with the failures counted that it would leave out.
+"""The model selection criterion: the first validation metric, with a penalty for failures that it would ignore.
 
-Means skip undefined values. With a distance that is undefined for a miss, missing the hard lesions would pay.
+Means skip undefined (NaN) values. A distance such as HD95 is undefined if a structure is missed altogether, so without
+a penalty, a checkpoint that misses the hard lesions would get the better mean. Reported scores are never penalised.
 """
 
 import math
@@ -28,108 +29,128 @@ from medvid_core.training.trainer import Trainer
 from medvid_core.training.validate import score_and_record
 
 PENALTY = 1e6
-"""The error of a failure that the metric cannot measure: so large that the checkpoint with fewer failures wins."""
+"""The error assigned to a failure that the metric cannot measure. It makes the checkpoint with fewer failures win."""
 
 
 def rescore_earlier_best(trainer: Trainer) -> None:
-    """Make the best value that an earlier release has stored comparable with those of `count_failures`."""
+    """Recompute a best value that an earlier release stored without penalties, so that new values are comparable."""
     if not trainer.run.record.get("counts_failures") and not math.isnan(trainer.state.best):
         network = copy_module(trainer.strategy.gather_weights(trainer.scored_network))
         weights, _ = checkpoint.read(trainer.run.directory / StoredRun.BEST)
         network.load_state_dict(weights, strict=trainer.base is None)
-        with suppress(DataError):  # the next validation says why it is not possible
+        with suppress(DataError):  # the next validation reports this error
             rows = score_and_record(trainer, trainer.scorer, network, trainer.validation_cases, "validation")
-            if not math.isnan(value := trainer.scorer.metrics[0].criterion(trainer.scorer.summarise(rows))):
+            value = trainer.scorer.metrics[0].criterion(trainer.scorer.summarise(rows))
+            if not math.isnan(value):
                 trainer.state.best = value
                 trainer.save()
     trainer.run.update(counts_failures=True)
 
 
 def count_failures(metric: Metric | CaseMetric, higher_is_better: bool) -> Metric | CaseMetric:
-    """Return a metric that reports the same values, and whose ``criterion`` counts the failures of the last scoring."""
-    worst = -PENALTY if higher_is_better else PENALTY
+    """Wrap a metric: it reports the same values, but its ``criterion`` penalises the last scoring's failures."""
+    penalty = -PENALTY if higher_is_better else PENALTY
     if isinstance(metric, CaseMetric):
-        return _CaseCriterion(metric, worst)
-    charges_itself = type(metric).criterion is not Metric.criterion
-    return metric if charges_itself else _MaskCriterion(metric, worst)
+        return _CaseCriterion(metric, penalty)
+    has_custom_criterion = type(metric).criterion is not Metric.criterion
+    return metric if has_custom_criterion else _MaskCriterion(metric, penalty)
 
 
 class _MaskCriterion(Metric):
-    """Keeps a second set of values, in which a missed structure is scored as if it had been found far away."""
+    """Wraps a mask metric with a second, penalised set of values, in which a miss counts as a distant prediction."""
 
-    def __init__(self, metric: Metric, worst: float) -> None:
+    def __init__(self, metric: Metric, penalty: float) -> None:
         super().__init__(metric.outputs)
-        self.name, self.every_frame, self.thread_safe = metric.name, metric.every_frame, thread_safe(metric)
-        self._metric, self._worst, self._prefix = metric, worst, f"{metric.name}//charged/"
-        self._charged: dict[str, float] = {}
+        self.name = metric.name
+        self.every_frame = metric.every_frame
+        self.thread_safe = thread_safe(metric)
+        self._metric = metric
+        self._penalty = penalty
+        self._prefix = f"{metric.name}//charged/"  # marks the penalised values
+        self._penalised_summary: dict[str, float] = {}
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
         values = values_of_frames(self._metric, frames)
-        charged = {name: column.double().clone() for name, column in values.items() if column.ndim == 1}
-        hits, extra, lacking, _ = frames.confusion.unbind(-1)
-        has_miss = ((hits + extra == 0) & (lacking > 0)).any(1).tolist()
-        for place in frames.labelled.nonzero()[:, 0].tolist():
-            undefined = {name for name, column in charged.items() if self._is_undefined(float(column[place]))}
-            if not undefined and has_miss[place] and self._leaves_out_misses(frames, place, frames.mask_array[place]):
-                undefined = {self.name} & charged.keys()  # its mean over the classes hides the gap
+        penalised = {name: column.double().clone() for name, column in values.items() if column.ndim == 1}
+        true_positives, false_positives, false_negatives, _ = frames.confusion.unbind(-1)
+        has_miss = ((true_positives + false_positives == 0) & (false_negatives > 0)).any(1).tolist()
+        for position in frames.labelled.nonzero()[:, 0].tolist():
+            undefined = {name for name, column in penalised.items() if self._is_undefined(float(column[position]))}
+            if (
+                not undefined
+                and has_miss[position]
+                and self._ignores_misses(frames, position, frames.mask_array[position])
+            ):
+                undefined = {self.name} & penalised.keys()  # its mean over the classes hides the gap
             if undefined:
-                for name, value in self._score_failure(frames, place, undefined).items():
-                    if name in charged:
-                        charged[name][place] = value
-        return {**values, **{self._prefix + name: column for name, column in charged.items()}}
+                for name, value in self._score_failure(frames, position, undefined).items():
+                    if name in penalised:
+                        penalised[name][position] = value
+        return {**values, **{self._prefix + name: column for name, column in penalised.items()}}
 
     def _is_undefined(self, value: float) -> bool:
-        return math.isnan(value) or value * self._worst == math.inf
+        """Return whether a value is NaN, or infinite in the bad direction."""
+        return math.isnan(value) or value * self._penalty == math.inf
 
-    def _leaves_out_misses(self, frames: ScoredFrames, place: int, true: Array) -> bool:
-        return self.name not in self._score(frames, place, np.zeros_like(true), true)
+    def _ignores_misses(self, frames: ScoredFrames, position: int, true_mask: Array) -> bool:
+        """Return whether the metric is undefined for an empty prediction of this mask."""
+        return self.name not in self._score(frames, position, np.zeros_like(true_mask), true_mask)
 
-    def _score_failure(self, frames: ScoredFrames, place: int, undefined: set[str]) -> dict[str, float]:
-        """Return other values for a frame if the prediction is to blame for ``undefined`` ones; else nothing."""
-        true = frames.mask_array[place]
-        valid = true != UNLABELLED
-        predicted, perfect = frames.predicted_array[place] * valid, true * valid
+    def _score_failure(self, frames: ScoredFrames, position: int, undefined: set[str]) -> dict[str, float]:
+        """Return penalised values for a frame if its prediction causes the ``undefined`` ones; else an empty dict."""
+        true_mask = frames.mask_array[position]
+        valid = true_mask != UNLABELLED
+        predicted = frames.predicted_array[position] * valid
+        perfect = true_mask * valid
         if np.array_equal(predicted, perfect):
             return {}
-        distant, extended = _add_distant_pixels(predicted, perfect, valid), _add_distant_pixels(true, predicted, valid)
-        # A distance lacks a value for misses and false alarms alike. Recall ignores false alarms on purpose.
-        if extended is not true and not self._leaves_out_misses(frames, place, predicted):
-            extended = true
-        if distant is not predicted or extended is not true:
-            values = self._score(frames, place, distant, extended)
+        padded_prediction = _add_distant_pixels(predicted, perfect, valid)
+        padded_truth = _add_distant_pixels(true_mask, predicted, valid)
+        # A distance is undefined for misses and false positives alike. Recall ignores false positives on purpose.
+        if padded_truth is not true_mask and not self._ignores_misses(frames, position, predicted):
+            padded_truth = true_mask
+        if padded_prediction is not predicted or padded_truth is not true_mask:
+            values = self._score(frames, position, padded_prediction, padded_truth)
             if undefined & values.keys():
                 return values
-        return dict.fromkeys(undefined & self._score(frames, place, perfect, true).keys(), self._worst)
+        # Penalise only the values that a perfect prediction would have.
+        defined_if_perfect = self._score(frames, position, perfect, true_mask).keys()
+        return dict.fromkeys(undefined & defined_if_perfect, self._penalty)
 
-    def _score(self, frames: ScoredFrames, place: int, predicted: Array, true: Array) -> dict[str, float]:
+    def _score(self, frames: ScoredFrames, position: int, predicted: Array, true_mask: Array) -> dict[str, float]:
         """Return the defined values that one of the frames would have with other masks, uint8 [H,W]."""
-        channels, one = frames.get_tensors()[0].shape[1], slice(place, place + 1)
+        channels = frames.get_tensors()[0].shape[1]
+        frame = slice(position, position + 1)
         classes = range(channels) if channels > 1 else [1]
-        certain = torch.from_numpy(np.stack([predicted == number for number in classes])).float()
-        context = frames.labelled[one], frames.spacing, frames.indices[one], frames.case, frames.window
-        columns = values_of_frames(self._metric, ScoredFrames(certain[None], torch.from_numpy(true)[None], *context))
+        one_hot = torch.from_numpy(np.stack([predicted == class_index for class_index in classes])).float()
+        context = frames.labelled[frame], frames.spacing, frames.indices[frame], frames.case, frames.window
+        columns = values_of_frames(
+            self._metric, ScoredFrames(one_hot[None], torch.from_numpy(true_mask)[None], *context)
+        )
         values = {name: float(column) for name, column in columns.items() if column.ndim == 1}
         return {name: value for name, value in values.items() if not self._is_undefined(value)}
 
     def per_case(self, values: Mapping[str, Floats]) -> Mapping[str, float | Floats]:
         plain = {name: column for name, column in values.items() if not name.startswith(self._prefix)}
-        charged = {name: values.get(self._prefix + name, column) for name, column in plain.items()}
-        if all(np.array_equal(plain[name], charged[name], equal_nan=True) for name in plain):
+        penalised = {name: values.get(self._prefix + name, column) for name, column in plain.items()}
+        if all(np.array_equal(plain[name], penalised[name], equal_nan=True) for name in plain):
             return self._metric.per_case(plain)
-        # As an array, the second row reaches `across` from every process, and appears in no table.
-        return {**self._metric.per_case(plain), self._prefix: np.array(dict(self._metric.per_case(charged)))}
+        # Wrapped in an array, the penalised row reaches `across` from every process, and appears in no table.
+        return {**self._metric.per_case(plain), self._prefix: np.array(dict(self._metric.per_case(penalised)))}
 
     def across(self, rows: Sequence[dict[str, Any]], cases: Sequence[Case]) -> None:
-        charges: list[dict[str, Any]] = [row.pop(self._prefix).item() if self._prefix in row else {} for row in rows]
-        for row, charge in zip(rows, charges, strict=True):
-            if math.isnan((row | charge).get(self.name, 0.0)) and _misses_a_class(cast(CaseRow, row)):
-                charge[self.name] = self._worst
-        self._charged = {}
-        if any(charges):
-            charged = [row | charge for row, charge in zip(rows, charges, strict=True)]
-            self._metric.across(charged, cases)
-            numbers = [CaseRow(item for item in row.items() if not isinstance(item[1], np.ndarray)) for row in charged]
-            self._charged = summarise(numbers, [self._metric])
+        penalties: list[dict[str, Any]] = [row.pop(self._prefix).item() if self._prefix in row else {} for row in rows]
+        for row, penalty in zip(rows, penalties, strict=True):
+            if math.isnan((row | penalty).get(self.name, 0.0)) and _misses_a_class(cast(CaseRow, row)):
+                penalty[self.name] = self._penalty
+        self._penalised_summary = {}
+        if any(penalties):
+            penalised_rows = [row | penalty for row, penalty in zip(rows, penalties, strict=True)]
+            self._metric.across(penalised_rows, cases)
+            scalar_rows = [
+                CaseRow(item for item in row.items() if not isinstance(item[1], np.ndarray)) for row in penalised_rows
+            ]
+            self._penalised_summary = summarise(scalar_rows, [self._metric])
         self._metric.across(rows, cases)
 
     def summarise(self, rows: Sequence[Row]) -> dict[str, float]:
@@ -137,35 +158,45 @@ class _MaskCriterion(Metric):
 
     def criterion(self, summary: Mapping[str, float]) -> float:
         is_defined = not math.isnan(summary.get(self.name, math.nan))
-        return self._metric.criterion({**summary, **self._charged} if is_defined else summary)
+        return self._metric.criterion({**summary, **self._penalised_summary} if is_defined else summary)
 
 
 def _add_distant_pixels(mask: Array, other: Array, valid: Array) -> Array:
-    """Return a mask with one pixel of each class that only the other has, far from it; the same array if none."""
-    free = valid.copy()
-    for number in range(1, int(other.max()) + 1):
-        if (other == number).any() and not (mask == number).any():
-            row, column = np.argwhere(other == number).mean(0)
+    """For each class that only ``other`` has, add one pixel to a copy of ``mask``, farthest from its centroid.
+
+    Only ``valid`` pixels are used. If no class is missing, ``mask`` itself is returned.
+    """
+    is_available = valid.copy()
+    for class_index in range(1, int(other.max()) + 1):
+        if (other == class_index).any() and not (mask == class_index).any():
+            row, column = np.argwhere(other == class_index).mean(0)
             rows, columns = np.ogrid[: mask.shape[0], : mask.shape[1]]
-            farthest = np.argmax(((rows - row) ** 2 + (columns - column) ** 2) * free)
+            farthest = np.argmax(((rows - row) ** 2 + (columns - column) ** 2) * is_available)
             mask = mask.copy()
-            mask.flat[farthest], free.flat[farthest] = number, False
+            mask.flat[farthest] = class_index
+            is_available.flat[farthest] = False
     return mask
 
 
 def _misses_a_class(row: CaseRow) -> bool:
+    """Return whether a case's pixel confusion matrix has a foreground class that is present but never predicted."""
     return row.pixels is not None and bool(np.any(row.pixels[1:].any(1) & ~row.pixels[:, 1:].any(0)))
 
 
 class _CaseCriterion(CaseMetric):
-    """Charges for answers that are no numbers, and for undefined values that perfect answers would have."""
+    """Wraps a case metric. It penalises NaN predictions, and undefined values that perfect predictions would define."""
 
-    def __init__(self, metric: CaseMetric, worst: float) -> None:
+    def __init__(self, metric: CaseMetric, penalty: float) -> None:
         super().__init__(metric.outputs)
-        self.name, self.of_alarms, self._metric, self._worst = metric.name, metric.of_alarms, metric, worst
+        self.name = metric.name
+        self.of_alarms = metric.of_alarms
+        self._metric = metric
+        self._penalty = penalty
         self.thread_safe = thread_safe(metric)
         self._cases: Sequence[ScoredCase] = ()
-        self._columns = {metric.column(output, part) for output in self.outputs for part in ("", *output.classes)}
+        self._columns = {
+            metric.column(output, class_name) for output in self.outputs for class_name in ("", *output.classes)
+        }
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
         return self._metric.per_case(case)
@@ -177,34 +208,39 @@ class _CaseCriterion(CaseMetric):
     def criterion(self, summary: Mapping[str, float]) -> float:
         if math.isnan(value := self._metric.criterion(summary)):
             return value
-        value += self._worst * self._count_lost_columns(summary)
-        return value + self._worst * mean([float(self._has_failed(case)) for case in self._cases])
+        value += self._penalty * self._count_lost_columns(summary)
+        return value + self._penalty * mean([float(self._has_failed(case)) for case in self._cases])
 
     def _count_lost_columns(self, summary: Row) -> int:
-        """Count the outputs and classes that the metric's mean lacks because of the answers."""
-        if not (undefined := (self._columns & summary.keys()) - self._find_defined(summary)):
+        """Count the outputs and classes that are missing from the metric's mean because of the predictions."""
+        undefined = (self._columns & summary.keys()) - self._find_defined(summary)
+        if not undefined:
             return 0
-        perfect = self._metric.summarise([self._answer_perfectly(case) for case in self._cases])
+        perfect = self._metric.summarise([self._with_perfect_predictions(case) for case in self._cases])
         return len(undefined & self._find_defined(perfect))
 
     def _has_failed(self, case: ScoredCase) -> bool:
         if any(np.isnan(case.predicted[output.name]).any() for output in self.outputs):
             return True
-        possible = self._find_defined(self.per_case(self._answer_perfectly(case)))
-        return not possible <= self._find_defined(self.per_case(case))
+        definable = self._find_defined(self.per_case(self._with_perfect_predictions(case)))
+        return not definable <= self._find_defined(self.per_case(case))
 
     def _find_defined(self, values: Row) -> set[str]:
         return {name for name in self._columns if not math.isnan(values.get(name, math.nan))}
 
-    def _answer_perfectly(self, case: ScoredCase) -> ScoredCase:
-        answers = dict(case.predicted)
+    def _with_perfect_predictions(self, case: ScoredCase) -> ScoredCase:
+        """Return the case with its predictions replaced by its targets, where it has any."""
+        predictions = dict(case.predicted)
         for output in self.outputs:
-            task, answer = task_of(output), answers[output.name]
-            true = (case.true_frames if task.belongs_to == "frame" else case.true).get(output.name)
-            if true is not None and true.shape == answer.shape:
-                answers[output.name] = np.where(np.isnan(true), answer, true)
-            elif true is not None and true.shape == answer.shape[:-1]:
-                # Classes have a probability each. Grades have one fewer: those of lying above a grade.
-                compare = np.equal if answer.shape[-1] == len(output.classes) else np.greater
-                answers[output.name] = compare(true[..., None], np.arange(answer.shape[-1])).astype(np.float64)
-        return replace(case, predicted=answers)
+            prediction = predictions[output.name]
+            targets = case.true_frames if task_of(output).belongs_to == "frame" else case.true
+            target = targets.get(output.name)
+            if target is not None and target.shape == prediction.shape:
+                predictions[output.name] = np.where(np.isnan(target), prediction, target)
+            elif target is not None and target.shape == prediction.shape[:-1]:
+                # Classes have a probability each. Ordinal grades have one fewer: those of exceeding a grade.
+                compare = np.equal if prediction.shape[-1] == len(output.classes) else np.greater
+                predictions[output.name] = compare(target[..., None], np.arange(prediction.shape[-1])).astype(
+                    np.float64
+                )
+        return replace(case, predicted=predictions)

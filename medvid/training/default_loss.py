@@ -1,4 +1,4 @@
-"""Fit the loss that nobody has chosen to what the data ask for. Imports no torch unless it has to list the data."""
+"""Choose the default loss to match the outputs of the data. Imports no torch unless it has to index the data."""
 
 from collections.abc import Callable
 
@@ -7,22 +7,22 @@ from medvid.settings.loss_terms import is_sum
 from medvid.settings.origins import Giver
 from medvid.settings.resolved import ResolvedConfig
 
-_GIVERS_OF_DEFAULTS = (Giver.DEFAULT, Giver.RECIPE)
+_DEFAULT_ORIGINS = (Giver.DEFAULT, Giver.RECIPE)
 
 
 def compose_for_outputs(compose: Callable[..., ResolvedConfig]) -> ResolvedConfig:
-    """Return the settings that ``compose`` gives, with the outputs' usual loss if the default one cannot train them.
+    """Return the settings from ``compose``, with the outputs' usual loss if the default loss cannot train them.
 
-    The default follows from the tasks that a model and a data set can have. Which of them a folder has, masks, points
-    or masks and a label, shows only when it is listed.
+    The default follows from the tasks that a model and a data set support. Which of these tasks a folder really has
+    (masks, points, or masks and a label) is known only once it is indexed.
     """
-    composed = compose()
-    possible = set(composed.model.tasks) & set(composed.dataset.tasks)
-    if composed.origins["loss.name"].giver not in _GIVERS_OF_DEFAULTS or possible <= set(composed.loss.tasks):
-        return composed
-    if is_sum(composed.loss_terms):  # its author would lose the added terms without a word
-        return composed
+    resolved = compose()
+    possible_tasks = set(resolved.model.tasks) & set(resolved.dataset.tasks)
+    if resolved.origins["loss.name"].giver not in _DEFAULT_ORIGINS or possible_tasks <= set(resolved.loss.tasks):
+        return resolved
+    if is_sum(resolved.loss_terms):  # replacing it would silently drop the terms that its author has added
+        return resolved
     from medvid.cohort.index import index_data
 
-    outputs = composed.outputs(index_data(composed).outputs)
-    return composed if serves(composed.loss, outputs) else compose(default_loss=choose_usual_loss(outputs))
+    outputs = resolved.outputs(index_data(resolved).outputs)
+    return resolved if serves(resolved.loss, outputs) else compose(default_loss=choose_usual_loss(outputs))

@@ -1,16 +1,16 @@
-"""Fit the micro-batches of a step to the GPU's memory.
+"""Recover from GPU out-of-memory errors by dividing the micro-batches of a step into smaller chunks.
 
-If the memory runs out, a single process repeats the step in smaller parts. The lack may pass, as when another program
-ends, so later steps try whole micro-batches again: first the next one, and then at intervals that double.
+If the memory runs out, a single process repeats the step in smaller chunks. The shortage may be temporary, as when
+another program uses the GPU, so later steps retry whole micro-batches: first the next step, then at doubling intervals.
 
-Several processes cannot repeat a step, because the others may already be exchanging gradients: the run ends, and all of
-them use the smaller parts once it is resumed. Nor can they risk a try. At the same intervals they measure a step
-instead, and return to whole micro-batches if every card has ample room for them.
+Several processes cannot repeat a step, because the others may already be exchanging gradients. The run ends, and all
+processes use the smaller chunks once it is resumed. Nor can they risk a retry. At the same intervals they measure the
+memory of a step instead, and return to whole micro-batches if every GPU has ample room for them.
 
-A division changes what dropout and batch normalisation do. So the run stores the step at which each one began or ended,
-and repeats it there if it resumes from an earlier checkpoint.
+Dividing changes what dropout and batch normalisation do. So the run stores the steps at which the chunk size changed,
+and repeats these changes if it resumes from an earlier checkpoint.
 
-The pass of a teacher is not divided.
+The forward pass of a mean teacher is not divided.
 """
 
 import gc
@@ -32,10 +32,10 @@ from medvid_core.training.step import freeze_batch_norms
 
 _SAVE_MEMORY = "start a new run with train.checkpointing=true, a smaller clip.size or fewer clip.frames"
 
-_LONGEST_INTERVAL = 256
-"""The most steps between two tries of whole micro-batches. A try in vain costs about as much as a few steps."""
+_MAX_RETRY_INTERVAL = 256
+"""The most steps between two retries of whole micro-batches. A failed retry costs about as much as a few steps."""
 
-_USABLE_ROOM = 0.7
+_USABLE_MEMORY_FRACTION = 0.7
 """Several processes count on this fraction of the free memory, which may be fragmented."""
 
 _HAS_RETURNED = "has_returned"
@@ -44,11 +44,11 @@ type _Passes[T] = Callable[[list[Batch]], T]
 
 
 class BatchDivider:
-    """Computes the gradients of a step in parts that fit into the memory.
+    """Computes the gradients of a step in chunks that fit into the GPU's memory.
 
     Attributes:
-        limits: the number of a step → the most clips that pass through the network at once from that step on, or None
-            for whole micro-batches. A try of whole micro-batches has an entry even if it has changed nothing.
+        limits: step → the most clips that pass through the network at once from that step on, or None for whole
+            micro-batches. A retry of whole micro-batches has an entry even if it has changed nothing.
         has_returned: whether several processes have gone back to whole micro-batches.
     """
 
@@ -64,7 +64,7 @@ class BatchDivider:
         self.backup = BufferBackup(module for module in (session.network, session.loss_module) if module is not None)
 
     def __call__[T](self, compute: _Passes[T], micro_batches: list[Batch]) -> T:
-        """Return what ``compute`` makes of the parts.
+        """Call ``compute``, the forward and backward passes, on the micro-batches or their chunks; return its result.
 
         Raises:
             MedvidError: a single clip does not fit, or one of several processes has run out of memory.
@@ -72,11 +72,11 @@ class BatchDivider:
         step = self.session.state.step + 1
         latest_change = max((first_step for first_step in self.limits if first_step <= step), default=0)
         limit = self.limits.get(latest_change)
-        is_try_due = limit is not None and step >= self._find_next_try()
+        is_retry_due = limit is not None and step >= self._find_next_retry_step()
         if self.can_repeat:
-            return self._compute_or_divide(compute, micro_batches, None if is_try_due else limit, is_try_due)
+            return self._compute_or_divide(compute, micro_batches, None if is_retry_due else limit, is_retry_due)
         try:
-            if limit is not None and is_try_due:
+            if limit is not None and is_retry_due:
                 return self._compute_and_measure(compute, micro_batches, limit)
             return self._compute(compute, micro_batches, limit)
         except RuntimeError as error:
@@ -84,15 +84,15 @@ class BatchDivider:
                 raise
             raise self._prepare_resuming(micro_batches, limit, error) from error
 
-    def _find_next_try(self) -> int:
-        """Return the step at which whole micro-batches are considered again. It follows from `limits` alone."""
+    def _find_next_retry_step(self) -> int:
+        """Return the step at which whole micro-batches are retried: exponential backoff, from `limits` alone."""
         failures = sum(limit is not None for limit in self.limits.values())
-        return max(self.limits) + min(1 << (failures - 1), _LONGEST_INTERVAL)
+        return max(self.limits) + min(1 << (failures - 1), _MAX_RETRY_INTERVAL)
 
     def _compute_or_divide[T](
         self, compute: _Passes[T], micro_batches: list[Batch], limit: int | None, is_new_limit: bool
     ) -> T:
-        """Repeat the step with ever smaller parts until they fit. Only a limit that has worked is stored."""
+        """Repeat the step with ever smaller chunks until they fit. Only a limit that has worked is stored."""
         session = self.session
         self.backup.save()
         while True:
@@ -102,9 +102,9 @@ class BatchDivider:
             except RuntimeError as error:
                 if not is_out_of_memory(error):
                     raise
-                limit = _halve(micro_batches, limit)
+                limit = _halve_limit(micro_batches, limit)
                 if not limit:
-                    raise self._give_up(error) from error
+                    raise self._build_final_error(error) from error
             is_new_limit = True
             gc.collect()  # only now, because the error's traceback holds the activations
             session.optimizer.zero_grad()
@@ -120,18 +120,19 @@ class BatchDivider:
         limit: int | None,
         undo: Callable[[], None] = lambda: None,
     ) -> T:
+        """Compute a step in chunks of at most ``limit`` clips. ``undo`` restores the buffers if it is aborted."""
         with self.session.stop.computing(undo=undo):
             if limit is None or limit >= len(micro_batches[0]["case_id"]):
                 return compute(micro_batches)
-            parts = [part for batch in micro_batches for part in _divide(batch, limit)]
-            has_single_clips = any(len(part["case_id"]) == 1 for part in parts)
+            chunks = [chunk for batch in micro_batches for chunk in _divide(batch, limit)]
+            has_single_clips = any(len(chunk["case_id"]) == 1 for chunk in chunks)
             with freeze_batch_norms(self.session.network) if has_single_clips else nullcontext() as frozen:
-                result = compute(parts)
+                result = compute(chunks)
         self._note_division(limit, has_frozen_norms=bool(frozen))
         return result
 
     def _compute_and_measure[T](self, compute: _Passes[T], micro_batches: list[Batch], limit: int) -> T:
-        """Compute a step in parts, and let all processes agree on whether the next one can do without them.
+        """Compute a step in chunks, and let all processes agree on whether the next one can use whole micro-batches.
 
         They return to whole micro-batches only once in a run: if the estimate is too low, the run ends at each return.
         """
@@ -141,7 +142,9 @@ class BatchDivider:
             return self._compute(compute, micro_batches, limit)
         peak = peak_bytes(lambda: results.append(self._compute(compute, micro_batches, limit)), accelerator.device)
         needed = peak * math.ceil(len(micro_batches[0]["case_id"]) / limit)
-        (is_any_short,) = accelerator.reduce_max([int(needed > _USABLE_ROOM * measure_room(accelerator.device))])
+        (is_any_short,) = accelerator.reduce_max(
+            [int(needed > _USABLE_MEMORY_FRACTION * measure_room(accelerator.device))]
+        )
         self.has_returned = not is_any_short
         self._set_limit(self.session.state.step + 2, limit if is_any_short else None)
         if self.session.run.main:
@@ -151,27 +154,33 @@ class BatchDivider:
     def _prepare_resuming(self, micro_batches: list[Batch], limit: int | None, error: RuntimeError) -> ResumableError:
         """Store a lower limit for all processes, and return the error that ends the run."""
         step = self.session.state.step + 1
-        lower = _halve(micro_batches, limit)
-        if not lower:
+        lower_limit = _halve_limit(micro_batches, limit)
+        if not lower_limit:
             self.limits.pop(step, None)  # the limits that were tried at this step have not helped
             self._write()
-            return self._give_up(error)
-        self._set_limit(step, lower)
+            return self._build_final_error(error)
+        self._set_limit(step, lower_limit)
         self._write()  # all processes that fail in this step write the same
-        remedy = f"Resume with the same launcher, and every process will compute {counted(lower, 'clip')} at a time."
-        return self._explain(error, f" at step {step} in process {self.session.accelerator.process_index}", remedy)
+        remedy = (
+            f"Resume with the same launcher, and every process will compute {counted(lower_limit, 'clip')} at a time."
+        )
+        return self._build_resumable_error(
+            error, f" at step {step} in process {self.session.accelerator.process_index}", remedy
+        )
 
-    def _give_up(self, error: RuntimeError) -> ResumableError:
+    def _build_final_error(self, error: RuntimeError) -> ResumableError:
         remedy = f"If other programs use the GPU, close them and resume. Otherwise, {_SAVE_MEMORY}."
-        return self._explain(error, f" at step {self.session.state.step + 1}, even with one clip at a time", remedy)
+        return self._build_resumable_error(
+            error, f" at step {self.session.state.step + 1}, even with one clip at a time", remedy
+        )
 
-    def _explain(self, error: RuntimeError, occasion: str, remedy: str) -> ResumableError:
+    def _build_resumable_error(self, error: RuntimeError, occasion: str, remedy: str) -> ResumableError:
         explanation = explain_gpu_error(error, occasion, remedy)
         return ResumableError(f"{explanation} To resume: {self.session.run.stored.resume_command}")
 
     def _set_limit(self, step: int, limit: int | None) -> None:
         """Set the limit from a step on. Later entries are of an earlier attempt, which this one no longer repeats."""
-        earlier = {first_step: most for first_step, most in self.limits.items() if first_step < step}
+        earlier = {first_step: earlier_limit for first_step, earlier_limit in self.limits.items() if first_step < step}
         self.limits = earlier | {step: limit}
 
     def _write(self) -> None:
@@ -180,7 +189,9 @@ class BatchDivider:
 
     def _note_division(self, limit: int, has_frozen_norms: bool) -> None:
         step = self.session.state.step + 1
-        first_step = min([step, *(first for first, most in self.limits.items() if most == limit)])
+        first_step = min(
+            [step, *(start_step for start_step, stored_limit in self.limits.items() if stored_limit == limit)]
+        )
         note = f"the GPU's memory ran out: from step {first_step} on, it computes {counted(limit, 'clip')} at a time"
         if has_frozen_norms:
             note += (
@@ -190,18 +201,20 @@ class BatchDivider:
         self.session.note(f"{note}. The run returns to whole batches when they fit again")
 
 
-def _halve(micro_batches: list[Batch], limit: int | None) -> int:
+def _halve_limit(micro_batches: list[Batch], limit: int | None) -> int:
     """Return about half of the number of clips that has failed; 0 if that was a single clip."""
-    clips = len(micro_batches[0]["case_id"])
-    failed = min(clips, limit or clips)
-    if failed == 1:
+    num_clips = len(micro_batches[0]["case_id"])
+    failed_size = min(num_clips, limit or num_clips)
+    if failed_size == 1:
         return 0
-    return 3 if failed == 4 and clips % 2 else math.ceil(failed / 2)  # pairs would leave a single clip over
+    return (
+        3 if failed_size == 4 and num_clips % 2 else math.ceil(failed_size / 2)
+    )  # pairs would leave a single clip over
 
 
 def _divide(batch: Batch, limit: int) -> list[Batch]:
-    """Return the fewest parts of at most ``limit`` clips, as equal as possible. They share the batch's memory."""
-    clips = len(batch["case_id"])
-    count = math.ceil(clips / limit)
-    bounds = [clips * number // count for number in range(count + 1)]
+    """Divide a batch into the fewest chunks of at most ``limit`` clips, as equal as possible. They are views of it."""
+    num_clips = len(batch["case_id"])
+    num_chunks = math.ceil(num_clips / limit)
+    bounds = [num_clips * index // num_chunks for index in range(num_chunks + 1)]
     return [select_clips(batch, slice(*pair)) for pair in itertools.pairwise(bounds)]

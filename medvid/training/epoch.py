@@ -1,4 +1,4 @@
-"""List the clips of an epoch, and divide them into batches."""
+"""List the training clips of an epoch, and build the batch sampler over them."""
 
 import functools
 import itertools
@@ -25,8 +25,8 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-_NUMEROSITY = 1
-"""Spawn key of the numbers that choose the clips of an epoch."""
+_CLIP_LIMIT_SPAWN_KEY = 1
+"""The spawn key of the random stream that selects an epoch's clips if their number per patient is limited."""
 
 
 def training_items(
@@ -36,44 +36,55 @@ def training_items(
     absent: Mapping[str, int] = MappingProxyType({}),
     unlabelled: bool = False,
 ) -> list[ClipItem]:
-    """List the clips of one epoch as ``clip.sampling`` says, from the cases with annotation for any of the outputs.
+    """List the clips of one epoch according to ``clip.sampling``, from cases that are annotated for any of the outputs.
 
     Args:
-        cases: those that are trained on.
+        cases: the training cases.
         clip: how clips are cut.
         outputs: what is predicted.
-        absent: id of each case that is missing → number of clips whose places it keeps.
-        unlabelled: whether clips without annotation count, too.
+        absent: the id of each case that has gone missing since a resumed run began → its number of clips. These get
+            placeholder items, so that the order of all other clips stays the same.
+        unlabelled: whether to include clips without annotation.
 
     Raises:
-        DataError: no clip results.
+        DataError: there is no such clip.
     """
     items: list[ClipItem] = []
-    of_whole_clips = all(task_of(output).belongs_to == "clip" for output in outputs)
-    spread = clip.windows > 0 and of_whole_clips
-    balances = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not of_whole_clips
+    is_clip_level = all(task_of(output).belongs_to == "clip" for output in outputs)
+    spreads_windows = clip.windows > 0 and is_clip_level
+    balances_positions = clip.balance_positions and clip.frames > 1 and clip.blend == "mean" and not is_clip_level
     have_labels = list(have_targets(cases, outputs))
-    ranks = np.cumsum([known or case.case_id in absent for case, known in zip(cases, have_labels, strict=True)])
-    for number, (case, known) in enumerate(zip(cases, have_labels, strict=True)):
+    # The rank of each case among the labelled ones, from 1. Missing cases count, so that the others keep their ranks.
+    is_ranked = [has_label or case.case_id in absent for case, has_label in zip(cases, have_labels, strict=True)]
+    ranks = np.cumsum(is_ranked)
+    for case_index, (case, has_label) in enumerate(zip(cases, have_labels, strict=True)):
         if case.case_id in absent:
-            items += [ClipItem(number, 0)] * absent[case.case_id]
-        if not unlabelled and not known:
+            items += [ClipItem(case_index, 0)] * absent[case.case_id]
+        if not unlabelled and not has_label:
             continue
-        if balances and known and (balanced := _list_balanced_items(number, case, clip, ranks[number], ranks[-1])):
-            items += balanced
-            continue
+        if balances_positions and has_label:
+            balanced_items = _list_balanced_items(case_index, case, clip, ranks[case_index], ranks[-1])
+            if balanced_items:
+                items += balanced_items
+                continue
         if clip.sampling == "random":
             count = clip.per_still if clip.per_still and case.frames == 1 else clip.per_case
-            items += [ClipItem(number, None)] * count
+            items += [ClipItem(case_index, None)] * count
             continue
         if clip.sampling == "equispaced":
             starts = _space_evenly(last_start(case.frames, clip), clip.per_case)
         elif clip.sampling == "dense":
             centred = enumerate(centred_starts(case.frames, clip))
-            starts = [start for frame, start in centred if _supervised(case, frame)]
+            starts = [start for frame, start in centred if _is_annotated(case, frame)]
+        elif spreads_windows:
+            starts = list(spread_starts(case.frames, clip))
         else:
-            starts = [*(spread_starts if spread else covering_starts)(case.frames, clip)]
-        items += [ClipItem(number, start) for start in starts if unlabelled or _holds_label(case, start, clip)]
+            starts = list(covering_starts(case.frames, clip))
+        items += [
+            ClipItem(case_index, start)
+            for start in starts
+            if unlabelled or _contains_annotated_frame(case, start, clip)
+        ]
     if not items:
         raise DataError(
             f"No training clip can be cut from the {len(cases)} training cases: they have no annotation of what is "
@@ -82,43 +93,48 @@ def training_items(
     return items
 
 
-def limit_clips_per_case(items: Sequence[ClipItem], most: int) -> list[ClipItem]:
-    """Keep at most so many clips of each case, evenly spread.
+def limit_clips_per_case(items: Sequence[ClipItem], max_clips: int) -> list[ClipItem]:
+    """Keep at most ``max_clips`` clips of each case, evenly spaced.
 
-    Each case has an offset of its own, so that all moments occur even if the videos begin at the same one.
+    Each case gets a different offset, so that all phases of a motion occur even if every video begins at the same one.
     """
-    kept = []
+    selected = []
     for case, group in itertools.groupby(items, lambda item: item.case):
         clips = list(group)
-        count = min(most, len(clips))
+        count = min(max_clips, len(clips))
         offset = np.random.default_rng(case).random()
-        kept += [clips[int((place + offset) * len(clips) / count)] for place in range(count)]
-    return kept
+        selected += [clips[int((index + offset) * len(clips) / count)] for index in range(count)]
+    return selected
 
 
-def _list_balanced_items(number: int, case: Case, clip: ClipConfig, rank: int, total: int) -> list[ClipItem]:
-    """Return clips that bring the labels of a case to all positions; none if the usual clips do that.
+def _list_balanced_items(case_index: int, case: Case, clip: ClipConfig, rank: int, num_labelled: int) -> list[ClipItem]:
+    """Return clips that put a sparsely annotated case's labelled frames at all positions within a clip.
 
-    Fixed clips do so together: the ``total`` labelled cases take the positions in turns, by their ``rank`` from 1.
+    Otherwise, the network could learn that labels occur only at certain positions. The result is empty if the usual
+    clips already cover all positions. With fixed clips, the cases cover them together: the ``num_labelled`` cases take
+    the positions in turns, by their ``rank`` from 1.
     """
-    kinds = list_labelled_frames(case)
-    is_sparse = any(len(frames) < case.frames for frames in kinds)
-    if clip.sampling == "random" and (is_sparse or (kinds and case.frames == 2)):  # the two ends of a longer video
-        return [ClipItem(number, None, is_balanced=True)] * clip.per_case
+    frames_by_label_kind = list_labelled_frames(case)
+    is_sparse = any(len(frames) < case.frames for frames in frames_by_label_kind)
+    is_frame_pair = bool(frames_by_label_kind) and case.frames == 2  # such as the two ends of a longer video
+    if clip.sampling == "random" and (is_sparse or is_frame_pair):
+        return [ClipItem(case_index, None, is_balanced=True)] * clip.per_case
     if clip.sampling != "all" or not is_sparse:
         return []
-    labelled, shifts = np.concatenate(kinds)[:, None], np.arange((rank - 1) % clip.frames, clip.frames, total)
+    labelled = np.concatenate(frames_by_label_kind)[:, None]
+    shifts = np.arange((rank - 1) % clip.frames, clip.frames, num_labelled)
     positions = (labelled // clip.stride + shifts) % clip.frames
-    return [ClipItem(number, int(start), is_balanced=True) for start in np.unique(labelled - clip.stride * positions)]
+    starts = np.unique(labelled - clip.stride * positions)
+    return [ClipItem(case_index, int(start), is_balanced=True) for start in starts]
 
 
-def _supervised(case: Case, frame: int) -> bool:
+def _is_annotated(case: Case, frame: int) -> bool:
     return case.annotated is None or frame in case.annotated
 
 
-def _holds_label(case: Case, start: int, clip: ClipConfig) -> bool:
+def _contains_annotated_frame(case: Case, start: int, clip: ClipConfig) -> bool:
     frames = range(start, start + clip.stride * clip.frames, clip.stride)
-    return any(0 <= frame < case.frames and _supervised(case, frame) for frame in frames)
+    return any(0 <= frame < case.frames and _is_annotated(case, frame) for frame in frames)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -129,51 +145,51 @@ def _space_evenly(last: int, count: int) -> list[int]:
 
 def have_targets(cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[bool]:
     """Return for each case whether it has a target for any of the outputs."""
-    known = [False] * len(cases)
+    flags = [False] * len(cases)
     for output in outputs:
         is_known = task_of(output).is_known
-        known = [before or is_known(case, output) for before, case in zip(known, cases, strict=True)]
-    return known
+        flags = [has_target or is_known(case, output) for has_target, case in zip(flags, cases, strict=True)]
+    return flags
 
 
 class Numerosity:
-    """Which clips an epoch uses if their number per patient is limited (``clip.max_numerosity``).
+    """Selects the clips of an epoch if their number per patient is limited (``clip.max_numerosity``).
 
     Attributes:
-        patients: the item numbers of each patient (``group_id``), over all of the patient's cases, in their order.
-        most: largest number of clips per patient and epoch.
-        drawn: whether clips are drawn again in every epoch; else they are equispaced, and always the same.
+        patients: the item indices of each patient (``group_id``), over all of the patient's cases, in their order.
+        max_clips: the largest number of clips per patient and epoch.
+        is_random: whether clips are sampled anew in every epoch; else they are equispaced, and always the same.
     """
 
     def __init__(self, items: Sequence[ClipItem], cases: Sequence[Case], clip: ClipConfig) -> None:
         patients: dict[str, list[int]] = {}
-        for number, item in enumerate(items):
-            patients.setdefault(cases[item.case].group_id, []).append(number)
+        for item_index, item in enumerate(items):
+            patients.setdefault(cases[item.case].group_id, []).append(item_index)
         self.patients = tuple(map(tuple, patients.values()))
-        self.most = clip.max_numerosity
-        self.drawn = clip.numerosity == "random"
+        self.max_clips = clip.max_numerosity
+        self.is_random = clip.numerosity == "random"
 
     def __len__(self) -> int:
-        """Clips of an epoch."""
-        return sum(min(self.most, len(items)) for items in self.patients)
+        """Return the number of clips in an epoch."""
+        return sum(min(self.max_clips, len(items)) for items in self.patients)
 
     def items(self, seed: int, epoch: int) -> Integers:
-        """Return the item numbers of an epoch, patient by patient: a pure function of seed and epoch.
+        """Return the item indices of an epoch, patient by patient: a pure function of seed and epoch.
 
-        Equispaced clips are numbers ``floor(linspace(0, n - 1, most))`` of n, as in the ovarian fork of Vivim. Drawn
-        clips can be any of them (in that fork, never the first).
+        Of n clips, the equispaced ones are ``floor(linspace(0, n - 1, max_clips))``, as in the ovarian fork of Vivim.
+        Random ones can be any of the n (in that fork, never the first).
         """
-        # a different key than for order and samples, so that the draws are independent
-        rng = np.random.default_rng(np.random.SeedSequence([seed, epoch], spawn_key=(_NUMEROSITY,)))
-        chosen = []
+        # The key differs from those of the order and the augmentation, so that the random streams are independent.
+        rng = np.random.default_rng(np.random.SeedSequence([seed, epoch], spawn_key=(_CLIP_LIMIT_SPAWN_KEY,)))
+        selected = []
         for items in self.patients:
-            count = min(self.most, len(items))
-            if self.drawn:
-                places = np.sort(rng.choice(len(items), count, replace=False))
+            count = min(self.max_clips, len(items))
+            if self.is_random:
+                positions = np.sort(rng.choice(len(items), count, replace=False))
             else:
-                places = np.linspace(0, len(items) - 1, count).astype(np.int64)
-            chosen.append(np.array(items, np.int64)[places])
-        return np.concatenate(chosen)
+                positions = np.linspace(0, len(items) - 1, count).astype(np.int64)
+            selected.append(np.array(items, np.int64)[positions])
+        return np.concatenate(selected)
 
 
 def plan_batches(
@@ -184,13 +200,13 @@ def plan_batches(
     rank: int = 0,
     processes: int = 1,
 ) -> RankBatches:
-    """Return the micro-batches that the process ``rank`` trains on, from the first step to the last."""
-    limit = Numerosity(items, cases, config.clip) if config.clip.max_numerosity else None
-    clips_per_epoch = len(items if limit is None else limit)
+    """Return the batch sampler of the process ``rank``: its micro-batches from the first step to the last."""
+    limiter = Numerosity(items, cases, config.clip) if config.clip.max_numerosity else None
+    clips_per_epoch = len(items if limiter is None else limiter)
     steps = config.train.epochs * steps_per_epoch(clips_per_epoch, batch_size)
     if config.train.max_steps is not None:
         steps = min(steps, config.train.max_steps)
-    choose_items = None if limit is None else limit.items
+    choose_items = None if limiter is None else limiter.items
     return RankBatches(
         config.seed, clips_per_epoch, batch_size, config.train.accumulate, rank, processes, 0, steps, choose_items
     )

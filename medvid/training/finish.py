@@ -1,4 +1,7 @@
-"""After the last step: complete the best model, score it and the baselines, and write the results."""
+"""After the last training step: run the post-training fits, score the model and the baselines, and write the results.
+
+Post-training fits, such as calibration and thresholds, need no gradients; see `medvid.fitting`.
+"""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -39,7 +42,7 @@ from medvid.system.progress import Progress
 from medvid.training.epoch import have_targets
 from medvid.training.followed_method import record_epochs
 from medvid.training.pretrained import find_unchanged_parts
-from medvid.training.trial import find_fault_of_model_file
+from medvid.training.trial import verify_model_file
 from medvid_core.cases import Batch, Case
 from medvid_core.errors import ConfigError, MedvidError, quoted
 from medvid_core.evaluation.scoring import CaseRow, score_cases
@@ -51,20 +54,23 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.tasks import drop_unneeded_masks
 from medvid_core.training.trainer import Strategy, Trainer
 
-_MOST_TRAINING_CASES, _MOST_TRAINING_FRAMES = 8, 200
+# Limits on the sample of training cases that a planned run scores if it has neither test nor validation cases.
+_MIN_TRAINING_CASES = 3
+_MAX_TRAINING_CASES = 8
+_MAX_TRAINING_FRAMES = 200
 
 FRAMES_PER_VIDEO = 8
-"""An answer for a whole video is the mean over this many frames, evenly spread."""
+"""When frames are scored without context, a video-level prediction is the mean over this many evenly spaced frames."""
 
 
-class Fitted(NamedTuple):
+class FittedModel(NamedTuple):
     """A finished model, and the cases on which it is to be scored.
 
     Attributes:
-        session: its ``network`` has the best weights, and all that is fitted after training.
-        cases: those of ``session.reported_split``.
-        is_sampled: whether they are only a few of the training cases.
-        cache: of the network's outputs. The session's scorer uses it.
+        session: its ``network`` has the best weights and all post-training fits.
+        cases: the cases of ``session.reported_split``.
+        is_sampled: whether they are only a sample of the training cases.
+        cache: the cache of the network's outputs, which the session's scorer uses.
     """
 
     session: Session
@@ -73,23 +79,23 @@ class Fitted(NamedTuple):
     cache: OutputCache
 
 
-class Results(NamedTuple):
+class FinalScores(NamedTuple):
     """The scores of a finished model.
 
     Attributes:
-        rows: those of each case.
-        summary: those over all cases.
+        rows: the scores of each case.
+        summary: the scores over all cases, by column name.
         baselines: the summary of each baseline, by name.
-        rows_alone: see `score_frames_alone`.
+        single_frame_rows: the scores of cases whose frames were predicted one at a time; see `score_without_context`.
     """
 
     rows: list[CaseRow]
     summary: dict[str, float]
     baselines: dict[str, dict[str, float]]
-    rows_alone: list[CaseRow]
+    single_frame_rows: list[CaseRow]
 
 
-def keep_last_validation(trainer: Trainer, cache: OutputCache) -> Trainer:
+def cache_last_validation(trainer: Trainer, cache: OutputCache) -> Trainer:
     """Return a trainer whose validation after the last step fills the cache, since those weights are often the best."""
 
     def run_network(model: nn.Module, batch: Batch) -> Any:
@@ -98,104 +104,112 @@ def keep_last_validation(trainer: Trainer, cache: OutputCache) -> Trainer:
     return replace(trainer, scorer=replace(cast(Scorer, trainer.scorer), run_network=run_network))
 
 
-def fit_after_training(trained: Session, strategy: Strategy, cache: OutputCache) -> Fitted:
-    """Load the best weights, fit what remains to be fitted, and write the model file."""
-    cache.follow(_load_best(trained, strategy))
-    if trained.state.best_step != trained.batches.last_step:
+def fit_after_training(training_session: Session, strategy: Strategy, cache: OutputCache) -> FittedModel:
+    """Load the best weights, run the post-training fits, and write the model file."""
+    cache.follow(_load_best(training_session, strategy))
+    if training_session.state.best_step != training_session.batches.last_step:
         cache.forget()
-    session = replace(trained, network=cache.network, scorer=replace(trained.scorer, run_network=cache.run))
+    session = replace(
+        training_session, network=cache.network, scorer=replace(training_session.scorer, run_network=cache.run)
+    )
     cases, is_sampled = choose_scored_cases(session)
     record_epochs(session)
     fit_parts(session, cache)
-    _check_positions(session, cases)
+    _check_position_dependence(session, cases)
     _save_model(session)
     _check_model_file(session)
-    _describe_best(session)
-    return Fitted(session, cases, is_sampled, cache)
+    _update_best_checkpoint_header(session)
+    return FittedModel(session, cases, is_sampled, cache)
 
 
 def choose_scored_cases(session: Session) -> tuple[list[Case], bool]:
-    """Return the cases of the run's result, and whether they are only a few of the training cases."""
+    """Return the cases on which the run's result is computed, and whether they are a sample of the training cases."""
     run = session.run
-    part = session.reported_split
-    cases = session.list_cases_to_score(part)
-    if is_sampled := part == "train" and session.config.preset == AUTO_PRESET:
+    split = session.reported_split
+    cases = session.list_cases_to_score(split)
+    is_sampled = split == "train" and session.config.preset == AUTO_PRESET
+    if is_sampled:
         cases = _sample_training_cases(session, cases)
-    if omitted := run.record["dataset"].get("omitted", {}).get(part):
-        total = len(session.data.splits[part])
-        choice = ", with some of each rare class" if session.scorer.others else ""
-        command = f"medvid-run evaluate {quoted(run.directory)} --split {part}"
-        session.note(f"only {total - omitted} of {total} {part} cases are scored{choice}. For all: {command}")
+    if num_omitted := run.record["dataset"].get("omitted", {}).get(split):
+        total = len(session.data.splits[split])
+        sampling_detail = ", with some of each rare class" if session.scorer.others else ""
+        command = f"medvid-run evaluate {quoted(run.directory)} --split {split}"
+        session.note(
+            f"only {total - num_omitted} of {total} {split} cases are scored{sampling_detail}. For all: {command}"
+        )
     return cases, is_sampled
 
 
-def evaluate(fitted: Fitted, observers: Observers) -> Results:
+def evaluate(fitted: FittedModel, observers: Observers) -> FinalScores:
     """Score the model and the baselines, and add the results to the run's record."""
     session, cases, is_sampled, _ = fitted
     run = session.run
     network = session.network
-    part = session.reported_split
-    omitted = run.record["dataset"].get("omitted", {}).get(part)
+    split = session.reported_split
+    num_omitted = run.record["dataset"].get("omitted", {}).get(split)
     num_earlier_notes = len(run.record["notes"])
-    pooling, alarms = describe(network).pooling, describe(network).alarms
-    for line in (*describe_pooling(session.data.list_used(part), pooling), *describe_alarms(describe(network))):
-        session.note(line)
-    rows, summary = score(session, network, cases, f"{part} cases", alarms, final=True)
-    if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, part):
+    pooling = describe(network).pooling
+    alarms = describe(network).alarms
+    for note in (*describe_pooling(session.data.list_used(split), pooling), *describe_alarms(describe(network))):
+        session.note(note)
+    rows, summary = score(session, network, cases, f"{split} cases", alarms, final=True)
+    if remark := own_alarms(session.scorer.metrics, session.scorer.others, alarms, split):
         session.note(remark)
-    for line in describe_absent_metrics(session.config.metrics, summary):
-        session.note(line)
+    for note in describe_absent_metrics(session.config.metrics, summary):
+        session.note(note)
     single_frames = score_single_frames(rows, session.scorer)  # with these, no video needs to be encoded again
     with_untrained = not (single_frames or session.abilities.revises_answers)
-    baselines = {} if is_sampled else _baselines(session, cases, with_untrained) | single_frames
-    rows_alone = [] if single_frames else score_frames_alone(session, cases, rows)
+    baselines = {} if is_sampled else (_baselines(session, cases, with_untrained) | single_frames)
+    single_frame_rows = [] if single_frames else score_without_context(session, cases, rows)
     if with_untrained and not (session.state.step or session.info.weights):  # the untrained network has been scored
         baselines = {"untrained": summary, **baselines}
     observers.notify("medvid_evaluated", run=run, step=session.state.step, final=True, rows=rows, summary=summary)
-    fits = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in describe(network).calibration}
+    calibration = {fit.output: [list(fit.slope), list(fit.intercept)] for fit in describe(network).calibration}
     if scoring_notes := run.record["notes"][num_earlier_notes:]:  # they are dropped if the run is scored again
         run.record["scoring_notes"] = scoring_notes
-    run.update(  # not yet done: the tables that comparisons need are still missing
-        split=part,
-        studies=count_studies(session.data.list_used(part), pooling),
-        **({"sampled": len(cases)} if is_sampled or omitted else {}),
+    run.update(  # the status is not yet "done", because the tables that comparisons need are still missing
+        split=split,
+        studies=count_studies(session.data.list_used(split), pooling),
+        **({"sampled": len(cases)} if is_sampled or num_omitted else {}),
         results=summary,
         **score_live(rows, session.scorer),
         alarm_thresholds=alarms,
-        **({"calibration": fits} if fits else {}),
+        **({"calibration": calibration} if calibration else {}),
         **({"lesions": describe(network).lesions} if describe(network).lesions else {}),
         baselines=baselines,
         best={"step": session.state.best_step, "value": session.state.best},
         peak_memory_mib=round(measure_peak_mib(session.accelerator.device), 1),
         seconds=round(session.state.seconds, 2),
     )
-    run.log(kind="result", split=part, step=session.state.step, **summary)
-    return Results(rows, summary, baselines, rows_alone)
+    run.log(kind="result", split=split, step=session.state.step, **summary)
+    return FinalScores(rows, summary, baselines, single_frame_rows)
 
 
-def write_report(fitted: Fitted, results: Results, observers: Observers) -> None:
+def write_report(fitted: FittedModel, results: FinalScores, observers: Observers) -> None:
     """Write the tables and the report, and show the result. The other processes wait for the main one."""
     session = fitted.session
     if session.run.main:
         _write_results(fitted, results, observers)
-        _say_result(session, results.summary, results.baselines)
+        _print_result(session, results.summary, results.baselines)
     session.accelerator.wait_for_everyone()
 
 
 def _sample_training_cases(session: Session, cases: list[Case]) -> list[Case]:
-    """Return a few cases, evenly spread. Their scores say little, so a planned run spends its time on training."""
-    known = zip(cases, have_targets(cases, session.info.outputs), strict=True)
-    cases = [case for case, has_target in known if has_target and case.case_id not in session.state.damaged] or cases
-    frames = sum(case.frames for case in cases) / len(cases)
-    count = min(len(cases), _MOST_TRAINING_CASES, max(3, math.ceil(_MOST_TRAINING_FRAMES / frames)))
+    """Return a few evenly spaced cases. Training scores mean little, so a planned run spends little time on them."""
+    flagged_cases = zip(cases, have_targets(cases, session.info.outputs), strict=True)
+    usable = [case for case, has_target in flagged_cases if has_target and case.case_id not in session.state.damaged]
+    cases = usable or cases
+    mean_frames = sum(case.frames for case in cases) / len(cases)
+    count_for_frames = max(_MIN_TRAINING_CASES, math.ceil(_MAX_TRAINING_FRAMES / mean_frames))
+    count = min(len(cases), _MAX_TRAINING_CASES, count_for_frames)
     if count < len(cases):
         command = f"medvid-run evaluate {quoted(session.run.directory)} --split train"
         session.note(f"only {count} of {len(cases)} training cases are scored. For all, and for baselines: {command}")
-    return [cases[number * len(cases) // count] for number in range(count)]
+    return [cases[index * len(cases) // count] for index in range(count)]
 
 
 def _load_best(session: Session, strategy: Strategy) -> nn.Module:
-    """Return the whole network with its best weights."""
+    """Return the unsharded network with its best weights, in evaluation mode."""
     session.accelerator.wait_for_everyone()
     tensors, _ = checkpoint.read(session.run.directory / StoredRun.BEST)
     network = strategy.gather_weights(session.network)
@@ -210,47 +224,51 @@ def _save_model(session: Session) -> None:
 
 
 def _check_model_file(session: Session) -> None:
-    """Refuse to score a network that its file does not give back, and remove that file."""
+    """Check that the model file reproduces the trained network. If not, delete it and raise a ConfigError."""
     with session.stop.waiting():
-        fault = find_fault_of_model_file(session) if session.run.main else ""
-        fault = session.accelerator.gather_objects(fault)[0]
-    if fault:
+        problem = verify_model_file(session) if session.run.main else ""
+        problem = session.accelerator.gather_objects(problem)[0]
+    if problem:
         if session.run.main:
             session.run.stored.model_file.unlink()
         best = session.run.directory / StoredRun.BEST
-        raise ConfigError(f"{fault} Then train again. This run is not scored; its weights are in {best}.")
+        raise ConfigError(f"{problem} Then train again. This run is not scored; its weights are in {best}.")
 
 
-def _describe_best(session: Session) -> None:
-    """Give the best checkpoint the look and the form of the training videos too, since users may predict with it."""
-    info, best = describe(session.network), session.run.directory / StoredRun.BEST
+def _update_best_checkpoint_header(session: Session) -> None:
+    """Copy the training videos' appearance statistics into the best checkpoint, since users may predict with it."""
+    info = describe(session.network)
+    best = session.run.directory / StoredRun.BEST
     if session.run.main and (info.pictures or info.form):
         tensors, header = checkpoint.read(best)
         training = replace(session.info, pictures=info.pictures, form=info.form).to_header()["training"]
         checkpoint.write(best, tensors, header | {"training": training})
 
 
-def _check_positions(session: Session, cases: Sequence[Case]) -> None:
-    """Record in the model whether shifted windows give other answers. If so, every use of it gets a caution."""
-    network, scorer = session.network, session.scorer
+def _check_position_dependence(session: Session, cases: Sequence[Case]) -> None:
+    """Record in the model whether shifting the windows changes its predictions. If so, every use of it warns."""
+    network = session.network
+    scorer = session.scorer
     if scorer.pointing:
         return
     with session.stop.waiting():
-        is_faulty = depends_on_position(session.abilities, cases, scorer.windows) if session.run.main else None
-        is_faulty = session.accelerator.gather_objects(is_faulty)[0]
-    if is_faulty is not None:
-        network.medvid = replace(describe(network), depends_on_position=is_faulty)  # type: ignore[assignment]
+        is_position_dependent = (
+            depends_on_position(session.abilities, cases, scorer.windows) if session.run.main else None
+        )
+        is_position_dependent = session.accelerator.gather_objects(is_position_dependent)[0]
+    if is_position_dependent is not None:
+        network.medvid = replace(describe(network), depends_on_position=is_position_dependent)  # type: ignore[assignment]
 
 
-def _untrained(session: Session) -> nn.Module:
-    """Return the network as it is built, with those parts of the trained one that training has not changed."""
+def _build_untrained_network(session: Session) -> nn.Module:
+    """Return a freshly initialised network that shares the trained one's unchanged, frozen modules."""
     device = session.accelerator.device
     untrained = build_model(session.info).to(device).eval()
-    for name, part in find_unchanged_parts(session).items():  # a frozen encoder has not been trained either
-        untrained.add_module(name, part)
-    for name, part in session.network.named_modules():  # nor has one further down, whose features are cached
-        if getattr(part, "weights_hash", ""):
-            untrained.set_submodule(name, part)
+    for name, module in find_unchanged_parts(session).items():  # a frozen encoder has not been trained either
+        untrained.add_module(name, module)
+    for name, module in session.network.named_modules():  # likewise a nested one whose features are cached
+        if getattr(module, "weights_hash", ""):
+            untrained.set_submodule(name, module)
     choose_backends(untrained, device)
     if find_abilities(untrained).is_pretrained:
         session.note("the baseline 'untrained' is the pretrained network, before its training on these data", "detail")
@@ -260,32 +278,37 @@ def _untrained(session: Session) -> nn.Module:
 def _baselines(session: Session, cases: Sequence[Case], with_untrained: bool) -> dict[str, dict[str, float]]:
     """Score what a model must beat: the untrained network, if this run has trained, and the trivial baselines."""
     torch.manual_seed(session.config.seed)
-    readable = [case for case in session.data.splits["train"] if case.case_id not in session.state.damaged]
-    found = {}
+    readable_training_cases = [
+        case for case in session.data.splits["train"] if case.case_id not in session.state.damaged
+    ]
+    summaries = {}
     if with_untrained and session.state.step:
-        found["untrained"] = _baseline(session, _untrained(session), cases, "untrained")
-    return found | score_baselines(
+        summaries["untrained"] = _score_baseline(session, _build_untrained_network(session), cases, "untrained")
+    return summaries | score_baselines(
         session.accelerator,
-        (readable, cases, session.scorer.outputs, session.config.clip),
-        lambda baseline, name: _baseline(session, baseline, cases, name),
+        (readable_training_cases, cases, session.scorer.outputs, session.config.clip),
+        lambda baseline, name: _score_baseline(session, baseline, cases, name),
         session.note,
     )
 
 
-def _baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
-    if isinstance(network, Answers):  # it opens no video, so it would also answer for those that cannot be read
+def _score_baseline(session: Session, network: nn.Module, cases: Sequence[Case], name: str) -> dict[str, float]:
+    """Return the summary of a baseline's scores, with alarm thresholds that are chosen for this baseline."""
+    if isinstance(network, Answers):  # it opens no video, so it would also predict for those that cannot be read
         cases = [case for case in cases if case.case_id not in session.run.record.get("damaged", {})]
     alarms = choose_thresholds(session, network, {}, f"alarm thresholds of the {name} baseline")["alarms"]
     return score(session, network, cases, f"{name} baseline", alarms)[1]
 
 
-def _summarise_training(session: Session, results: Results) -> TrainingSummary:
+def _summarise_training(session: Session, results: FinalScores) -> TrainingSummary:
+    """Return the summary that is stored in the model file: the amount of training data, and the main score."""
     record = session.run.record
     videos = [case for case in session.data.list_used("train") if case.case_id not in session.state.damaged]
     scored = read_results(record, record["metrics"], session.scorer.outputs, (row["group_id"] for row in results.rows))
     headline = scored.rows[0][scored.headline]
-    simple = {name: row for name, row in scored.baselines.items() if name != "single-frames"}  # that one has learnt
-    baseline = replace(scored, baselines=simple).strongest_baseline
+    # The baseline "single-frames" is itself a trained model.
+    trivial_baselines = {name: row for name, row in scored.baselines.items() if name != "single-frames"}
+    baseline = replace(scored, baselines=trivial_baselines).strongest_baseline
     result = Score(
         metric=scored.headline,
         is_higher_better=scored.is_higher_better(scored.headline),
@@ -302,8 +325,8 @@ def _summarise_training(session: Session, results: Results) -> TrainingSummary:
     )
 
 
-def _write_results(fitted: Fitted, results: Results, observers: Observers) -> None:
-    """Write the tables, keep with the model how it scored and how its measurements agreed, and write the report."""
+def _write_results(fitted: FittedModel, results: FinalScores, observers: Observers) -> None:
+    """Write the tables, store the scores and the measurements' agreement in the model file, and write the report."""
     session = fitted.session
     run = session.run
     write_tables(run.directory, results.rows, session.scorer.outputs)
@@ -323,10 +346,10 @@ def _write_results(fitted: Fitted, results: Results, observers: Observers) -> No
         scorer=session.scorer,
         metrics=run.record["metrics"],
         progress=session.progress,
-        among=[case for part in session.data.splits for case in session.list_cases_to_score(part, with_omitted=True)],
+        among=[case for split in session.data.splits for case in session.list_cases_to_score(split, with_omitted=True)],
         run=run,
-        rows_alone=results.rows_alone,
-        prepare_again=partial(_prepare_again, session) if can_prepare else None,
+        rows_alone=results.single_frame_rows,
+        prepare_again=partial(_preprocess_changed_case, session) if can_prepare else None,
         unlabelled=_list_unlabelled(session),
         index=session.data.index,
     )
@@ -336,8 +359,8 @@ def _write_results(fitted: Fitted, results: Results, observers: Observers) -> No
     observers.notify("medvid_scored", scored=scored)
 
 
-def _update_training_summary(session: Session, results: Results) -> None:
-    """Write the model again if the report's analyses have found a stronger baseline, such as a site, or a flaw."""
+def _update_training_summary(session: Session, results: FinalScores) -> None:
+    """Rewrite the model file if the report's analyses found a stronger baseline, such as the site, or a bias."""
     info = describe(session.network)
     summary = _summarise_training(session, results).to_dict()
     if summary != info.training_summary:
@@ -346,64 +369,78 @@ def _update_training_summary(session: Session, results: Results) -> None:
 
 
 def _list_unlabelled(session: Session) -> Sequence[Case]:
-    """Return the unlabelled videos that the run has learnt from, or that its plan has found and left aside."""
+    """Return the unlabelled videos that the run has trained on, or that its plan has found and decided not to use."""
     is_planned = read_origins(session.run.record).get("train.unlabelled", DEFAULT).giver is Giver.PLAN
     if session.data.unlabelled or session.prepared or not is_planned:
         return session.data.unlabelled
     return add_unlabelled(session.composed, session.data).unlabelled
 
 
-def _prepare_again(session: Session, case: Case, change: Callable[[Case], Case], cache: str) -> Case:
-    """Change the raw videos of a case, and preprocess them; see `Scored.prepare_again`."""
-    names, info = {video.case_id for video in case.videos}, session.info
-    raw = [drop_unneeded_masks(video, info.outputs) for video in session.data.index.cases if video.case_id in names]
-    changed = [change(video.drop_model_labels() if session.data.drawn_only else video) for video in raw]
-    preparation = plan_clips(info, session.config.clip, changed)[1]
+def _preprocess_changed_case(session: Session, case: Case, change: Callable[[Case], Case], cache: str) -> Case:
+    """Apply ``change`` to the raw videos of a case, and preprocess them; see `Scored.prepare_again`."""
+    names = {video.case_id for video in case.videos}
+    info = session.info
+    raw_videos = [
+        drop_unneeded_masks(video, info.outputs) for video in session.data.index.cases if video.case_id in names
+    ]
+    changed_videos = [change(video.drop_model_labels() if session.data.drawn_only else video) for video in raw_videos]
+    preparation = plan_clips(info, session.config.clip, changed_videos)[1]
     assert preparation is not None
-    videos = preparation.prepare(changed, cache, session.accelerator, Progress(enabled=False)).of(case.videos)
+    videos = preparation.prepare(changed_videos, cache, session.accelerator, Progress(enabled=False)).of(case.videos)
     return replace(case, clips=tuple(videos), streams=videos[0].streams) if case.clips else videos[0]
 
 
-def _say_result(session: Session, summary: Mapping[str, float], baselines: Mapping[str, Mapping[str, float]]) -> None:
-    """Show the first metric beside those of the baselines."""
+def _print_result(session: Session, summary: Mapping[str, float], baselines: Mapping[str, Mapping[str, float]]) -> None:
+    """Print the first metric of the model beside those of the baselines."""
     name = session.scorer.metrics[0].name
-    ours, untrained = summary.get(name, math.nan), baselines.get("untrained", {}).get(name, math.nan)
-    others = "".join(f"; {baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
+    model_score = summary.get(name, math.nan)
+    untrained_score = baselines.get("untrained", {}).get(name, math.nan)
+    comparisons = "".join(f"; {baseline} {values.get(name, math.nan):.4f}" for baseline, values in baselines.items())
     if live := session.run.record.get("live"):
-        others = f"; live {live.get(name, math.nan):.4f}{others}"
-    caveat = f" ({said})" if (said := session.run.record.get("caveat")) else ""
-    session.progress.say(f"{session.reported_split} {name} {ours:.4f}{others}{caveat}", "script")
+        comparisons = f"; live {live.get(name, math.nan):.4f}{comparisons}"
+    warning = session.run.record.get("caveat")
+    suffix = f" ({warning})" if warning else ""
+    session.progress.say(f"{session.reported_split} {name} {model_score:.4f}{comparisons}{suffix}", "script")
     if Flaw.MODEL_LABELLED in read_flaws(session.run.record):
         session.progress.say(f"caution  {MODEL_LABELLED_NOTE}")
-    if session.state.step and (ours <= untrained if session.higher_is_better(name) else ours >= untrained):
+    if not session.state.step:
+        return
+    is_no_better = model_score <= untrained_score if session.higher_is_better(name) else model_score >= untrained_score
+    if is_no_better:
         session.progress.say("On these cases, the model is no better than the untrained network.", "detail")
 
 
-def score_frames_alone(session: Session, cases: Sequence[Case], usual_rows: list[CaseRow]) -> list[CaseRow]:
-    """Return the rows of as many cases as ``evaluate.frames_alone`` asks for. All processes call it together.
+def score_without_context(session: Session, cases: Sequence[Case], rows_with_context: list[CaseRow]) -> list[CaseRow]:
+    """Score up to ``evaluate.frames_alone`` cases with each frame predicted alone, to show what temporal context adds.
 
-    If a temporal stage has no effect, the ``usual_rows`` are already those of single frames.
+    All processes call this together. If the temporal refinement has no effect, ``rows_with_context`` are returned,
+    because they already are the scores of single frames.
     """
-    scorer, most = without_further_metrics(session.scorer, session.config.metrics), session.config.evaluate.frames_alone
+    scorer = without_further_metrics(session.scorer, session.config.metrics)
+    max_cases = session.config.evaluate.frames_alone
     clip = scorer.clips.config
     sees_other_frames = clip.frames > 1 or session.abilities.uses_temporal_stage(scorer.windows)
-    if not most or not sees_other_frames or scorer.pointing or session.reported_split == "train":
+    if not max_cases or not sees_other_frames or scorer.pointing or session.reported_split == "train":
         return []
-    if clip.frames == 1 and session.abilities.has_idle_stage and most >= len(cases) and not scorer.others:
-        return usual_rows
+    if clip.frames == 1 and session.abilities.has_idle_stage and max_cases >= len(cases) and not scorer.others:
+        return rows_with_context
     # With `blend=centre`, every frame has its own window, and nothing is carried from one to the next.
-    alone = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
+    single_frame_clip = replace(clip, frames=1, overlap=0, blend="centre", windows=FRAMES_PER_VIDEO)
     scorer = replace(
         scorer,
-        clips=replace(scorer.clips, config=alone),
+        clips=replace(scorer.clips, config=single_frame_clip),
         settings=replace(scorer.settings, batch_size=scorer.settings.batch_size * min(clip.frames, FRAMES_PER_VIDEO)),
     )
-    count = min(most, len(cases))
-    chosen = [cases[number * len(cases) // count] for number in range(count)]
+    count = min(max_cases, len(cases))
+    sampled_cases = [cases[index * len(cases) // count] for index in range(count)]
     try:
         with session.stop.waiting():
             return score_cases(
-                session.network, chosen, scorer, session.accelerator, lambda own: session.progress.track(own, "alone")
+                session.network,
+                sampled_cases,
+                scorer,
+                session.accelerator,
+                lambda process_cases: session.progress.track(process_cases, "alone"),
             )
     except (MedvidError, RuntimeError) as error:  # not every network takes a single frame
         if session.accelerator.num_processes > 1:  # the others may still be scoring, and would wait

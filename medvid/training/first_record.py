@@ -1,4 +1,7 @@
-"""Begin or resume a run: write its first files or load its checkpoint, and show its header and its notes."""
+"""Begin or resume a run: write its first files or load its checkpoint, and print its header and its notes.
+
+The *record* is the JSON file in the run's folder that describes the run: model, data, status, notes and results.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -38,13 +41,13 @@ from medvid.system.environment import describe_environment, get_command_line, no
 from medvid.system.header import say_notes
 from medvid.system.nvidia import card_lines
 from medvid.system.sharing import collector_paused
-from medvid.training.advice import on_data, on_training
+from medvid.training.advice import list_data_notes, list_training_notes
 from medvid.training.checkpoint import restore_session
 from medvid.training.followed_method import describe_followed_method
 from medvid.training.header import say_header, say_import
 from medvid.training.loss_module import describe_loss_parameters
-from medvid.training.pretrained import fits_anew, record_frozen_parts
-from medvid.training.start import Start
+from medvid.training.pretrained import must_refit, record_frozen_parts
+from medvid.training.start import RunSetup
 from medvid.training.trial import try_own_code
 from medvid_core.io.files import atomic_write, write_text
 from medvid_core.io.json import write_json
@@ -53,43 +56,43 @@ from medvid_core.remarks import Note, Remark, make_remarks
 from medvid_core.runs.stored import FORMAT, StoredRun
 
 
-def begin_run(start: Start, session: Session, notes: Sequence[Note]) -> None:
-    """Write the first record, or load the checkpoint of a resumed run; ``notes`` are those of the set-up so far.
+def begin_run(setup: RunSetup, session: Session, notes: Sequence[Note]) -> None:
+    """Write the first record, or load the checkpoint of a resumed run. ``notes`` come from the set-up so far.
 
-    All that can be refused is refused before anything is written, so a retry with the same ``--out`` finds no run.
+    All checks run before anything is written, so that a retry with the same ``--out`` finds no run in the way.
     """
-    is_new = start.past is None
-    notes = [*notes, *on_training(session, start)]
+    is_new = setup.resume_state is None
+    notes = [*notes, *list_training_notes(session, setup)]
     if is_new:
         notes += [*describe_loss_parameters(session.loss), *try_own_code(session)]
-        loaded = session.begun.loaded if session.begun else ()
-        require_trained_heads(session.composed, session.network, session.loss, loaded)
+        loaded_keys = session.import_report.loaded if session.import_report else ()
+        require_trained_heads(session.composed, session.network, session.loss, loaded_keys)
         notes += list_left_out_heads(session.composed)
         notes += _fingerprint_code(session)
-    notes += warn_if_unfinished(start.weights and StoredRun.of_model(start.weights).path)
+    notes += warn_if_unfinished(setup.weights and StoredRun.of_model(setup.weights).path)
     if not is_new:
         restore_session(session)
         accept_repaired_callback(session.run.record)
         update_metric_fingerprints(session)
     first_notes = _write_first_record(session, is_new)
-    if session.begun is not None:
-        say_import(session.progress, session.begun, is_published=bool(start.source))
+    if session.import_report is not None:
+        say_import(session.progress, session.import_report, is_published=bool(setup.source))
     if is_new:
         record_frozen_parts(session)
-        notes += _record_what_is_fitted(session, start)
+        notes += _record_fitting_options(session, setup)
     if session.base is not None:
         session.run.update(base=asdict(session.base))
-    recorded = session.run.record["notes"]
-    new = {str(note): note for note in notes if str(note) not in recorded}
-    session.run.update(notes=[*recorded, *new], flaws=collect_flaws(notes, session.run.record))
-    say_notes(session.progress, [*first_notes, *new.values()])
+    recorded_notes = session.run.record["notes"]
+    new_notes = {str(note): note for note in notes if str(note) not in recorded_notes}
+    session.run.update(notes=[*recorded_notes, *new_notes], flaws=collect_flaws(notes, session.run.record))
+    say_notes(session.progress, [*first_notes, *new_notes.values()])
 
 
 def _fingerprint_code(session: Session) -> list[str]:
-    """Put the fingerprints of code that can be edited into the record, which is not written yet; return notes."""
+    """Add hashes of user-defined code to the record in memory. Return notes on code that cannot be hashed."""
     metrics = [metric.name for metric in session.scorer.metrics]
-    names = session.config.optimizer.name, session.config.augment.transform
-    if fingerprints := fingerprint_code(session.info, session.composed.loss_terms, metrics, *names):
+    function_names = session.config.optimizer.name, session.config.augment.transform
+    if fingerprints := fingerprint_code(session.info, session.composed.loss_terms, metrics, *function_names):
         session.run.record["fingerprints"] = fingerprints
     if recipe := record_recipe(session.composed.model):
         session.run.record["derived_model"] = recipe
@@ -98,7 +101,7 @@ def _fingerprint_code(session: Session) -> list[str]:
 
 
 def update_metric_fingerprints(session: Session) -> None:
-    """Record the metrics with which a stored run is scored from now on: they may be others, or have been edited."""
+    """Update the hashes of user-defined metrics in a stored run's record, as they may have been replaced or edited."""
     record = session.run.record
     metrics = fingerprint_metrics(session.info.outputs, [metric.name for metric in session.scorer.metrics])
     if metrics or record.get("fingerprints"):
@@ -107,23 +110,25 @@ def update_metric_fingerprints(session: Session) -> None:
 
 @collector_paused()
 def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
-    """Write configuration, splits and the record, and show the header. Return the notes in the record."""
-    run, config, data = session.run, session.config, session.data
-    parts = _list_case_ids(session)
+    """Write the settings, the splits and the record, and print the header. Return the notes in the record."""
+    run = session.run
+    config = session.config
+    data = session.data
+    split_ids = _list_case_ids(session)
     unlabelled = {"unlabelled": [case.case_id for case in data.unlabelled]} if data.unlabelled else {}
-    others = unlabelled | ({"omitted": sorted(data.omitted)} if data.omitted else {})
-    files = (
-        _fingerprint_files(session) if is_new else {}
-    )  # in all processes, as they may not wait long for the main one
+    extra_ids = unlabelled | ({"omitted": sorted(data.omitted)} if data.omitted else {})
+    # All processes hash the files, because the others could time out while they wait for the main one.
+    files = _fingerprint_files(session) if is_new else {}
     if run.main:
-        _write_settings_and_cases(session, parts | others, files, is_new)
+        _write_settings_and_cases(session, split_ids | extra_ids, files, is_new)
     if run.main and data.index.paths:
         session.progress.say(write_paths(run.directory, data.index.paths))
     parameters = list(session.network.parameters())
     method = describe_followed_method(session)
     variant = summarise_method(method) if method else session.info.variant
     # A resumed run has shown its notes before, so only its log repeats them.
-    notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else on_data(session)
+    notes = make_remarks("note", run.record["notes"]) if "notes" in run.record else list_data_notes(session)
+    experiment = describe_experiment(run.directory)
     run.update(
         format=FORMAT,
         status="running",
@@ -138,13 +143,13 @@ def _write_first_record(session: Session, is_new: bool) -> Sequence[Note]:
         model={
             "name": session.info.name,
             "version": session.info.version,
-            "parameters": sum(p.numel() for p in parameters),
-            "trained_parameters": sum(p.numel() for p in parameters if p.requires_grad),
+            "parameters": sum(parameter.numel() for parameter in parameters),
+            "trained_parameters": sum(parameter.numel() for parameter in parameters if parameter.requires_grad),
             "trainable": session.config.train.trainable,
             **({"variant": variant} if variant else {}),
         },
         **({"method": method} if method else {}),
-        **({"experiment": experiment} if (experiment := describe_experiment(run.directory)) else {}),
+        **({"experiment": experiment} if experiment else {}),
         dataset=describe_dataset(session),
         key_fingerprint="" if data.index.synthetic else key_fingerprint(),
         weights=initial_weights(session.info.weights, run.record),
@@ -173,19 +178,19 @@ def describe_metrics(session: Session) -> dict[str, bool]:
 
 
 def describe_dataset(session: Session) -> dict[str, object]:
-    """Return the entry ``dataset`` of the record."""
+    """Return the entry ``dataset`` of the record: the sizes of the splits, the outputs, and hashes of the data."""
     record = session.run.record
     config = session.config
     data = session.data
-    parts = _list_case_ids(session)
-    omitted = {part: len(data.omitted.intersection(ids)) for part, ids in parts.items()} if data.omitted else {}
-    by_model, masks = count_masks(data.splits["train"])
+    split_ids = _list_case_ids(session)
+    omitted = {split: len(data.omitted.intersection(ids)) for split, ids in split_ids.items()} if data.omitted else {}
+    num_model_labelled, num_masks = count_masks(data.splits["train"])
     shared = record.get("dataset", {}).get("shared", list(data.shared))
     return {
         "name": config.dataset.name,
         "root": config.data_root,
         "synthetic": data.index.synthetic,
-        "cases": {part: len(cases) for part, cases in data.splits.items()},
+        "cases": {split: len(cases) for split, cases in data.splits.items()},
         **({"omitted": omitted} if omitted else {}),
         "classes": list(session.info.outputs[0].classes),
         "outputs": [output.to_dict() for output in session.info.outputs],
@@ -193,91 +198,99 @@ def describe_dataset(session: Session) -> dict[str, object]:
         "skipped": {**(record.get("dataset") or {}).get("skipped", {}), **data.index.skipped},
         **({"shared": shared} if shared else {}),
         "fingerprint": data.fingerprint or fingerprint(data.index),
-        **_fingerprint_splits(session, parts),
+        **_fingerprint_splits(session, split_ids),
         "has_random_split": not config.split.file and not fixes_parts(data.index.cases),
         "recordings": recordings(data.index),
         "test_fingerprint": fingerprint_test(data, session.info.outputs),
-        **({"training_masks": {"all": masks, "model_labelled": by_model}} if by_model else {}),
+        **({"training_masks": {"all": num_masks, "model_labelled": num_model_labelled}} if num_model_labelled else {}),
         **({"unlabelled": count_patients(data)} if data.unlabelled else {}),
     }
 
 
 def _list_case_ids(session: Session) -> dict[str, list[str]]:
-    return {part: [case.case_id for case in cases] for part, cases in session.data.splits.items()}
+    return {split: [case.case_id for case in cases] for split, cases in session.data.splits.items()}
 
 
-def _fingerprint_splits(session: Session, parts: Mapping[str, Sequence[str]]) -> dict[str, str]:
-    """Return the hashes that tell an edit of test labels, after which a run is scored again, from any other."""
+def _fingerprint_splits(session: Session, split_ids: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Return separate hashes of the training data and the test labels. If only the latter change, a run is rescored."""
     index = session.data.index
     outputs = session.composed.outputs(index.outputs)
     return {
-        "training_fingerprint": fingerprint_for_training(index, {*parts["train"], *parts["val"]}),
-        "test_annotations": fingerprint_test_annotations(index, outputs, set(parts["test"])),
+        "training_fingerprint": fingerprint_for_training(index, {*split_ids["train"], *split_ids["val"]}),
+        "test_annotations": fingerprint_test_annotations(index, outputs, set(split_ids["test"])),
     }
 
 
 def _fingerprint_files(session: Session) -> dict[str, tuple[str, ...]]:
+    """Return hashes of the files of each case that the run uses."""
     data = session.data
     config = session.config
-    used = {case.case_id for cases in data.splits.values() for case in cases} - data.omitted
-    cases = [case for case in data.index.cases if case.case_id in used]  # as they are before any preprocessing
+    used_ids = {case.case_id for cases in data.splits.values() for case in cases} - data.omitted
+    cases = [case for case in data.index.cases if case.case_id in used_ids]  # as they are before any preprocessing
     return fingerprint_files(cases, config.clip.fan_crop, config.data_root)
 
 
 def _write_settings_and_cases(
-    session: Session, parts: Mapping[str, Sequence[str]], files: Mapping[str, Sequence[str]], is_new: bool
+    session: Session,
+    split_ids: Mapping[str, Sequence[str]],
+    file_fingerprints: Mapping[str, Sequence[str]],
+    is_new: bool,
 ) -> None:
-    """Write the settings, the case ids of each part, and what the run remembers of these cases.
+    """Write the settings, the case ids of each split, and the hashes by which the run recognises its cases later.
 
-    A resumed run keeps the last two. A new run may find the files of a killed start.
+    A resumed run keeps the last two files. A new run overwrites any that a killed attempt has left.
     """
     folder = session.run.directory
     session.run.checkpoints.mkdir(parents=True, exist_ok=True)
     write_text(folder / StoredRun.CONFIG, format_config(session.config))
     if is_new or not (folder / StoredRun.SPLITS).is_file():
-        write_json(folder / StoredRun.SPLITS, parts)
-    if is_new or not (folder / StoredRun.IDENTITIES).is_file():  # nobody reads it, and indenting is slow
+        write_json(folder / StoredRun.SPLITS, split_ids)
+    if is_new or not (folder / StoredRun.IDENTITIES).is_file():  # not indented: that is slow, and only medvid reads it
         with (
             atomic_write(folder / StoredRun.IDENTITIES, private=True) as path,
             open(path, "w", encoding="utf-8") as file,
         ):
-            file.writelines(_list_identities(session, files))
+            file.writelines(_list_identities(session, file_fingerprints))
             file.write("\n")
 
 
-def _list_identities(session: Session, files: Mapping[str, Sequence[str]]) -> Iterator[str]:
-    """Yield the JSON of what the run needs to recognise its cases later."""
+def _list_identities(session: Session, file_fingerprints: Mapping[str, Sequence[str]]) -> Iterator[str]:
+    """Yield, in chunks, the JSON text of the salted hashes by which the run recognises its cases later."""
     splits = session.data.splits
-    clips = Counter(splits["train"][item.case].case_id for item in session.items)
-    cases = [case for part in splits.values() for case in part]
+    clips_per_case = Counter(splits["train"][item.case].case_id for item in session.items)
+    cases = [case for split_cases in splits.values() for case in split_cases]
     index = session.data.index
     hashes = fingerprint_annotations(index, session.composed.outputs(index.outputs))
-    learnt = {case.case_id for case in (*splits["train"], *splits["val"])}
+    train_and_val_ids = {case.case_id for case in (*splits["train"], *splits["val"])}
 
     def describe_contents(memory: Memory) -> dict[str, object]:
-        annotations = conceal_annotations(hashes, (case for case in index.cases if case.case_id in learnt), memory.salt)
-        return {"annotations": annotations, "files": conceal_files(files, memory.salt)}
+        annotations = conceal_annotations(
+            hashes, (case for case in index.cases if case.case_id in train_and_val_ids), memory.salt
+        )
+        return {"annotations": annotations, "files": conceal_files(file_fingerprints, memory.salt)}
 
     if session.data.unlabelled:
-        trained = {case.case_id for case in splits["train"]}
-        cases += [case for case in session.data.unlabelled if case.case_id not in trained]
-    yield from Memory.json_of(cases, clips, index.synthetic, describe_contents)
+        train_ids = {case.case_id for case in splits["train"]}
+        cases += [case for case in session.data.unlabelled if case.case_id not in train_ids]
+    yield from Memory.json_of(cases, clips_per_case, index.synthetic, describe_contents)
 
 
-def _record_what_is_fitted(session: Session, start: Start) -> list[Note]:
-    """Record what a new run will fit again after training, and which weights it will keep; return notes."""
+def _record_fitting_options(session: Session, setup: RunSetup) -> list[Note]:
+    """Record which post-training fits a new run repeats or inherits, and if it keeps its last weights. Return notes."""
     notes: list[Note] = []
-    is_given = start.composed.origins["train.lesion_threshold"] != DEFAULT
-    may_fit_threshold = session.config.train.lesion_threshold is None or not is_given
-    if may_fit_threshold and (lesions := getattr(session.begun, "lesions", None)):
+    is_threshold_set = setup.resolved.origins["train.lesion_threshold"] != DEFAULT
+    may_fit_threshold = session.config.train.lesion_threshold is None or not is_threshold_set
+    if may_fit_threshold and (lesions := getattr(session.import_report, "lesions", None)):
         session.run.update(earlier_lesions=lesions)
-    if fits_anew(start.composed, session.begun):
+    if must_refit(setup.resolved, session.import_report):
         session.run.update(fits_anew=True)
-    elif start.weights and session.config.train.max_steps == 0:
-        earlier = StoredRun.of_model(start.weights).training_record
-        remarks = {key: earlier[key] for key in ("caveat", "fitted_on_validation") if key in earlier}
-        session.run.update(inherits=True, **remarks)
-        for fit in getattr(session.begun, "lost_fits", ()):
+    elif setup.weights and session.config.train.max_steps == 0:
+        earlier_record = StoredRun.of_model(setup.weights).training_record
+        inherited_entries = {
+            key: earlier_record[key] for key in ("caveat", "fitted_on_validation") if key in earlier_record
+        }
+        session.run.update(inherits=True, **inherited_entries)
+        for fit in getattr(session.import_report, "lost_fits", ()):
             notes.append(f"not taken from --weights, since your classes or settings differ: the {fit}")
     if judges_network(session) and session.config.train.patience:
         notes.append("with train.patience, the patients who judge the network also choose it, and flatter it")

@@ -1,4 +1,7 @@
-"""Keep a run's record of its published method true: when training begins, when it is resumed and when it has ended."""
+"""Maintain the entry ``method`` of a run's record: which published method the run follows, and how it deviates.
+
+The entry is updated when training begins, when it is resumed, when it has ended, and when the run is scored again.
+"""
 
 from dataclasses import replace
 from typing import Any
@@ -8,14 +11,14 @@ from medvid.settings.evaluation import SCORING_KEYS
 from medvid.settings.method import Length, build_published_clips, describe_method, summarise_method
 from medvid.settings.origins import read_origins
 from medvid.training.epoch import plan_batches
-from medvid.training.inputs import epoch_items
+from medvid.training.inputs import list_epoch_items
 from medvid_core.data.sampling import steps_per_epoch
 
-_OF_SCORING = tuple(f"{key}=" for key in SCORING_KEYS)
+_SCORING_PREFIXES = tuple(f"{key}=" for key in SCORING_KEYS)
 
 
 def describe_followed_method(session: Session) -> dict[str, Any] | None:
-    """Return the method of a run that begins or is resumed; None if it follows none."""
+    """Return the entry ``method`` for a run that begins or is resumed; None if it follows no published method."""
     record = session.run.record
     method: dict[str, Any] | None = record.get("method")
     if method is None:
@@ -28,7 +31,7 @@ def describe_followed_method(session: Session) -> dict[str, Any] | None:
 
 
 def record_epochs(session: Session) -> None:
-    """Add to the method of a trained run the epochs that it has really had."""
+    """Add to the entry ``method`` the number of epochs that were actually trained."""
     record = session.run.record
     if "method" in record:
         method = record["method"] | {"epochs": [_count_epochs(session, session.state.step)]}
@@ -36,15 +39,23 @@ def record_epochs(session: Session) -> None:
 
 
 def record_scoring_of_method(session: Session) -> None:
-    """Say in the method of a run that is scored again how today's scoring differs from the paper's."""
+    """Update how the scoring of a rescored run differs from the paper's."""
     record = session.run.record
-    origins = {**session.composed.origins, **read_origins(record)}  # else all would be that of the run's config.yaml
-    if "method" not in record or (current := describe_method(replace(session.composed, origins=origins))) is None:
+    # Without the recorded origins, every setting would seem to come from the run's config.yaml.
+    origins = {**session.composed.origins, **read_origins(record)}
+    if "method" not in record:
+        return
+    current = describe_method(replace(session.composed, origins=origins))
+    if current is None:
         return
     method = dict(record["method"])
     for key in method.keys() & {"differences", "without_origins"}:
-        of_training = [difference for difference in method[key] if not difference.startswith(_OF_SCORING)]
-        method[key] = of_training + [difference for difference in current[key] if difference.startswith(_OF_SCORING)]
+        training_differences = [
+            difference for difference in method[key] if not difference.startswith(_SCORING_PREFIXES)
+        ]
+        method[key] = training_differences + [
+            difference for difference in current[key] if difference.startswith(_SCORING_PREFIXES)
+        ]
     session.run.update(method=method, model=record["model"] | {"variant": summarise_method(method)})
 
 
@@ -53,13 +64,14 @@ def _count_epochs(session: Session, steps: int) -> float:
 
 
 def _measure_length(session: Session) -> Length | None:
-    composed = session.composed
-    if composed.method is None:
+    """Return the run's epochs and batch size, with the clips per epoch of this run and of the published method."""
+    resolved = session.composed
+    if resolved.method is None:
         return None
-    train = replace(composed.config.train, max_windows=0, max_clips_per_case=0)
-    config = replace(composed.config, clip=build_published_clips(composed, composed.method), train=train)
+    train = replace(resolved.config.train, max_windows=0, max_clips_per_case=0)
+    config = replace(resolved.config, clip=build_published_clips(resolved, resolved.method), train=train)
     cases = session.data.splits["train"]
-    items = epoch_items(replace(composed, config=config), cases, session.info, session.data.absent)
-    own = session.batches
-    published = plan_batches(config, cases, items, own.batch_size)
-    return Length(_count_epochs(session, own.last_step), own.batch_size, own.items, published.items)
+    items = list_epoch_items(replace(resolved, config=config), cases, session.info, session.data.absent)
+    batches = session.batches
+    published_batches = plan_batches(config, cases, items, batches.batch_size)
+    return Length(_count_epochs(session, batches.last_step), batches.batch_size, batches.items, published_batches.items)

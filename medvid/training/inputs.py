@@ -1,4 +1,4 @@
-"""What the settings and the data call for: the model, how its clips are read, and the clips of an epoch."""
+"""Derive the model's description, the way clips are read and the clips of an epoch from the settings and the data."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -28,18 +28,19 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import masks_of, task_of, without_masks
 
 
-def plan_model(composed: ResolvedConfig, data: Data) -> ModelInfo:
-    """Describe the model to train. Raises a MedvidError if the settings do not fit the data."""
-    info = model_info(composed, data.index.outputs, data.splits["train"])
-    _check_patch(composed, info)
+def plan_model(resolved: ResolvedConfig, data: Data) -> ModelInfo:
+    """Return the description of the model to train. Raises a MedvidError if the settings do not fit the data."""
+    info = model_info(resolved, data.index.outputs, data.splits["train"])
+    _check_patch(resolved, info)
     _check_rate(info)
-    if composed.config.augment.variants and composed.config.clip.sampling == "random":
+    if resolved.config.augment.variants and resolved.config.clip.sampling == "random":
         raise ConfigError("augment.variants needs the same clips in every epoch. Set it to 0, or clip.sampling=all.")
-    pooling = choose_pooling(composed.config.study, data.index.cases, info.outputs)
-    for part, cases in data.splits.items():
+    pooling = choose_pooling(resolved.config.study, data.index.cases, info.outputs)
+    for split, cases in data.splits.items():
         if cases and not merge_into_studies(cases, pooling):
-            raise ConfigError(f"No {part} video has one of study.views={list(pooling['views'])}. Name more views.")
-    train, fits_pooling = composed.config.train, pooling and get_pooling_spec(pooling["pool"]).fit
+            raise ConfigError(f"No {split} video has one of study.views={list(pooling['views'])}. Name more views.")
+    train = resolved.config.train
+    fits_pooling = pooling and get_pooling_spec(pooling["pool"]).fit
     if train.refit_probe and data.splits["val"] and (train.calibrate or fits_pooling or not data.splits["test"]):
         raise ConfigError(
             "train.refit_probe=true learns from the validation cases, but this run needs them unseen: for calibration, "
@@ -49,93 +50,111 @@ def plan_model(composed: ResolvedConfig, data: Data) -> ModelInfo:
         if not data.splits["val"]:
             raise ConfigError(f"study.pool={pooling['pool']} is fitted on validation studies. Set split.val=0.2.")
         pooling["pool"] = DEFAULT_POOLING  # until it is fitted
-    outputs = _mark_lesions(info.outputs, data.index.cases, train)  # all cases, so that the folds of a cv agree
+    # Decided on all cases, so that the folds of a cross-validation agree.
+    outputs = _mark_lesions(info.outputs, data.index.cases, train)
     return dataclasses.replace(info, outputs=outputs, pooling=pooling, synthetic=data.index.synthetic)
 
 
-def model_info(composed: ResolvedConfig, offered: Sequence[OutputSpec], training: Sequence[Case]) -> ModelInfo:
-    """Describe the model that a configuration and a data set call for.
+def model_info(
+    resolved: ResolvedConfig, data_outputs: Sequence[OutputSpec], training_cases: Sequence[Case]
+) -> ModelInfo:
+    """Return the model's description for these settings and the outputs that the data have labels for.
 
     Raises:
-        ConfigError: a clip size the model cannot take, or data with nothing it can predict.
-        DataError: no training case has a number to predict.
+        ConfigError: the model does not support the clip size, or can predict none of the outputs.
+        DataError: no training case has a value for a regression target.
     """
-    config = composed.config
-    spec = composed.model
+    config = resolved.config
+    spec = resolved.model
     if any(side % spec.clip.multiple for side in config.clip.size):
         raise ConfigError(
             f"clip.size={list(config.clip.size)} does not fit model {spec.name!r}: height and width must be "
             f"multiples of {spec.clip.multiple}."
         )
-    provided = registry().find("model", config.model.name)
+    registered_model = registry().find("model", config.model.name)
     preprocess = config.preprocess
-    known = config.prepares_videos
-    chosen = {"name": registry().find("preprocessor", preprocess.name).full_name} if known else {}
-    rates = [float(case.fps) for case in training if case.fps]
-    outputs = tuple(standardise(output, training) for output in usable_outputs(spec, offered, config.outputs))
-    _check_shrinking(config.train, outputs)
-    losses = {term.name for term in composed.loss_terms}
+    preprocessor = {}
+    if config.prepares_videos:
+        preprocessor["name"] = registry().find("preprocessor", preprocess.name).full_name
+    rates = [float(case.fps) for case in training_cases if case.fps]
+    outputs = tuple(
+        standardise(output, training_cases) for output in usable_outputs(spec, data_outputs, config.outputs)
+    )
+    _check_shrinkage(config.train, outputs)
+    losses = {term.name for term in resolved.loss_terms}
     return ModelInfo(
-        name=provided.full_name,
-        version=provided.version,
+        name=registered_model.full_name,
+        version=registered_model.version,
         config=dataclasses.asdict(config.model.config),
         outputs=outputs,
-        clip=composed.input_spec,
+        clip=resolved.input_spec,
         **{name: getattr(config.clip, name) for name in OF_CLIPS},
         overlap=config.clip.overlap,
         blends_passes=any(map(has_segments, outputs)),
-        # another loss may have taught the network to use its whole map
+        # With another loss, the network may have learnt to use its whole heatmap, and not only the peak.
         locates_peaks=any(task.located and losses & {task.loss, "auto"} for task in map(task_of, outputs)),
-        preprocess={**chosen, **dataclasses.asdict(preprocess.config)},
+        preprocess={**preprocessor, **dataclasses.asdict(preprocess.config)},
         fps=(min(rates), max(rates)) if rates else (),
-        weights=terms_of(composed.weights),
+        weights=terms_of(resolved.weights),
     )
 
 
-def _check_shrinking(train: TrainConfig, outputs: Sequence[OutputSpec]) -> None:
-    numbers = [label for output in outputs if task_of(output).numeric for label in output.classes]
-    shares = list(train.video_shares)
-    if train.shrink and not numbers:
+def _check_shrinkage(train: TrainConfig, outputs: Sequence[OutputSpec]) -> None:
+    """Check ``train.shrink`` and ``train.video_shares``, which shrink regression predictions towards the mean."""
+    numeric_targets = [label for output in outputs if task_of(output).numeric for label in output.classes]
+    fractions = list(train.video_shares)
+    if train.shrink and not numeric_targets:
         raise ConfigError("train.shrink=true is for numbers, and this model predicts none. Set train.shrink=false.")
-    if shares and not (train.shrink and len(shares) == len(numbers) and all(0 <= share <= 1 for share in shares)):
+    if fractions and not (
+        train.shrink and len(fractions) == len(numeric_targets) and all(0 <= fraction <= 1 for fraction in fractions)
+    ):
         raise ConfigError(
-            f"train.video_shares={shares} cannot be used: it needs train.shrink=true, and one value from 0 to 1 for "
-            f"each number ({', '.join(numbers)})."
+            f"train.video_shares={fractions} cannot be used: it needs train.shrink=true, and one value from 0 to 1 for "
+            f"each number ({', '.join(numeric_targets)})."
         )
 
 
 def standardise(output: OutputSpec, cases: Sequence[Case]) -> OutputSpec:
-    """Return a regression with mean and standard deviation of the training cases; any other output unchanged."""
+    """Give a regression output the mean and standard deviation of the training cases; return any other unchanged."""
     if not task_of(output).numeric:
         return output
-    known = task_of(output).known_values(cases, output)
-    if not len(known):
+    known_values = task_of(output).known_values(cases, output)
+    if not len(known_values):
         raise DataError(f"No training case has a value of {output.name!r}, which the model should predict.")
-    values = known.reshape(len(known), -1)
+    values = known_values.reshape(len(known_values), -1)
     if np.isnan(values).all(0).any():
-        unknown = output.classes[int(np.isnan(values).all(0).argmax())]
-        raise DataError(f"No training case has a value of {unknown!r} ({output.name}), which the model should predict.")
-    spread = np.nanstd(values, 0)
-    scale = tuple(float(value) if value > 0 else 1.0 for value in spread)
+        missing_target = output.classes[int(np.isnan(values).all(0).argmax())]
+        raise DataError(
+            f"No training case has a value of {missing_target!r} ({output.name}), which the model should predict."
+        )
+    deviations = np.nanstd(values, 0)
+    scale = tuple(float(value) if value > 0 else 1.0 for value in deviations)
     return dataclasses.replace(output, center=tuple(map(float, np.nanmean(values, 0))), scale=scale)
 
 
 def _mark_lesions(outputs: tuple[OutputSpec, ...], cases: Sequence[Case], train: TrainConfig) -> tuple[OutputSpec, ...]:
-    """Say which classes of the masks are lesions."""
-    masks, lesions = masks_of(outputs), train.lesions
-    known = masks.mask_classes[1:] if masks else ()
+    """Return the outputs with the lesion classes of the masks set: from ``train.lesions``, or else from the data."""
+    masks = masks_of(outputs)
+    lesions = train.lesions
+    foreground_classes = masks.mask_classes[1:] if masks else ()
     if lesions is None:
         lesions = find_lesion_classes(masks, cases) if masks else ()
-    if unknown := [name for name in lesions if name not in known]:
-        raise ConfigError(f"train.lesions: the masks have no class {unknown[0]!r}. Choose from [{','.join(known)}].")
+    if unknown := [name for name in lesions if name not in foreground_classes]:
+        raise ConfigError(
+            f"train.lesions: the masks have no class {unknown[0]!r}. Choose from [{','.join(foreground_classes)}]."
+        )
     if train.lesion_threshold and not lesions:
         raise ConfigError("train.lesion_threshold needs lesions. Name their classes with train.lesions=[…].")
-    return tuple(dataclasses.replace(each, lesions=tuple(lesions)) if each is masks else each for each in outputs)
+    return tuple(
+        dataclasses.replace(output, lesions=tuple(lesions)) if output is masks else output for output in outputs
+    )
 
 
 def _check_rate(info: ModelInfo) -> None:
-    """Refuse ``clip.rate`` for outputs that cannot be interpolated between frames."""
-    for output in info.outputs if info.rate else ():
+    """Reject ``clip.rate`` for outputs that cannot be interpolated between frames."""
+    if not info.rate:
+        return
+    for output in info.outputs:
         if task_of(output).belongs_to == "pixel" or task_of(output).located or task_of(output).is_instant:
             raise ConfigError(
                 f"clip.rate={info.rate:g} leaves frames out, but the masks, points or instants of {output.name!r} "
@@ -143,47 +162,50 @@ def _check_rate(info: ModelInfo) -> None:
             )
 
 
-def _check_patch(composed: ResolvedConfig, info: ModelInfo) -> None:
-    """Refuse ``clip.patch`` if a patch would lose a label, or if the network cannot take it."""
-    patch, spec = composed.config.clip.patch, composed.model
+def _check_patch(resolved: ResolvedConfig, info: ModelInfo) -> None:
+    """Reject ``clip.patch`` if a patch could lose a label, or if the network does not support its size."""
+    patch = resolved.config.clip.patch
+    spec = resolved.model
     if not patch:
         return
-    setting, remedy = f"clip.patch={list(patch)}", 'Set "clip.patch=[]" to train on whole frames'
-    if others := [output.name for output in without_masks(info.outputs)]:
-        raise ConfigError(f"{setting} is only for masks: a patch may not show {', '.join(others)}. {remedy}.")
+    setting = f"clip.patch={list(patch)}"
+    remedy = 'Set "clip.patch=[]" to train on whole frames'
+    if other_outputs := [output.name for output in without_masks(info.outputs)]:
+        raise ConfigError(f"{setting} is only for masks: a patch may not show {', '.join(other_outputs)}. {remedy}.")
     if info.clip.fixed_size:
         raise ConfigError(f"{setting} does not fit model {spec.name!r}, which takes frames of one size. {remedy}.")
     if any(side % spec.clip.multiple for side in patch):
         raise ConfigError(f"{setting} does not fit model {spec.name!r}: give multiples of {spec.clip.multiple}.")
 
 
-def plan_reading(composed: ResolvedConfig, info: ModelInfo, data: Data) -> tuple[ClipPlan, Preparation | None]:
-    """Return how clips are made, with the streams of model and loss, and how videos are prepared first, if at all."""
-    config, streams = composed.config, dict.fromkeys((*info.clip.streams, *composed.loss.streams))
+def plan_reading(resolved: ResolvedConfig, info: ModelInfo, data: Data) -> tuple[ClipPlan, Preparation | None]:
+    """Return how clips are made, with the input streams of model and loss, and any preprocessing of whole videos."""
+    config = resolved.config
+    streams = dict.fromkeys((*info.clip.streams, *resolved.loss.streams))
     check_fans([case for cases in data.splits.values() for case in cases], config.clip.fan_crop)
-    reading = dataclasses.replace(info, clip=dataclasses.replace(info.clip, streams=tuple(streams)))
-    return plan_clips(reading, config.clip, data.index.cases, config.cache)
+    info_with_streams = dataclasses.replace(info, clip=dataclasses.replace(info.clip, streams=tuple(streams)))
+    return plan_clips(info_with_streams, config.clip, data.index.cases, config.cache)
 
 
 def limit_windows(clip: ClipConfig, train: TrainConfig) -> ClipConfig:
-    """Return the settings under which training videos are cut. The model does not keep ``train.max_windows``."""
+    """Return the clip settings for training: with ``train.max_windows`` applied, which the model does not store."""
     if not train.max_windows:
         return clip
     return dataclasses.replace(clip, windows=min(train.max_windows, clip.windows or train.max_windows))
 
 
 @collector_paused()
-def epoch_items(
-    composed: ResolvedConfig,
+def list_epoch_items(
+    resolved: ResolvedConfig,
     cases: Sequence[Case],
     info: ModelInfo,
     absent: Mapping[str, int],
     omitted: frozenset[str] = frozenset(),
 ) -> list[ClipItem]:
-    """Return the clips of an epoch, from the views that are used; ``absent`` and ``omitted`` are those of `Data`."""
-    config = composed.config
+    """Return the clips of an epoch, from the views in ``study.views``. For ``absent`` and ``omitted``, see `Data`."""
+    config = resolved.config
     clip = limit_windows(config.clip, config.train)
-    items = training_items(thin_videos(info, cases), clip, info.outputs, absent, composed.loss.unlabelled)
+    items = training_items(thin_videos(info, cases), clip, info.outputs, absent, resolved.loss.unlabelled)
     items = [item for item in items if cases[item.case].case_id not in omitted]
     if config.train.max_clips_per_case:
         items = limit_clips_per_case(items, config.train.max_clips_per_case)

@@ -1,4 +1,4 @@
-"""What surrounds a run: its folder is reserved, and its record says how it has ended and how to resume it."""
+"""Context managers around a run: reserve its folder, handle interruptions, and record how it ended."""
 
 import contextlib
 import dataclasses
@@ -22,9 +22,9 @@ from medvid.system.sharing import collector_restored
 from medvid.system.signals import StopRequest
 from medvid.system.speaker import ResumableError, Speaker
 from medvid.training.checkpoint import restore_best
-from medvid.training.pretrained import start_of
+from medvid.training.pretrained import describe_weights_file
 from medvid.training.resume import ResumeState
-from medvid.training.start import Start
+from medvid.training.start import RunSetup
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import CheckpointError, ConfigError, MedvidError, ReportError, StoppedError, trouble
 from medvid_core.runs.stored import StoredRun
@@ -33,83 +33,89 @@ from medvid_core.training.trainer import Trainer
 
 @contextlib.contextmanager
 def reserve_run(
-    composed: ResolvedConfig,
-    settled: PlanAndWeights,
+    resolved: ResolvedConfig,
+    plan_and_weights: PlanAndWeights,
     out: Path | None,
     resume: Path | None,
     expect_processes: int | None,
-) -> Iterator[Start]:
-    """Join the other processes, reserve the folder of a run, and yield what it starts from."""
-    composed = dataclasses.replace(composed, weights_file=settled.weights)
-    check_launcher(composed.settings, composed.origins.__getitem__)
+) -> Iterator[RunSetup]:
+    """Initialise the process group, lock the run's folder, and yield the `RunSetup` of a new or resumed run."""
+    resolved = dataclasses.replace(resolved, weights_file=plan_and_weights.weights)
+    check_launcher(resolved.settings, resolved.origins.__getitem__)
     with collector_restored(), open_console("train"):
-        accelerator = devices.create_accelerator(composed.config.train.precision)
-        wanted = resume or out or run_folder(composed.model.name, composed.dataset.name)
-        with reserved(accelerator, wanted, new=not (resume or out), check=None if resume else refuse_run) as directory:
+        accelerator = devices.create_accelerator(resolved.config.train.precision)
+        requested_directory = resume or out or run_folder(resolved.model.name, resolved.dataset.name)
+        with reserved(
+            accelerator, requested_directory, new=not (resume or out), check=None if resume else refuse_run
+        ) as directory:
             devices.check_processes(accelerator.num_processes, expect_processes)
-            if composed.config.evaluate.map:
+            if resolved.config.evaluate.map:
                 raise ConfigError("evaluate.map has no effect on training. Give it to medvid-run evaluate afterwards.")
             if resume:
                 from_main(accelerator, lambda: restore_best(StoredRun(directory)))
-            yield Start(
-                composed=composed,
+            yield RunSetup(
+                resolved=resolved,
                 directory=directory,
                 accelerator=accelerator,
                 progress=Progress(enabled=accelerator.is_main_process),
-                stop=StopRequest(alone=accelerator.num_processes == 1, shards=composed.config.train.shard),
-                past=ResumeState.read(resume) if resume is not None else None,
-                weights=settled.weights,
-                source=settled.source,
+                stop=StopRequest(alone=accelerator.num_processes == 1, shards=resolved.config.train.shard),
+                resume_state=ResumeState.read(resume) if resume is not None else None,
+                weights=plan_and_weights.weights,
+                source=plan_and_weights.source,
             )
 
 
 @contextlib.contextmanager
-def supervise(start: Start, session: Session, trainer: Trainer) -> Iterator[None]:
-    """Keep the run's log, listen for requests to stop, and tell the record and the observers how the block ends."""
+def supervise(setup: RunSetup, session: Session, trainer: Trainer) -> Iterator[None]:
+    """Write the log file, handle stop signals, and report how the block ends to the record and the observers.
+
+    Raises:
+        ResumableError: the system has failed, for example with a full disk or a GPU error, and the run can be resumed.
+    """
     run = session.run
     with open_console("train") as printer:
-        if not printer.makes_several_runs:  # such a command is simply repeated
+        if not printer.makes_several_runs:  # a command with several runs, such as `cv`, is resumed by repeating it
             Speaker.advice = run.stored.how_to_resume
     log = keep_log(run.directory) if run.main else contextlib.nullcontext()
     try:
-        with log, _record_outcome(start, session, trainer), start.stop:
+        with log, _record_outcome(setup, session, trainer), setup.stop:
             yield
     except (CheckpointError, OSError, RuntimeError, MemoryError) as error:
-        if not (mishap := _mishap(error, run.directory)):
+        if not (explanation := _explain_system_error(error, run.directory)):
             raise
-        raise ResumableError(f"{mishap} Then resume: {run.stored.resume_command}") from error
+        raise ResumableError(f"{explanation} Then resume: {run.stored.resume_command}") from error
 
 
 @contextlib.contextmanager
-def save_if_interrupted(start: Start, trainer: Trainer) -> Iterator[None]:
-    """Save the last complete step if a signal, or the end of another process, interrupts the wait for the next."""
-    start.stop.rescue = functools.partial(_rescue, trainer)
-    with start.progress:
+def save_if_interrupted(setup: RunSetup, trainer: Trainer) -> Iterator[None]:
+    """Save the last complete step if a signal, or the exit of another process, interrupts the wait for the next."""
+    setup.stop.rescue = functools.partial(_save_hanging_run, trainer)
+    with setup.progress:
         try:
             yield
         except KeyboardInterrupt, RuntimeError:
-            if start.stop.interrupted:
+            if setup.stop.interrupted:
                 trainer.save()
             raise
 
 
 @contextlib.contextmanager
-def end_if_interrupted(start: Start, trainer: Trainer) -> Iterator[None]:
+def end_if_interrupted(setup: RunSetup, trainer: Trainer) -> Iterator[None]:
     """Stop at once on a signal, and save nothing: after training, the best weights have replaced the last ones."""
-    start.stop.rescue = lambda _: _rescue(trainer, waiting=False)
-    with start.progress, start.stop.at_once(True):
+    setup.stop.rescue = lambda _: _save_hanging_run(trainer, is_between_steps=False)
+    with setup.progress, setup.stop.at_once(True):
         yield
 
 
-def _mishap(error: Exception, directory: Path) -> str:
-    """Return in words what has happened to the machine, not to the program; empty for anything else."""
+def _explain_system_error(error: Exception, directory: Path) -> str:
+    """Return a message for an error that the machine has caused; an empty string for a likely bug."""
     if isinstance(error, MedvidError):
         return str(error)
     if explanation := explain_gpu_error(error, remedy="Close other programs that use it."):
         return explanation
-    if told := trouble(error):
+    if description := trouble(error):
         is_unnamed = isinstance(error, OSError) and not error.filename  # a failed write names no file
-        return f"{directory}: {told}." if is_unnamed else f"{told}."
+        return f"{directory}: {description}." if is_unnamed else f"{description}."
     if "DataLoader worker" in str(error):
         return (
             "A process that loads clips was killed, most likely because memory ran out. Close other programs, or add "
@@ -119,17 +125,17 @@ def _mishap(error: Exception, directory: Path) -> str:
 
 
 @contextlib.contextmanager
-def _record_outcome(start: Start, session: Session, trainer: Trainer) -> Iterator[None]:
-    """Tell the record and the observers that a run has begun, and how the block has ended."""
+def _record_outcome(setup: RunSetup, session: Session, trainer: Trainer) -> Iterator[None]:
+    """Notify the observers that the run has started. After the block, record its status and notify them again."""
     run = session.run
-    if run.main and start.past is None:
-        lineage = Lineage.of_start(start.weights, session.config.data_root)
-        if start.weights is not None or lineage.ancestors:
+    if run.main and setup.resume_state is None:
+        lineage = Lineage.of_start(setup.weights, session.config.data_root)
+        if setup.weights is not None or lineage.ancestors:
             lineage.write(run.stored, with_sketches=True)
-    if start.weights is not None:
-        run.update(begun_from=start_of(start.weights, start.source))
+    if setup.weights is not None:
+        run.update(begun_from=describe_weights_file(setup.weights, setup.source))
         trainer.save()  # a run killed before its first checkpoint restarts from these
-    cases = [case for part in session.data.splits.values() for case in part]
+    cases = [case for split_cases in session.data.splits.values() for case in split_cases]
     show_start(run, cases, session.config.clip)
     trainer.observers.notify("medvid_run_started", run=run, cases=cases, clip=session.config.clip)
     status = "failed"
@@ -144,7 +150,7 @@ def _record_outcome(start: Start, session: Session, trainer: Trainer) -> Iterato
         raise
     except KeyboardInterrupt as error:
         status = "stopped"
-        raise StoppedError(_stopped(trainer)) from error
+        raise StoppedError(_format_stop_message(trainer)) from error
     finally:
         run.update(status=status, finished=now(), seconds=round(session.state.seconds, 2))
         if run.main:
@@ -152,18 +158,18 @@ def _record_outcome(start: Start, session: Session, trainer: Trainer) -> Iterato
     session.accelerator.wait_for_everyone()  # every process may go on to read the record
 
 
-def _stopped(trainer: Trainer) -> str:
+def _format_stop_message(trainer: Trainer) -> str:
     return f"Stopped at step {trainer.state.step}. Resume with: {trainer.run.stored.resume_command}"
 
 
-def _rescue(trainer: Trainer, waiting: bool) -> None:
-    """Keep what can be kept of a run that hangs after a stop request; its process ends afterwards."""
-    said = f"Stopped: the run did not react. Resume from its last checkpoint: {trainer.run.stored.resume_command}"
+def _save_hanging_run(trainer: Trainer, is_between_steps: bool) -> None:
+    """Record that a run hangs after a stop request, and save it if it is between steps. Its process then exits."""
+    message = f"Stopped: the run did not react. Resume from its last checkpoint: {trainer.run.stored.resume_command}"
     try:
-        if waiting:
+        if is_between_steps:
             trainer.save()
-            said = _stopped(trainer)
+            message = _format_stop_message(trainer)
         trainer.run.update(status="stopped", finished=now(), seconds=round(trainer.state.seconds, 2))
     except (MedvidError, OSError) as error:
-        said = f"{error}\n{said}"
-    trainer.progress.say(f"medvid-run: {said}")
+        message = f"{error}\n{message}"
+    trainer.progress.say(f"medvid-run: {message}")

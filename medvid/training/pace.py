@@ -1,26 +1,30 @@
-"""Say when a planned run will not take the time that was planned for it."""
+"""Warn if a planned run will take clearly more or less time than its budget, ``train.minutes``."""
 
 from collections.abc import Callable, Mapping
 from typing import Any
 
 from medvid.system.clocks import Clock, read_steady_clock
-from medvid.training.start import Start
+from medvid.training.start import RunSetup
 from medvid_core.hookspecs import hookimpl
 
 _TOLERANCE = 0.2
-"""The share of the budget by which a run may miss it."""
+"""The fraction by which a run may miss its time budget without a note."""
 
-_LEAST_S, _LEAST_STEPS = 15.0, 6
-"""The pace is judged over stretches of at least so many seconds and steps."""
+# The speed is averaged over windows of at least this many seconds and steps.
+_MIN_WINDOW_S = 15.0
+_MIN_WINDOW_STEPS = 6
+
+_MIN_COMPLETED_FRACTION = 0.9
+"""A run that ends before this fraction of its planned steps was stopped early, which has its own note."""
 
 
 class PaceWatcher:
-    """Compares the steps of a run with what its plan has measured.
+    """An observer that compares the duration of a run's steps with what was measured for its plan.
 
     Args:
         expected: the entry ``expected`` of `Plan.timings`.
         note: shows a message and records it.
-        clock: has run since the run's set-up began.
+        clock: measures the time since the run's set-up began.
     """
 
     def __init__(self, expected: Mapping[str, Any], note: Callable[[str], None], clock: Clock) -> None:
@@ -29,27 +33,31 @@ class PaceWatcher:
         self.clock = clock
         self.durations: list[float] = []
         self.last_step_at: float | None = None
-        self.delay_s, self.announced_s = 0.0, max(expected["budget_s"], expected["run_s"])
+        self.delay_s = 0.0  # the time lost against the plan so far
+        self.announced_s = max(expected["budget_s"], expected["run_s"])  # the duration that the user was last told
 
     @hookimpl
     def medvid_step_ended(self, step: int) -> None:
-        """Judge the pace whenever a stretch of steps is complete."""
-        before, self.last_step_at = self.last_step_at, read_steady_clock()
-        if before is not None and self.clock.seconds() > self.expected["warm_up_s"]:
-            self.durations.append(self.last_step_at - before)
-        if len(self.durations) >= _LEAST_STEPS and sum(self.durations) >= _LEAST_S:
-            self._judge(max(0, self.expected["steps"] - step))
+        """Record the duration of a step, and check the speed whenever a window of steps is complete."""
+        previous_step_at = self.last_step_at
+        self.last_step_at = read_steady_clock()
+        if previous_step_at is not None and self.clock.seconds() > self.expected["warm_up_s"]:
+            self.durations.append(self.last_step_at - previous_step_at)
+        if len(self.durations) >= _MIN_WINDOW_STEPS and sum(self.durations) >= _MIN_WINDOW_S:
+            self._check_pace(max(0, self.expected["steps"] - step))
             self.durations.clear()
 
     def skip_pause(self) -> None:
-        """Leave out the pause for a checkpoint, and for the validation before it."""
+        """Exclude from the timing the pause for a checkpoint, and for the validation before it."""
         self.last_step_at = None
 
-    def _judge(self, steps_left: int) -> None:
-        planned_s, step_s = self.expected["step_s"], sum(self.durations) / len(self.durations)
+    def _check_pace(self, steps_left: int) -> None:
+        """Extrapolate the run's duration from the last window, and warn if it exceeds what was last announced."""
+        planned_s = self.expected["step_s"]
+        step_s = sum(self.durations) / len(self.durations)
         self.delay_s += (step_s - planned_s) * len(self.durations)
-        left_s = steps_left * planned_s + self.expected["ending_s"]
-        run_s = self.expected["run_s"] + self.delay_s + (step_s / planned_s - 1) * left_s
+        remaining_s = steps_left * planned_s + self.expected["ending_s"]
+        run_s = self.expected["run_s"] + self.delay_s + (step_s / planned_s - 1) * remaining_s
         if run_s > (1 + _TOLERANCE) * self.announced_s:
             self.announced_s = run_s
             self.note(
@@ -60,10 +68,11 @@ class PaceWatcher:
 
     @hookimpl
     def medvid_evaluated(self, step: int, final: bool) -> None:
-        """Give the reason for an early end, unless the plan or an early stop has given one."""
+        """Explain why the run ends well within its budget, unless the plan or an early stop has already done so."""
         expected = self.expected
-        run_s, least_s = self.clock.seconds() + expected["around_s"], (1 - _TOLERANCE) * expected["budget_s"]
-        if final and run_s < least_s <= expected["run_s"] and step >= 0.9 * expected["steps"]:
+        run_s = self.clock.seconds() + expected["around_s"]
+        min_run_s = (1 - _TOLERANCE) * expected["budget_s"]
+        if final and run_s < min_run_s <= expected["run_s"] and step >= _MIN_COMPLETED_FRACTION * expected["steps"]:
             is_quicker = -self.delay_s > (expected["run_s"] - run_s) / 2
             reason = "its steps were quicker than was measured for the plan"
             if not is_quicker:
@@ -71,8 +80,8 @@ class PaceWatcher:
             self.note(f"the run ends before train.minutes={expected['budget_s'] / 60:g} is over, because {reason}")
 
 
-def watch_pace(start: Start, note: Callable[[str], None]) -> PaceWatcher | None:
-    """Return the watcher of a new run whose plan has measured its steps."""
-    plan = start.composed.plan
-    expected = plan.timings.get("expected") if plan and start.past is None else None
-    return PaceWatcher(expected, note, start.clock) if expected else None
+def watch_pace(setup: RunSetup, note: Callable[[str], None]) -> PaceWatcher | None:
+    """Return a `PaceWatcher` for a new run whose plan has measured its steps; else None."""
+    plan = setup.resolved.plan
+    expected = plan.timings.get("expected") if plan and setup.resume_state is None else None
+    return PaceWatcher(expected, note, setup.clock) if expected else None

@@ -1,6 +1,7 @@
-"""Settle the settings and the weights of a run: check the data, ask for a plan, and download. Imports no torch.
+"""Resolve the settings and the initial weights of a run: check the data, plan, and download. Imports no torch.
 
-A *plan* is what `medvid.planning` chooses for ``preset=auto``; the *draft* is the settings without it.
+A *plan* is the settings that `medvid.planning` chooses automatically for ``preset=auto``, to suit the data, the machine
+and the time budget. The *draft* is the settings without a plan, from which planning starts.
 """
 
 import functools
@@ -34,21 +35,22 @@ def settle_run(request: TrainingRequest) -> tuple[ResolvedConfig, PlanAndWeights
     if request.resume is not None:
         return request.compose_resumed(request.resume), PlanAndWeights()
     request = request.complete_from_weights()
-    settled = Planner(request).settle()
-    return request.compose(settled.listed, settled.plan, command="" if request.config else "train"), settled
+    plan_and_weights = Planner(request).settle()
+    command = "" if request.config else "train"
+    return request.compose(plan_and_weights.listed, plan_and_weights.plan, command=command), plan_and_weights
 
 
 class Planner:
-    """Decides whether a run needs a plan, and fetches its weights. It checks the data before all else.
+    """Decides whether a run needs a plan, makes it, and downloads the weights. The data are checked before either.
 
     Attributes:
-        options: what the user has asked for.
-        earlier: a run that the same command has made before. Its plan stays in force, and so does its lack of one.
-        folds: of a cross-validation; 0 for a single run.
-        relatives: other models that will follow the same plan. The slowest and the largest of all decide.
-        is_random: whether the user has asked for random weights.
-        own_weights: those that the user has named.
-        chooses_weights: whether the user has left the weights to the plan.
+        options: the user's input.
+        earlier: a run that the same command has made before. Its plan is reused; if it had none, none is made.
+        folds: the number of cross-validation folds; 0 for a single run.
+        relatives: other models that will follow the same plan. It must suit the slowest and the largest of all.
+        is_random: whether the user has requested random initialisation with ``--weights random``.
+        user_weights: the weights that the user has named.
+        chooses_weights: whether the user has left the choice of weights to the plan.
     """
 
     def __init__(
@@ -59,94 +61,98 @@ class Planner:
         self.folds = folds
         self.relatives = tuple(relatives)
         self.is_random = options.weights == Path(RANDOM) and not Path(RANDOM).exists()
-        self._found = (replace(options, weights=None) if self.is_random else options).find_weights()
-        self.own_weights = options.describe_weights(self._found)
-        self.chooses_weights = self._found is None and not self.is_random
+        weights_request = replace(options, weights=None) if self.is_random else options
+        self._located_weights = weights_request.find_weights()
+        self.user_weights = options.describe_weights(self._located_weights)
+        self.chooses_weights = self._located_weights is None and not self.is_random
         self._fetched: dict[str, PlanAndWeights] = {}
 
     @indexed_once()
     def settle(self, searches: bool = False) -> PlanAndWeights:
-        """Return a new plan, that of an earlier run, or none; and the initial weights. See `PlanRequest`."""
+        """Return the initial weights with a new plan, an earlier run's, or none. ``searches``: see `PlanRequest`."""
         if not self._needs_new_plan():
             return self.settle_without_planning()
-        draft = replace(self._compose_draft(), weights_file=self.own_weights.weights)
+        draft = replace(self._compose_draft(), weights_file=self.user_weights.weights)
         request = self._check_data(draft)
-        own = self.options.fetch_found(self._found)
+        user_weights = self.options.fetch_found(self._located_weights)
         plan = self._make_plan(replace(request, searches=searches))
-        return replace(self._fetch_by_name(plan.weights) if plan.weights else own, plan=plan)
+        return replace(self._fetch_by_name(plan.weights) if plan.weights else user_weights, plan=plan)
 
     def settle_without_planning(self) -> PlanAndWeights:
-        """Return the initial weights, and the plan of an earlier run if that stays in force."""
-        plan = self._recall_plan()
-        found = self._found
+        """Return the initial weights, and the plan of an earlier run if that is reused."""
+        plan = self._read_earlier_plan()
+        located = self._located_weights
         if self.chooses_weights and plan and plan.weights:
-            found = self._find_by_name(plan.weights)
-        if found and not found.present and not self.options.print_config:  # otherwise, the run's own check is in time
-            self._check_data(self.options.compose(found.listed, plan))
-        return replace(self.options.fetch_found(found), plan=plan)
+            located = self._find_by_name(plan.weights)
+        # Check the data before a download. Without one, the run's own check comes early enough.
+        if located and not located.present and not self.options.print_config:
+            self._check_data(self.options.compose(located.listed, plan))
+        return replace(self.options.fetch_found(located), plan=plan)
 
-    def _check_data(self, composed: ResolvedConfig) -> PlanRequest:
-        """List the cases, and refuse those on which no run could start. Within `indexed_once`, the run reuses them."""
+    def _check_data(self, resolved: ResolvedConfig) -> PlanRequest:
+        """Index the cases, and check that a run could start on them. Within `indexed_once`, the run reuses them."""
         from medvid.cohort.folds import require_groups
         from medvid.cohort.index import check_processes_have_same_data, index_data, open_data, require_readable
         from medvid.cohort.strata import groups_of
         from medvid.media.fan import check_fans
         from medvid.system.devices import create_accelerator
 
-        accelerator = create_accelerator(composed.config.train.precision)  # a missing device is refused first
-        began = time.monotonic()
-        index = index_data(composed)
+        accelerator = create_accelerator(resolved.config.train.precision)  # a missing device is reported first
+        started_at = time.monotonic()
+        index = index_data(resolved)
         check_processes_have_same_data(accelerator, index.cases)
-        tested: Sequence[Case] = ()
+        test_cases: Sequence[Case] = ()
         with suppress(DataError) if self.options.print_config else nullcontext():
-            splits = open_data(self._loosen_split(composed), index).splits
-            tested = () if self.folds > 1 else splits["test"]  # in a cross-validation, each case is tested in one fold
+            splits = open_data(self._drop_undecided_splits(resolved), index).splits
+            test_cases = (
+                () if self.folds > 1 else splits["test"]
+            )  # in a cross-validation, each case is tested in one fold
             require_readable(splits["train"])
-            if self._makes_folds(composed):
-                require_groups(groups_of(index.cases, composed.config.split), self.folds, composed.config.split)
-            check_fans([case for cases in splits.values() for case in cases], composed.config.clip.fan_crop)
+            if self._must_create_folds(resolved):
+                require_groups(groups_of(index.cases, resolved.config.split), self.folds, resolved.config.split)
+            check_fans([case for cases in splits.values() for case in cases], resolved.config.clip.fan_crop)
         return PlanRequest(
-            draft=composed,
+            draft=resolved,
             given=self.options.given,
             chooses_weights=self.chooses_weights,
-            tested=frozenset(case.case_id for case in tested),
+            tested=frozenset(case.case_id for case in test_cases),
             folds=self.folds,
             relatives=self.relatives,
             is_preview=self.options.print_config,
-            indexing_s=time.monotonic() - began,
+            indexing_s=time.monotonic() - started_at,
         )
 
-    def _makes_folds(self, composed: ResolvedConfig) -> bool:
-        """Whether the cases are known to need dividing. A file of folds may hold fewer than `folds`."""
+    def _must_create_folds(self, resolved: ResolvedConfig) -> bool:
+        """Return whether folds are certain to be created. An existing folds file may hold fewer than `folds`."""
         out = self.options.out
-        return bool(self.folds > 1 and out and not (composed.config.split.file or StoredRun(out).folds_file.is_file()))
+        return bool(self.folds > 1 and out and not (resolved.config.split.file or StoredRun(out).folds_file.is_file()))
 
-    def _loosen_split(self, composed: ResolvedConfig) -> ResolvedConfig:
-        """Leave out the parts that the plan or the folds have yet to decide. Validation does not change the test."""
-        split = composed.config.split
+    def _drop_undecided_splits(self, resolved: ResolvedConfig) -> ResolvedConfig:
+        """Set to 0 the splits that the plan or the folds decide later. ``split.val`` does not affect the test split."""
+        split = resolved.config.split
         if self.folds > 1:
             split = replace(split, val=0.0, test=0.0)
         elif self._needs_new_plan() and "split.val" not in self.options.given:
             split = replace(split, val=0.0)
-        return replace(composed, config=replace(composed.config, split=split))
+        return replace(resolved, config=replace(resolved.config, split=split))
 
     def _make_plan(self, request: PlanRequest) -> Plan:
-        """Plan until the chosen weights can be had. All processes get the plan of the first."""
+        """Plan, and plan again if the chosen weights cannot be downloaded. All processes get the main one's plan."""
         from medvid.planning.planner import assess, make_plan, reassess
         from medvid.system.devices import create_accelerator
 
-        lacking = {} if request.is_preview else self._fetch_before_timing(request)
-        situation = assess(replace(request, lacking=lacking), self._time_step)
+        download_errors = {} if request.is_preview else self._fetch_before_timing(request)
+        situation = assess(replace(request, lacking=download_errors), self._time_step)
         while True:
-            plan = make_plan(replace(request, lacking=lacking), *situation)
+            plan = make_plan(replace(request, lacking=download_errors), *situation)
             accelerator = create_accelerator(request.draft.config.train.precision)
             failures = accelerator.gather_objects(self._try_fetching(plan.weights))
             if not any(failures):
-                first: Plan = accelerator.gather_objects(plan)[0]
-                return first
-            for failed in failures:
-                lacking |= failed
-            situation = reassess(replace(request, lacking=lacking), self._time_step, *situation)
+                main_plan: Plan = accelerator.gather_objects(plan)[0]
+                return main_plan
+            for process_errors in failures:
+                download_errors |= process_errors
+            situation = reassess(replace(request, lacking=download_errors), self._time_step, *situation)
 
     def _fetch_before_timing(self, request: PlanRequest) -> dict[str, CheckpointError]:
         """Download what any plan would need, and return the errors by name."""
@@ -156,10 +162,10 @@ class Planner:
 
         draft = request.draft
         if draft.method:
-            parts = list_method_files(request, list_method_candidates(request))
-            weights = parts.pop("weights", None)
-            return self._try_fetching(weights.name if weights else "") | self.options.try_fetching(parts.values())
-        if self.is_random:  # that is how users ask for a run without downloads
+            files = list_method_files(request, list_method_candidates(request))
+            weights = files.pop("weights", None)
+            return self._try_fetching(weights.name if weights else "") | self.options.try_fetching(files.values())
+        if self.is_random:  # `--weights random` also means: no downloads
             return {}
         settings = {**(draft.weights.settings if draft.weights else {}), **request.given}
         return self.options.try_fetching(list_downloads(draft.model.candidates, settings))
@@ -170,10 +176,11 @@ class Planner:
         return not (self.earlier and (read_plan(self.earlier) or "preset" not in self.options.given))
 
     def _wants_plan(self) -> bool:
-        is_chosen = bool(self.own_weights.weights or self.options.config) and not self.own_weights.goes_on
+        is_chosen = bool(self.user_weights.weights or self.options.config) and not self.user_weights.continues_training
         return self.options.wants_plan(is_chosen)
 
-    def _recall_plan(self) -> Plan | None:
+    def _read_earlier_plan(self) -> Plan | None:
+        """Return the plan of a run that is repeated from its config file, or of `earlier`; else None."""
         options = self.options
         if options.config is not None and options.user.repeats_run:
             was_planned = options.given.get("preset") == AUTO_PRESET and AUTO_PRESET not in options.model_spec.presets
@@ -181,8 +188,8 @@ class Planner:
         return read_plan(self.earlier) if self.earlier and self._wants_plan() else None
 
     def _compose_draft(self) -> ResolvedConfig:
-        """Return the settings from which a plan starts. The user's may be valid only for the network of a candidate."""
-        compose = functools.partial(self.options.compose, self.own_weights.listed)
+        """Return the draft. If the user's settings are invalid for the default network, try the candidates'."""
+        compose = functools.partial(self.options.compose, self.user_weights.listed)
         model = self.options.model_spec
         try:
             return compose(Plan())
@@ -204,7 +211,7 @@ class Planner:
         return self._fetched[name]
 
     def _try_fetching(self, name: str) -> dict[str, CheckpointError]:
-        """Download the weights of this name in the model's card, if there is one. Return any error under that name."""
+        """Download the weights that the model card lists under ``name``, if any. Return an error under that name."""
         try:
             if name:
                 self._fetch_by_name(name)
@@ -213,32 +220,35 @@ class Planner:
         return {}
 
     def _time_step(self, plan: Plan, cases: Sequence[Case], seconds: float) -> dict[str, float]:
+        """Benchmark a plan for about ``seconds``. Return each cost as its maximum over the model and its relatives."""
         from medvid.training.rehearsal import rehearse
 
         options = self.options
-        card = {each.name: each for each in options.model_spec.card.weights}
+        weights_by_name = {weights.name: weights for weights in options.model_spec.card.weights}
         planned = {key: value for choice in plan.choices for key, value in choice.settings.items()}
-        if size := planned.get("train.batch_size"):  # it stands in for the user's "auto"
+        if size := planned.get("train.batch_size"):  # it replaces the user's "auto"
             options = replace(options, settings=[*options.settings, f"train.batch_size={size}"])
-        weights = card.get(plan.weights, self.own_weights.listed)
+        weights = weights_by_name.get(plan.weights, self.user_weights.listed)
         requests = [options]
         for relative in self.relatives:
             requests.append(replace(options, model=relative.model, settings=[*options.settings, *relative.settings]))
-        costs = [rehearse(each.compose(weights, plan), cases, seconds / len(requests)) for each in requests]
+        seconds_each = seconds / len(requests)
+        costs = [rehearse(request.compose(weights, plan), cases, seconds_each) for request in requests]
         # A network that fails in bfloat16, or runs out of memory, lacks some costs: then no plan may count on them.
-        return {name: max(each[name] for each in costs) for name in costs[0] if all(name in each for each in costs)}
+        common_names = [name for name in costs[0] if all(name in model_costs for model_costs in costs)]
+        return {name: max(model_costs[name] for model_costs in costs) for name in common_names}
 
 
 def _repeat_plan(config_file: Path, needs_weights: bool) -> Plan:
     """Return the plan that repeats a planned run: its file holds the settings, and its record names the weights."""
-    before = read_plan(config_file.parent) if needs_weights else Plan()
-    if before is None:
+    earlier_plan = read_plan(config_file.parent) if needs_weights else Plan()
+    if earlier_plan is None:
         raise ConfigError(
             f"{config_file} is of a planned run, and the {StoredRun.RECORD} that names its weights is not beside it. "
             "Name the weights to start from with --weights NAME, or --weights random."
         )
-    plan = Plan((Choice("settings", f"those of {config_file}"),), before.weights)
-    if needs_weights and not before.weights and StoredRun(config_file.parent).training_record.get("begun_from"):
+    plan = Plan((Choice("settings", f"those of {config_file}"),), earlier_plan.weights)
+    if needs_weights and not earlier_plan.weights and StoredRun(config_file.parent).training_record.get("begun_from"):
         note = "the earlier run began from weights that you gave, and this one begins from random ones"
         return replace(plan, notes=(f"{note}. To repeat that run, give its --weights again",))
     return plan

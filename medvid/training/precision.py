@@ -1,8 +1,8 @@
-"""Keep a run from emulating bfloat16 unawares."""
+"""Detect a run that would use bfloat16 on a CPU that only emulates it, which is slow."""
 
 from medvid.settings.origins import DEFAULT, Giver, read_origins
 from medvid.system.bfloat16 import has_bfloat16
-from medvid.training.start import Start
+from medvid.training.start import RunSetup
 from medvid_core.errors import ConfigError
 from medvid_core.runs.stored import StoredRun
 
@@ -10,23 +10,23 @@ PRECISIONS = ("train.precision", "train.feature_precision")
 """The settings that a run may change when it moves to another processor."""
 
 
-def check_precision(start: Start) -> list[str]:
-    """Return a note if the user has asked for bfloat16 on a CPU that emulates it.
+def check_precision(setup: RunSetup) -> list[str]:
+    """Return a note if the user has requested bfloat16 on a CPU that emulates it.
 
     Raises:
         ConfigError: a plan has chosen bfloat16 for another CPU.
     """
-    device = start.accelerator.device
-    keys = [key for key in PRECISIONS if start.composed.settings[key] == "bf16"]
+    device = setup.accelerator.device
+    keys = [key for key in PRECISIONS if setup.resolved.settings[key] == "bf16"]
     if not keys or device.type != "cpu" or has_bfloat16(device):
         return []
-    record = StoredRun(start.directory).training_record if start.past else {}
-    origins = read_origins(record) or start.composed.origins
+    record = StoredRun(setup.directory).training_record if setup.resume_state else {}
+    origins = read_origins(record) or setup.resolved.origins
     began_on_cpu = record.get("hardware", {}).get("device_type", "cpu") == "cpu"
-    words = " ".join(f"{key}=no" for key in keys)
+    overrides = " ".join(f"{key}=no" for key in keys)
     if began_on_cpu and any(origins.get(key, DEFAULT).giver is Giver.PLAN for key in keys):
         raise ConfigError(
-            f"This run was planned for a processor with bfloat16, and this one has none. Add {words} to the command "
-            "to go on in float32. That takes longer than planned, and the result differs by rounding."
+            f"This run was planned for a processor with bfloat16, and this one has none. Add {overrides} to the "
+            "command to go on in float32. That takes longer than planned, and the result differs by rounding."
         )
-    return [f"this processor only emulates bfloat16, which is slow. For float32, add {words} to the command"]
+    return [f"this processor only emulates bfloat16, which is slow. For float32, add {overrides} to the command"]

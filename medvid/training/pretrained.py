@@ -1,4 +1,4 @@
-"""Start a run from pretrained weights: a model file of medvid, or weights that were published elsewhere."""
+"""Initialise a run's network from pretrained weights: a model file of medvid, or weights published elsewhere."""
 
 import dataclasses
 import os
@@ -24,8 +24,8 @@ from medvid.runs.weights import (
 from medvid.settings.evaluation import StudyConfig
 from medvid.settings.origins import COMMAND_LINE, DEFAULT, Giver, Origin
 from medvid.settings.resolved import ResolvedConfig
-from medvid.training.start import Start
-from medvid.training.transfer import Transfer, are_alike, build_for, transfer_weights
+from medvid.training.start import RunSetup
+from medvid.training.transfer import TransferReport, are_outputs_equivalent, build_for_outputs, transfer_weights
 from medvid_core.errors import (
     CheckpointError,
     ConfigError,
@@ -51,211 +51,238 @@ from medvid_core.tasks import masks_of
 from medvid_core.weights import EXAMPLES, ImportReport, compare, load_strictly, read_state
 
 OWN_WEIGHTS = "those of your code"
-"""What a brought network starts from: medvid cannot know whether that is random or pretrained."""
+"""The recorded origin of a user-defined network's weights: medvid cannot tell whether they are random or pretrained."""
 
 
-def initial_network(start: Start, info: ModelInfo) -> tuple[nn.Module, ModelInfo, ImportReport | None]:
-    """Return the network of step 0, its description as the weights have changed it, and what was imported."""
-    composed, config = start.composed, start.composed.config
+def build_initial_network(setup: RunSetup, info: ModelInfo) -> tuple[nn.Module, ModelInfo, ImportReport | None]:
+    """Return the network at step 0, its description as updated from the initial weights, and the import report."""
+    resolved = setup.resolved
+    config = resolved.config
     torch.manual_seed(config.seed)
-    header = checkpoint.peek(start.weights) if start.weights else {}
-    model, begun = build_from_weights(info, start.weights, start.source)
-    if describe(model).clip != info.clip:  # the weights bring the normalisation they were trained with
+    header = checkpoint.peek(setup.weights) if setup.weights else {}
+    model, import_report = build_from_weights(info, setup.weights, setup.source)
+    if describe(model).clip != info.clip:  # the weights have set the normalisation that they were trained with
         info = describe(model)
-        config.clip.mean, config.clip.std = info.clip.mean, info.clip.std
-        composed.origins.update(dict.fromkeys(("clip.mean", "clip.std"), Origin(Giver.WEIGHTS, (str(start.weights),))))
-    origin = Path(start.weights or str(info.config.get("weights") or "")).name
+        config.clip.mean = info.clip.mean
+        config.clip.std = info.clip.std
+        resolved.origins.update(dict.fromkeys(("clip.mean", "clip.std"), Origin(Giver.WEIGHTS, (str(setup.weights),))))
+    origin = Path(setup.weights or str(info.config.get("weights") or "")).name
     origin = origin or (OWN_WEIGHTS if is_own(info.name) else "")
-    if not info.weights and origin not in ("", RANDOM):  # no card describes them
-        info = model.medvid = dataclasses.replace(info, weights=weights_named(origin))  # type: ignore[assignment]
-    learns = config.train.max_steps != 0 or fits_anew(composed, begun)
-    if learns and start.weights and header.get("model"):
-        theirs = stored_info(start.weights, header)
-        if config.train.lesions is None and (lesions := _rename_lesions(info, theirs)):
+    if not info.weights and origin not in ("", RANDOM):  # no model card describes them
+        info = dataclasses.replace(info, weights=weights_named(origin))
+        model.medvid = info  # type: ignore[assignment]
+    will_train = config.train.max_steps != 0 or must_refit(resolved, import_report)
+    if will_train and setup.weights and header.get("model"):
+        stored = stored_info(setup.weights, header)
+        if config.train.lesions is None and (lesions := _map_lesion_classes(info, stored)):
             info = _add_lesions(info, lesions)
             model.medvid = info  # type: ignore[assignment]
-            begun = dataclasses.replace(begun, lesions=theirs.lesions) if isinstance(begun, Transfer) else begun
-    elif start.weights and header.get("model"):
-        theirs = stored_info(start.weights, header)  # the weights stay what their own training made of them
-        if theirs.frames > 1 and info.config.get("temporal_stage") and not theirs.config.get("temporal_stage"):
+            if isinstance(import_report, TransferReport):
+                import_report = dataclasses.replace(import_report, lesions=stored.lesions)
+    elif setup.weights and header.get("model"):
+        stored = stored_info(setup.weights, header)  # nothing is trained, so the model keeps its post-training fits
+        if stored.frames > 1 and info.config.get("temporal_stage") and not stored.config.get("temporal_stage"):
             raise ConfigError(
-                f"The network in {start.weights} has learnt from clips of {theirs.frames} frames, but a temporal "
+                f"The network in {setup.weights} has learnt from clips of {stored.frames} frames, but a temporal "
                 "stage would show it single frames. Leave out train.max_steps=0, so that it learns from these."
             )
-        info = model.medvid = _inherit(info, theirs, composed)  # type: ignore[assignment]
-        fits = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
-        lost = tuple(words for name, words in fits.items() if getattr(theirs, name) and not getattr(info, name))
-        begun = dataclasses.replace(begun, lost_fits=lost) if isinstance(begun, Transfer) else begun
-    return model, info, begun
+        info = _inherit_fits(info, stored, resolved)
+        model.medvid = info  # type: ignore[assignment]
+        fit_labels = {"alarms": "alarm thresholds", "calibration": "calibration", "lesions": "threshold of lesions"}
+        lost = tuple(label for name, label in fit_labels.items() if getattr(stored, name) and not getattr(info, name))
+        if isinstance(import_report, TransferReport):
+            import_report = dataclasses.replace(import_report, lost_fits=lost)
+    return model, info, import_report
 
 
 def build_from_weights(
     info: ModelInfo, weights: Path | None, source: str | None
 ) -> tuple[nn.Module, ImportReport | None]:
-    """Build a network and load any weights, before the change of a derived model; also return what was loaded."""
+    """Build a network and load any weights; return it with the import report.
+
+    Weights of a derived model's base are loaded into the base network, which is modified afterwards.
+    """
     is_changed_later = precedes_change(checkpoint.peek(weights) if weights else {}, info)
     model = build_model(info.of_base if is_changed_later else info)
-    begun = None if weights is None else start_from(model, weights, source)
-    return derive_model(model, info) if is_changed_later else model, begun
+    import_report = None if weights is None else start_from(model, weights, source)
+    if is_changed_later:
+        model = derive_model(model, info)
+    return model, import_report
 
 
-def _rename_lesions(ours: ModelInfo, theirs: ModelInfo) -> tuple[str, ...]:
-    """Return our names for their classes of lesions; nothing if the masks have other classes."""
-    new = masks_of(ours.outputs)
-    old = masks_of(theirs.outputs)
-    if not (new and old and are_alike([new], [old])):
+def _map_lesion_classes(info: ModelInfo, stored: ModelInfo) -> tuple[str, ...]:
+    """Return the stored model's lesion classes under their names in ``info``; none if the masks have other classes."""
+    masks = masks_of(info.outputs)
+    stored_masks = masks_of(stored.outputs)
+    if not (masks and stored_masks and are_outputs_equivalent([masks], [stored_masks])):
         return ()
-    return tuple(new.classes[old.classes.index(name)] for name in old.lesions)
+    return tuple(masks.classes[stored_masks.classes.index(name)] for name in stored_masks.lesions)
 
 
 def _add_lesions(info: ModelInfo, lesions: tuple[str, ...]) -> ModelInfo:
-    """Keep the lesions of a network that learns on. The few patients of a fine-tuning may not show them as such."""
+    """Keep the lesion classes when fine-tuning. Its few patients may not suffice to detect them as lesions again."""
     masks = masks_of(info.outputs)
     assert masks is not None
-    joined = tuple(name for name in masks.classes if name in lesions or name in masks.lesions)
-    marked = dataclasses.replace(masks, lesions=joined)
-    return dataclasses.replace(info, outputs=tuple(marked if each is masks else each for each in info.outputs))
+    all_lesions = tuple(name for name in masks.classes if name in lesions or name in masks.lesions)
+    marked = dataclasses.replace(masks, lesions=all_lesions)
+    return dataclasses.replace(info, outputs=tuple(marked if output is masks else output for output in info.outputs))
 
 
-def _inherit(ours: ModelInfo, theirs: ModelInfo, composed: ResolvedConfig) -> ModelInfo:
-    """Return the description of a network that learns nothing, with all that was fitted to it and still applies."""
-    config, kept = composed.config, {"pictures", "form", "alarms", "alarm_curves", *OF_ANSWERS}
-    outputs = ours.outputs
-    if [(o.name, o.classes) for o in theirs.outputs] == [(o.name, o.classes) for o in ours.outputs]:
-        kept |= {"shrinkage", "class_weights", "constants"}
-        outputs = theirs.outputs  # numbers keep their centre, their scale and their baseline
-        if ours.pooling and theirs.pooling and config.study == StudyConfig():
-            kept |= {"pooling", "calibration"}
-        elif answers_for(ours.pooling) == answers_for(theirs.pooling):
-            kept.add("calibration")
-    if (new := masks_of(ours.outputs)) and (old := masks_of(theirs.outputs)) and are_alike([new], [old]):
-        renamed = _rename_lesions(ours, theirs)
-        is_asked = config.train.lesions is not None or (config.train.lesion_threshold and not renamed)
-        lesions = new.lesions if is_asked else renamed
-        outputs = tuple(dataclasses.replace(o, lesions=lesions) if o.name == new.name else o for o in outputs)
-        if set(lesions) == set(renamed):
-            kept.add("lesions")
-    if any(getattr(ours, name) != getattr(theirs, name) for name in ("size", "stride", "rate", "fan_crop")):
-        kept -= {"alarms", "alarm_curves", "calibration", "lesions"}  # other clips give other scores
+def _inherit_fits(info: ModelInfo, stored: ModelInfo, resolved: ResolvedConfig) -> ModelInfo:
+    """Return the description of a network that is not trained further, with the stored fits that still apply."""
+    config = resolved.config
+    inherited_fields = {"pictures", "form", "alarms", "alarm_curves", *OF_ANSWERS}
+    outputs = info.outputs
+    stored_classes = [(output.name, output.classes) for output in stored.outputs]
+    if stored_classes == [(output.name, output.classes) for output in info.outputs]:
+        inherited_fields |= {"shrinkage", "class_weights", "constants"}
+        outputs = stored.outputs  # regression outputs keep their centre, their scale and their baseline
+        if info.pooling and stored.pooling and config.study == StudyConfig():
+            inherited_fields |= {"pooling", "calibration"}
+        elif answers_for(info.pooling) == answers_for(stored.pooling):
+            inherited_fields.add("calibration")
+    masks = masks_of(info.outputs)
+    stored_masks = masks_of(stored.outputs) if masks else None
+    if masks and stored_masks and are_outputs_equivalent([masks], [stored_masks]):
+        stored_lesions = _map_lesion_classes(info, stored)
+        is_set_by_user = config.train.lesions is not None or (config.train.lesion_threshold and not stored_lesions)
+        lesions = masks.lesions if is_set_by_user else stored_lesions
+        outputs = tuple(
+            dataclasses.replace(output, lesions=lesions) if output.name == masks.name else output for output in outputs
+        )
+        if set(lesions) == set(stored_lesions):
+            inherited_fields.add("lesions")
+    if any(getattr(info, name) != getattr(stored, name) for name in ("size", "stride", "rate", "fan_crop")):
+        inherited_fields -= {"alarms", "alarm_curves", "calibration", "lesions"}  # other clips give other scores
     for name, setting in (("shrinkage", "shrink"), ("calibration", "calibrate")):
-        if not getattr(config.train, setting) and composed.origins[f"train.{setting}"] == COMMAND_LINE:
-            kept.discard(name)
-    inherited = {name: getattr(theirs, name) for name in kept}
-    return dataclasses.replace(ours, outputs=outputs, synthetic=ours.synthetic or theirs.synthetic, **inherited)
+        if not getattr(config.train, setting) and resolved.origins[f"train.{setting}"] == COMMAND_LINE:
+            inherited_fields.discard(name)
+    inherited = {name: getattr(stored, name) for name in inherited_fields}
+    return dataclasses.replace(info, outputs=outputs, synthetic=info.synthetic or stored.synthetic, **inherited)
 
 
-def fits_anew(composed: ResolvedConfig, begun: ImportReport | None) -> bool:
-    """Whether a trained model must repeat what it fits after training, even if the run takes no step."""
-    by_plan = composed.origins.get("train.max_steps", DEFAULT).is_derived
-    return isinstance(begun, Transfer) and (by_plan or not begun.is_whole)
+def must_refit(resolved: ResolvedConfig, import_report: ImportReport | None) -> bool:
+    """Return whether a trained model must repeat its post-training fits, even if the run takes no step."""
+    are_steps_planned = resolved.origins.get("train.max_steps", DEFAULT).is_derived
+    return isinstance(import_report, TransferReport) and (are_steps_planned or not import_report.is_complete)
 
 
 def start_from(model: nn.Module, weights: Path, source: str | None) -> ImportReport | None:
-    """Load weights to start from, and return what was loaded."""
+    """Load initial weights into a network, adapting them to other classes if necessary. Return the import report."""
     if source is not None:
         return import_weights(model, weights, source)
     if not (header := checkpoint.peek(weights)):
         if is_own(describe(model).name):
             return _load_plain_state(model, weights)
-        keys, kinds = few(list(read_state(weights))), ", ".join(describe(model).spec.importers)
+        keys = few(list(read_state(weights)))
         spec = describe(model).spec
+        importers = ", ".join(spec.importers)
+        source_hint = f", or say what it holds with --source KIND: {importers}" if importers else ""
         settings = list_backbone_settings(spec) if find_backbone_importer(spec) else []
-        by_setting = f" If it holds a network of timm, name that with {settings[0]}=NAME." if settings else ""
+        backbone_hint = f" If it holds a network of timm, name that with {settings[0]}=NAME." if settings else ""
         raise CheckpointError(
             f"{weights} was not written by medvid, and its keys ({keys}) are not those of weights that this model "
-            f"lists. Choose another file{f', or say what it holds with --source KIND: {kinds}' if kinds else ''}."
-            f"{by_setting}"
+            f"lists. Choose another file{source_hint}.{backbone_hint}"
         )
     if header.get("kind") == "training":
         raise CheckpointError(f"{weights} is for --resume alone. Give the folder of its run to --weights.")
     tensors = read_weights(weights)
-    trained = model
+    trained = model  # the network with the stored outputs, into which the file is loaded
     if isinstance(header.get("model"), dict):
-        ours = describe(model)
-        theirs = ModelInfo.from_header(header)
-        normalised_as(model, theirs.clip.mean, theirs.clip.std)
-        if theirs.spec is ours.spec and not are_alike(ours.outputs, theirs.outputs):
-            trained = build_for(ours, theirs.outputs)
-    tensors = _renew_other_stage(tensors, trained)
+        info = describe(model)
+        stored = ModelInfo.from_header(header)
+        normalised_as(model, stored.clip.mean, stored.clip.std)
+        if stored.spec is info.spec and not are_outputs_equivalent(info.outputs, stored.outputs):
+            trained = build_for_outputs(info, stored.outputs)
+    tensors = _reset_incompatible_temporal_stage(tensors, trained)
     try:
         trained.load_state_dict(tensors)
     except RuntimeError as error:
-        why = _why_not(trained, tensors, error)
-        raise CheckpointError(f"The weights in {weights} do not fit this model: {why}") from error
+        reason = _explain_mismatch(trained, tensors, error)
+        raise CheckpointError(f"The weights in {weights} do not fit this model: {reason}") from error
     if trained is model:
-        return Transfer(source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_whole=True)
+        return TransferReport(
+            source="", loaded=tuple(tensors), summary=f"all weights of {weights.name}", is_complete=True
+        )
     return transfer_weights(trained, model)
 
 
 def read_weights(file: Path) -> dict[str, torch.Tensor]:
-    """Return the weights of a model file, with those that it leaves to a published file."""
+    """Return all weights of a model file, including frozen ones that it references in a published file."""
     tensors, header = checkpoint.read(file)
     return load_model(file).state_dict() if "base" in header else tensors
 
 
-def _renew_other_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> dict[str, torch.Tensor]:
-    """Return the weights with the model's untrained temporal stage, if they have none or one of another kind."""
-    ours = {name: tensor for name, tensor in model.state_dict().items() if name.startswith("temporal_stage.")}
-    rest = {name: tensor for name, tensor in tensors.items() if not name.startswith("temporal_stage.")}
+def _reset_incompatible_temporal_stage(tensors: dict[str, torch.Tensor], model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return ``tensors`` with the model's untrained temporal refinement, if they have none or one of another kind."""
+    initial_stage = {name: tensor for name, tensor in model.state_dict().items() if name.startswith("temporal_stage.")}
+    other_tensors = {name: tensor for name, tensor in tensors.items() if not name.startswith("temporal_stage.")}
     buffers = {*dict(model.named_buffers()), "temporal_stage.is_lesion"}  # not every stage has all of them
-    return tensors if tensors.keys() - rest.keys() - buffers == ours.keys() - buffers else rest | ours
+    stored_stage_keys = tensors.keys() - other_tensors.keys()
+    is_same_kind = stored_stage_keys - buffers == initial_stage.keys() - buffers
+    return tensors if is_same_kind else other_tensors | initial_stage
 
 
 def _load_plain_state(model: nn.Module, weights: Path) -> ImportReport:
-    """Load a state dict into the user's network, whatever wrappers either of them has."""
+    """Load a plain state dict into a user-defined network, ignoring wrappers such as DDP's on either side."""
     state = read_state(weights)
     model = model.network if isinstance(model, OwnNetwork) else model
-    ours = {bare: key for key, bare in _strip_wrappers(model.state_dict()).items()}
-    renamed = {ours.get(bare, key): state[key] for key, bare in _strip_wrappers(state).items()}
+    model_keys = {stripped: key for key, stripped in _strip_wrappers(model.state_dict()).items()}
+    renamed = {model_keys.get(stripped, key): state[key] for key, stripped in _strip_wrappers(state).items()}
     hint = "To take a part of them, call load_state_dict on that part in the function that builds your network."
     return load_strictly(model, renamed, source=weights.name, dead={}, hint=hint)
 
 
 def _strip_wrappers(keys: Iterable[str]) -> dict[str, str]:
     """Map each key to its name without PyTorch's wrappers, and without the modules that enclose all keys."""
-    paths = {key: [part for part in key.split(".") if part not in ("module", "_orig_mod")] for key in keys}
-    shared = len(os.path.commonprefix([path[:-1] for path in paths.values()]))  # noqa: RUF071 - of lists
-    return {key: ".".join(path[shared:]) for key, path in paths.items()}
+    paths = {
+        key: [component for component in key.split(".") if component not in ("module", "_orig_mod")] for key in keys
+    }
+    prefix_length = len(os.path.commonprefix([path[:-1] for path in paths.values()]))  # noqa: RUF071 - of lists
+    return {key: ".".join(path[prefix_length:]) for key, path in paths.items()}
 
 
-def _why_not(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:
-    """Say what to do about a file of medvid that a model has refused, in place of PyTorch's list of every key."""
+def _explain_mismatch(model: nn.Module, tensors: dict[str, torch.Tensor], error: RuntimeError) -> str:
+    """Return advice on a model file that does not fit a network, to replace PyTorch's list of every key."""
     importers = describe(model).spec.importers
     if "encoder" in importers:
         return "its outputs or settings differ. To take only the encoder, add --source encoder"
     if not str(error).startswith("Error(s) in loading state_dict"):  # the network has its own explanation
         return str(error)
-    misfits = compare(model, tensors, source="", dead={}).problems(EXAMPLES)
+    mismatches = compare(model, tensors, source="", dead={}).problems(EXAMPLES)
     if is_own(describe(model).name):
         remedy = "Give the network that they were trained in, or leave out --weights."
-        return "\n".join([f"its layers or outputs differ. {remedy}", *misfits])
+        return "\n".join([f"its layers or outputs differ. {remedy}", *mismatches])
     remedy = "Leave out --model and the model.… settings, so that the file's apply."
-    return "\n".join([f"its outputs or settings differ. {remedy}", *misfits])
+    return "\n".join([f"its outputs or settings differ. {remedy}", *mismatches])
 
 
-def base_of(start: Start, model: nn.Module, begun: ImportReport | None) -> Base | None:
-    """Return what the model file may leave out, as ``train.save`` asks.
+def describe_frozen_base(setup: RunSetup, model: nn.Module, import_report: ImportReport | None) -> Base | None:
+    """For ``train.save=trained``, describe the frozen weights that the model file omits, and the file that has them.
 
     Raises:
-        ConfigError: nothing may be left out: the run starts from no published weights, nothing is frozen, or what is
-            frozen is not in them.
+        ConfigError: nothing can be omitted: the run starts from no published weights, nothing is frozen, or the
+            frozen parameters are not in these weights.
     """
-    weights, source = start.weights, start.source
-    if start.composed.config.train.save == "all":
+    weights = setup.weights
+    source = setup.source
+    if setup.resolved.config.train.save == "all":
         return None
-    if start.past is not None:
-        return Base.from_dict(StoredRun(start.directory).training_record["base"])
+    if setup.resume_state is not None:
+        return Base.from_dict(StoredRun(setup.directory).training_record["base"])
     owners = {name: model.get_submodule(name.rpartition(".")[0]) for name in find_frozen_parameters(model)}
-    frozen = {name for name, layer in owners.items() if not is_changed(layer)}  # a change may draw random numbers
-    if begun is None or weights is None or source is None or not frozen:
+    # A layer that a derived model has modified may have been initialised at random, so it cannot be omitted.
+    frozen = {name for name, layer in owners.items() if not is_changed(layer)}
+    if import_report is None or weights is None or source is None or not frozen:
         raise ConfigError(
             "train.save=trained leaves out frozen weights that can be obtained again: start from published weights "
             "(--weights FILE --source KIND) and freeze a part of the model (train.trainable), or set train.save=all."
         )
-    if lost := sorted({get_changes(model).former_names.get(name, name) for name in frozen} - set(begun.loaded)):
+    former_names = get_changes(model).former_names
+    if missing := sorted({former_names.get(name, name) for name in frozen} - set(import_report.loaded)):
         raise ConfigError(
-            f"train.save=trained would lose {len(lost)} frozen parameters that {weights} does not hold: "
-            f"{few(lost)}. Set train.save=all."
+            f"train.save=trained would lose {len(missing)} frozen parameters that {weights} does not hold: "
+            f"{few(missing)}. Set train.save=all."
         )
     return Base(
         file=weights.name,
@@ -266,8 +293,8 @@ def base_of(start: Start, model: nn.Module, begun: ImportReport | None) -> Base 
     )
 
 
-def start_of(weights: Path | None, source: str | None) -> dict[str, str | None] | None:
-    """Return the weights a run starts from, as recorded under ``begun_from``; None for random weights.
+def describe_weights_file(weights: Path | None, source: str | None) -> dict[str, str | None] | None:
+    """Return the name, hash and importer of initial weights, the record's ``begun_from``; None for random weights.
 
     Raises:
         CheckpointError: there is no such file.
@@ -280,20 +307,28 @@ def start_of(weights: Path | None, source: str | None) -> dict[str, str | None] 
 
 
 def find_frozen_parameters(network: nn.Module) -> dict[str, nn.Parameter]:
-    """Return the parameters that learn neither in the steps nor in a layer's ``after_training``, by name."""
-    late = tuple(f"{name}." for name in find_abilities(network).late_layers)
+    """Return, by name, the parameters that neither the optimiser nor a layer's ``after_training`` changes."""
+    late_prefixes = tuple(f"{name}." for name in find_abilities(network).late_layers)
     parameters = network.named_parameters()
-    return {name: each for name, each in parameters if not each.requires_grad and not name.startswith(late)}
+    return {
+        name: parameter
+        for name, parameter in parameters
+        if not parameter.requires_grad and not name.startswith(late_prefixes)
+    }
 
 
 def record_frozen_parts(session: Session) -> None:
-    """Record the initial weights of each part, if the network can change or freeze its parts by itself."""
+    """Record a hash of each child module's initial weights, if the network freezes and unfreezes them in phases."""
     if find_methods(session.network).has_stages:
-        session.run.update(frozen_parts={name: weights_hash(part) for name, part in session.network.named_children()})
+        session.run.update(frozen_parts={name: weights_hash(child) for name, child in session.network.named_children()})
 
 
 def find_unchanged_parts(session: Session) -> dict[str, nn.Module]:
-    """Return the parts of the trained network that still have their initial weights, by name."""
-    children, initial = session.network.named_children(), session.run.record.get("frozen_parts", {})
-    frozen = {name: part for name, part in children if {each.requires_grad for each in part.parameters()} == {False}}
-    return {name: part for name, part in frozen.items() if name not in initial or initial[name] == weights_hash(part)}
+    """Return the child modules of the trained network that still have their initial weights, by name."""
+    initial_hashes = session.run.record.get("frozen_parts", {})
+    unchanged = {}
+    for name, child in session.network.named_children():
+        is_frozen = {parameter.requires_grad for parameter in child.parameters()} == {False}
+        if is_frozen and (name not in initial_hashes or initial_hashes[name] == weights_hash(child)):
+            unchanged[name] = child
+    return unchanged

@@ -20,30 +20,30 @@ from medvid.fitting.session import Session
 from medvid.system.cards import is_experimental_enabled
 from medvid.system.gpu_errors import is_out_of_memory
 from medvid.system.graphs import CaptureError, Graph, allow_capture, warm_up
-from medvid.training.scaling.strategies import unchanged
+from medvid.training.scaling.strategies import preserve_buffers
 from medvid_core.cases import Batch
 from medvid_core.training.trainer import Trainer
 
 _EAGER_CALLS = 2
-"""So many calls in a row must have had a signature before it is captured. They also tune and compile the kernels."""
+"""This many calls in a row must share a signature before it is captured. They also tune and compile the kernels."""
 
 STEPS_UNTIL_REPLAY = 2 * _EAGER_CALLS + 1
-"""After so many equal steps, both graphs exist if they ever will."""
+"""After this many steps with the same signature, both graphs exist if they ever will."""
 
-_MOST_CAPTURES = 8
+_MAX_CAPTURES = 8
 """A signature that changes more often than this is not worth further captures."""
 
 _TOLERANCE = 1e-4
 """The relative difference from the eager call that a replay may always have."""
 
 _NOISE_FACTOR = 4
-"""Kernels that add in any order give other gradients in each call. A replay may differ so many times as much."""
+"""Non-deterministic kernels give other gradients in each call. A replay may differ by this multiple of that noise."""
 
 _MEMORY_FACTOR = 2.2
-"""A graph needs so many times its own memory to be free: for itself, for an eager step, and a reserve."""
+"""This multiple of a graph's memory must be free: for the graph itself, for an eager step, and as a reserve."""
 
-_DESCRIPTIONS = frozenset({"case_id", "group_id", "problem", "is_unavailable"})
-"""The entries of a batch that are lists. A graph cannot follow them, so the captured call does not get them."""
+_NON_TENSOR_KEYS = frozenset({"case_id", "group_id", "problem", "is_unavailable"})
+"""The entries of a batch that are lists. A graph cannot update them, so they are removed for the captured call."""
 
 type _Losses = dict[str, Tensor]
 type _Backpropagate = Callable[[Trainer, Any, Mapping[str, Tensor]], _Losses]
@@ -51,7 +51,7 @@ type _Backpropagate = Callable[[Trainer, Any, Mapping[str, Tensor]], _Losses]
 
 @contextmanager
 def replay_steps(session: Session, trainer: Trainer) -> Iterator[Trainer]:
-    """Yield a trainer that replays its steps where it can, and give the graphs' memory back afterwards."""
+    """Yield a trainer that replays its steps as CUDA graphs where it can, and free their memory afterwards."""
     if not _may_capture(session, trainer):
         yield trainer
         return
@@ -62,7 +62,7 @@ def replay_steps(session: Session, trainer: Trainer) -> Iterator[Trainer]:
     micro_batches = MicroBatchReplay(trainer, report)
     updates = UpdateReplay(micro_batches, report)
     try:
-        # A graph would skip whatever a program's optimiser does in Python.
+        # A graph would skip whatever a user-defined optimiser does in Python.
         run_update = trainer.run_update if session.config.optimizer.is_own else updates
         yield replace(trainer, run_micro_batch=micro_batches, run_update=run_update)
     finally:
@@ -71,12 +71,12 @@ def replay_steps(session: Session, trainer: Trainer) -> Iterator[Trainer]:
 
 
 def _may_capture(session: Session, trainer: Trainer) -> bool:
-    """Whether one process trains on a GPU, with a network and a loss that are declared capturable and are unchanged."""
+    """Return whether one process trains on a GPU, with a network and a loss that are capturable and unmodified."""
     model = session.composed.model
     is_declared = model.capturable and model.change is None and session.composed.loss.capturable
     is_wrapped = trainer.model is not session.network or trainer.loss is not session.loss
-    is_alone = session.accelerator.num_processes == 1
-    is_possible = is_declared and is_alone and not is_wrapped and session.accelerator.device.type == "cuda"
+    is_single_process = session.accelerator.num_processes == 1
+    is_possible = is_declared and is_single_process and not is_wrapped and session.accelerator.device.type == "cuda"
     return is_possible and is_experimental_enabled()
 
 
@@ -94,7 +94,7 @@ class _Replay[T]:
         self._captured_signature: object = None
         self._last_signature: object = None
         self._repeats = 0
-        self._captures_left = _MOST_CAPTURES
+        self._captures_left = _MAX_CAPTURES
 
     def release(self) -> None:
         """Free the graph's memory."""
@@ -114,7 +114,7 @@ class _Replay[T]:
         return is_new and self._repeats >= _EAGER_CALLS and self._captures_left > 0
 
     def _capture(self, capture: Callable[[], Graph[T]]) -> None:
-        """Replace the graph by one for the signature of the last call, or say why there is none."""
+        """Replace the graph by one for the signature of the last call, or report why that has failed."""
         self.graph = None
         self._captures_left -= 1
         try:
@@ -126,15 +126,15 @@ class _Replay[T]:
         self._captured_signature = self._last_signature
 
 
-class _Result(NamedTuple):
+class _PassResult(NamedTuple):
     """The terms of the loss of one micro-batch, and the gradient of each parameter."""
 
     losses: _Losses
     gradients: list[Tensor | None]
 
 
-class MicroBatchReplay(_Replay[_Result]):
-    """Stands in for `medvid_core.training.step.backpropagate`."""
+class MicroBatchReplay(_Replay[_PassResult]):
+    """Replaces `medvid_core.training.step.backpropagate`, the forward and backward pass, by a CUDA graph."""
 
     def __init__(self, trainer: Trainer, report: Callable[[str], None]) -> None:
         super().__init__("the forward and backward pass", report)
@@ -143,33 +143,33 @@ class MicroBatchReplay(_Replay[_Result]):
 
     def __call__(self, eager: _Backpropagate, trainer: Trainer, batch: Batch, counts: Mapping[str, Tensor]) -> _Losses:
         """Add the gradients of a micro-batch, and return its contribution to each term of the loss."""
-        tensors_only = {key: value for key, value in batch.items() if key not in _DESCRIPTIONS}
+        tensors_only = {key: value for key, value in batch.items() if key not in _NON_TENSOR_KEYS}
         inputs, structure = tree_flatten((tensors_only, dict(counts)))
         if not all(isinstance(value, Tensor) and value.is_cuda for value in inputs):
             return eager(trainer, batch, counts)
 
-        def compute(*tensors: Tensor) -> _Result:
+        def compute(*tensors: Tensor) -> _PassResult:
             with _set_gradients_aside(trainer.parameters):
                 losses = eager(trainer, *tree_unflatten(tensors, structure))
-                return _Result(losses, [weight.grad for weight in trainer.parameters])
+                return _PassResult(losses, [weight.grad for weight in trainer.parameters])
 
         signature = (structure, [(tensor.shape, tensor.dtype) for tensor in inputs], self._describe_modules())
         graph = self._find_graph(signature)
         if self._is_capture_due:
             buffers = [buffer for module in self._modules for buffer in module.buffers(recurse=False)]
-            self._capture(lambda: _Trial(compute, inputs, buffers).capture_and_check())
+            self._capture(lambda: _CaptureTrial(compute, inputs, buffers).capture_and_check())
             graph = self.graph
         if graph is not None:
             return _replay_and_accumulate(graph, inputs, trainer.parameters)
         try:
             return eager(trainer, batch, counts)
         except RuntimeError as error:
-            if is_out_of_memory(error):  # the step is repeated, and needs the graph's memory more
+            if is_out_of_memory(error):  # the step will be repeated, and needs the graph's memory
                 self.release()
             raise
 
     def _describe_modules(self) -> list[object]:
-        """Return what a graph relies on: the mode of each module, where its tensors are, and which of them learn."""
+        """Return what a graph relies on: each module's mode, its tensors' addresses, and which require gradients."""
         description: list[object] = [module.training for module in self._modules]
         for module in self._modules:  # PyTorch's iterators would take ten times as long, in every step
             for tensor in (*module._parameters.values(), *module._buffers.values()):
@@ -177,16 +177,20 @@ class MicroBatchReplay(_Replay[_Result]):
         return description
 
 
-def _replay_and_accumulate(graph: Graph[_Result], inputs: Sequence[Tensor], weights: Sequence[nn.Parameter]) -> _Losses:
+def _replay_and_accumulate(
+    graph: Graph[_PassResult], inputs: Sequence[Tensor], weights: Sequence[nn.Parameter]
+) -> _Losses:
     """Replay a micro-batch, and give each weight the sum of its new gradient and of any that it had before."""
-    earlier = {index: weight.grad for index, weight in enumerate(weights) if weight.grad is not None}
-    if earlier:  # these may be the graph's own tensors, which the replay overwrites
-        earlier = dict(zip(earlier, torch._foreach_mul([*earlier.values()], 1), strict=True))
+    accumulated = {index: weight.grad for index, weight in enumerate(weights) if weight.grad is not None}
+    if accumulated:  # copy them: they may be the graph's own tensors, which the replay overwrites
+        accumulated = dict(zip(accumulated, torch._foreach_mul([*accumulated.values()], 1), strict=True))
     losses, gradients = graph.replay(inputs)
-    new = {index: gradient for index, gradient in enumerate(gradients) if gradient is not None}
-    if shared := sorted(new.keys() & earlier.keys()):
-        torch._foreach_add_([new[index] for index in shared], [earlier[index] for index in shared])
-    for index, gradient in new.items():
+    new_gradients = {index: gradient for index, gradient in enumerate(gradients) if gradient is not None}
+    if common_indices := sorted(new_gradients.keys() & accumulated.keys()):
+        torch._foreach_add_(
+            [new_gradients[index] for index in common_indices], [accumulated[index] for index in common_indices]
+        )
+    for index, gradient in new_gradients.items():
         weights[index].grad = gradient
     return {term: value.clone() for term, value in losses.items()}
 
@@ -205,34 +209,34 @@ def _set_gradients_aside(weights: Sequence[nn.Parameter]) -> Iterator[None]:
 
 
 @dataclass(frozen=True)
-class _Trial:
-    """Tries a graph of one micro-batch beside the eager call. It changes no buffers and no random generators."""
+class _CaptureTrial:
+    """Captures a micro-batch, and verifies the graph against the eager call. Buffers and generators are restored."""
 
-    compute: Callable[..., _Result]
+    compute: Callable[..., _PassResult]
     inputs: Sequence[Tensor]
     buffers: Sequence[Tensor]
 
-    def capture_and_check(self) -> Graph[_Result]:
+    def capture_and_check(self) -> Graph[_PassResult]:
         """Return a graph that computes the same as the eager call, in less time.
 
         Raises:
-            CaptureError: there is none.
+            CaptureError: the capture fails, or the graph is wrong or no faster.
         """
         try:
             return self._capture_and_check()
-        except (RuntimeError, KeyError) as error:  # if the fault is not the trial's, the eager call raises it again
+        except (RuntimeError, KeyError) as error:  # if the capture is not the cause, the eager call raises it again
             raise CaptureError(f"{type(error).__name__}: {error}".partition("\n")[0]) from None
 
-    def _capture_and_check(self) -> Graph[_Result]:
+    def _capture_and_check(self) -> Graph[_PassResult]:
         expected, eager_s = self._run(lambda: self.compute(*self.inputs))
         torch.cuda.empty_cache()
         held_bytes = torch.cuda.memory_reserved()
-        with self._leave_no_trace(), warm_up() as obstacles:
+        with self._preserve_state(), warm_up() as obstacles:
             repeated = _flatten(self.compute(*self.inputs))
         if obstacles:
             raise CaptureError(obstacles[0])
         _require_memory(graph_bytes=torch.cuda.memory_reserved() - held_bytes)
-        with self._leave_no_trace():
+        with self._preserve_state():
             graph = Graph(self.compute, self.inputs)
         replayed, _ = self._run(lambda: graph.replay(self.inputs))  # the first replay uploads the graph
         for name, values in expected.items():
@@ -246,9 +250,9 @@ class _Trial:
             raise CaptureError("it is no faster")
         return graph
 
-    def _run(self, call: Callable[[], _Result]) -> tuple[dict[str, Tensor], float]:
+    def _run(self, call: Callable[[], _PassResult]) -> tuple[dict[str, Tensor], float]:
         """Return what a call computes, and its seconds."""
-        with self._leave_no_trace():
+        with self._preserve_state():
             torch.cuda.synchronize()
             started_at = time.perf_counter()
             result = call()
@@ -257,19 +261,19 @@ class _Trial:
         return _flatten(result), seconds
 
     @contextmanager
-    def _leave_no_trace(self) -> Iterator[None]:
-        with torch.random.fork_rng([torch.cuda.current_device()]), unchanged(self.buffers):
+    def _preserve_state(self) -> Iterator[None]:
+        with torch.random.fork_rng([torch.cuda.current_device()]), preserve_buffers(self.buffers):
             yield
 
 
-def _flatten(result: _Result) -> dict[str, Tensor]:
+def _flatten(result: _PassResult) -> dict[str, Tensor]:
     """Return a copy of all losses and of all gradients, as one vector each."""
     gradients = [gradient.flatten() for gradient in result.gradients if gradient is not None]
     return {"losses": torch.stack([*result.losses.values()]), "gradients": torch.cat(gradients)}
 
 
 def _require_memory(graph_bytes: int) -> None:
-    """Refuse a graph unless eager steps and validations still fit beside it: it keeps its activations' memory."""
+    """Reject a graph unless eager steps and validation still fit beside it, as it keeps its activations' memory."""
     torch.cuda.empty_cache()
     free, total = torch.cuda.mem_get_info()
     allowance = total * torch.cuda.get_per_process_memory_fraction() - torch.cuda.memory_reserved()
@@ -278,7 +282,7 @@ def _require_memory(graph_bytes: int) -> None:
 
 
 class UpdateReplay(_Replay[Tensor]):
-    """Stands in for `medvid_core.training.step.update_weights`, while the gradients are those of a graph."""
+    """Replaces `medvid_core.training.step.update_weights` by a CUDA graph, while the gradients come from a graph."""
 
     def __init__(self, micro_batches: MicroBatchReplay, report: Callable[[str], None]) -> None:
         super().__init__("the optimiser's step", report)

@@ -1,7 +1,7 @@
-"""Score a finished run again, with other metrics, settings of scoring or test annotations.
+"""Score a finished run again, with other metrics, scoring settings or test annotations.
 
-The model file is scored as it is: no checkpoint is chosen, and no part is fitted again. The run's scores are replaced
-only once all cases have new ones, and it counts as finished throughout.
+The model file is scored as it is: no checkpoint is selected, and no post-training fit is repeated. The run's scores are
+replaced only once all cases have new ones, and its status stays "done" throughout.
 """
 
 import copy
@@ -27,13 +27,13 @@ from medvid.system.devices import choose_backends
 from medvid.training.checkpoint import shrink_checkpoints_when_done
 from medvid.training.cohort import load_cohort, prepare_cohort
 from medvid.training.feeding.folder import open_output_cache
-from medvid.training.finish import Fitted, Results, choose_scored_cases, evaluate, write_report
+from medvid.training.finish import FinalScores, FittedModel, choose_scored_cases, evaluate, write_report
 from medvid.training.first_record import describe_dataset, describe_metrics, update_metric_fingerprints
 from medvid.training.followed_method import record_scoring_of_method
 from medvid.training.optimizer import freeze
 from medvid.training.outcome import reserve_run
 from medvid.training.setup import assemble_session, build_learner
-from medvid.training.start import Start
+from medvid.training.start import RunSetup
 from medvid.training.weights import PlanAndWeights
 from medvid_core.errors import StoppedError
 from medvid_core.io.files import write_text
@@ -43,62 +43,62 @@ from medvid_core.runs.record import Run
 from medvid_core.runs.stored import StoredRun
 
 _OPTIONAL_RESULTS = ("live", "frames_alone", "changed_cases")
-"""The entries of a record that a scoring writes only if it has something to say."""
+"""Entries of the record that a scoring writes only if they apply. They are removed first, so that none is stale."""
 
 
 def was_scored_again(directory: Path) -> bool:
-    """Whether `score_again` has replaced the results of a run, or has begun to."""
+    """Return whether `score_again` has replaced the results of a run, or has begun to."""
     return VALIDATED_WITH in StoredRun(directory).training_record
 
 
-def score_again(directory: Path, composed: ResolvedConfig, expect_processes: int | None = None) -> None:
-    """Replace the scores, the tables and the report of a finished run. ``composed`` has today's settings of scoring.
+def score_again(directory: Path, resolved: ResolvedConfig, expect_processes: int | None = None) -> None:
+    """Replace the scores, the tables and the report of a finished run. ``resolved`` has the new scoring settings.
 
     Raises:
         MedvidError: the data or the model cannot be used. StoppedError: the user, or a scheduler, has stopped it.
     """
     try:
         with (
-            reserve_run(composed, PlanAndWeights(), None, directory, expect_processes) as start,
-            shrink_checkpoints_when_done(start),
+            reserve_run(resolved, PlanAndWeights(), None, directory, expect_processes) as setup,
+            shrink_checkpoints_when_done(setup),
         ):
-            _score_and_write(start)
+            _score_and_write(setup)
     except KeyboardInterrupt as error:
         raise StoppedError(f"Stopped while {directory} was scored again.") from error
 
 
-def _score_and_write(start: Start) -> None:
-    session = _open_session(start)
+def _score_and_write(setup: RunSetup) -> None:
+    session = _open_session(setup)
     with open_output_cache(session.config, session.network, session.accelerator) as cache:
         session = replace(session, scorer=replace(session.scorer, run_network=cache.run))
-        with start.progress, start.stop, start.stop.at_once(True):
+        with setup.progress, setup.stop, setup.stop.at_once(True):
             _complete_model(session)
-            fitted = Fitted(session, *choose_scored_cases(session), cache)
+            fitted = FittedModel(session, *choose_scored_cases(session), cache)
             results = evaluate(fitted, Observers(session.registry, enabled=False))
-            _replace_results(fitted, results, is_main=start.accelerator.is_main_process)
+            _replace_results(fitted, results, is_main=setup.accelerator.is_main_process)
 
 
-def _open_session(start: Start) -> Session:
+def _open_session(setup: RunSetup) -> Session:
     """Return the session of a finished run, whose network is that of the model file. Its record is only in memory."""
-    listed = load_cohort(start)
-    cohort = prepare_cohort(start, listed)
-    learner = build_learner(start, cohort)
-    stored = StoredRun(start.directory)
-    train = start.composed.config.train
-    network = load_model(stored.model_file).to(start.accelerator.device)
-    freeze(network, start.composed.model, train.trainable)  # the untrained baseline shares the frozen parts
-    choose_backends(network, start.accelerator.device, train.precision)
-    session = assemble_session(start, cohort, replace(learner, network=network))
-    session = replace(session, run=Run(start.directory, copy.deepcopy(stored.training_record), main=False))
+    unprepared_cohort = load_cohort(setup)
+    cohort = prepare_cohort(setup, unprepared_cohort)
+    learner = build_learner(setup, cohort)
+    stored = StoredRun(setup.directory)
+    train = setup.resolved.config.train
+    network = load_model(stored.model_file).to(setup.accelerator.device)
+    freeze(network, setup.resolved.model, train.trainable)  # the untrained baseline shares the frozen parts
+    choose_backends(network, setup.accelerator.device, train.precision)
+    session = assemble_session(setup, cohort, replace(learner, network=network))
+    session = replace(session, run=Run(setup.directory, copy.deepcopy(stored.training_record), main=False))
     _restore_progress(session)
     _record_scoring(session)
-    for change in cohort.changes:
+    for change in cohort.change_notes:
         session.note(change)
     return session
 
 
 def _restore_progress(session: Session) -> None:
-    """Take the state at the end of training from the record and the log: the checkpoints may have been removed."""
+    """Restore the final training state from the record and the log, since the checkpoints may have been removed."""
     record = session.run.record
     state = session.state
     best = record.get("best") or {}
@@ -106,18 +106,20 @@ def _restore_progress(session: Session) -> None:
     state.best_step = best.get("step") or 0
     state.step = max((line["step"] for line in session.run.stored.log), default=state.best_step)
     state.seconds = record.get("seconds") or 0.0
-    trained = {case.case_id for case in session.data.splits["train"]}
-    state.damaged = {case_id: reason for case_id, reason in record.get("damaged", {}).items() if case_id in trained}
+    train_ids = {case.case_id for case in session.data.splits["train"]}
+    state.damaged = {case_id: reason for case_id, reason in record.get("damaged", {}).items() if case_id in train_ids}
 
 
 def _record_scoring(session: Session) -> None:
-    """Put today's metrics, settings and data into the record, and keep there what validation has used."""
+    """Put the new metrics, settings and data into the record, and keep there the settings that validation used."""
     run = session.run
     record = run.record
-    earlier = read_settings(run.directory)
-    validated_with = {key: earlier[key] for key in VALIDATION_KEYS} | {"metric": read_validation_metric(record)}
+    earlier_settings = read_settings(run.directory)
+    validated_with = {key: earlier_settings[key] for key in VALIDATION_KEYS} | {
+        "metric": read_validation_metric(record)
+    }
     validated_with |= record.get(VALIDATED_WITH, {})
-    outdated = {_describe_other_validation(validated_with, earlier), *record.pop("scoring_notes", ())}
+    outdated_notes = {_describe_other_validation(validated_with, earlier_settings), *record.pop("scoring_notes", ())}
     origins = {key: str(session.composed.origins[key]) for key in list_changed_scoring(run.stored, session.composed)}
     for key in _OPTIONAL_RESULTS:
         record.pop(key, None)
@@ -125,7 +127,7 @@ def _record_scoring(session: Session) -> None:
         metrics=describe_metrics(session),
         dataset=describe_dataset(session),
         origins=record.get("origins", {}) | origins,
-        notes=[note for note in record.get("notes", ()) if note not in outdated],
+        notes=[note for note in record.get("notes", ()) if note not in outdated_notes],
         **{VALIDATED_WITH: validated_with},
     )
     update_metric_fingerprints(session)
@@ -135,33 +137,34 @@ def _record_scoring(session: Session) -> None:
 
 
 def _describe_other_validation(validated_with: Mapping[str, Any], settings: Mapping[str, Any]) -> str:
-    words = [
+    """Return a note if the scoring settings differ from those that validation used; else an empty string."""
+    overrides = [
         quoted_setting(key, validated_with[key]) for key in VALIDATION_KEYS if validated_with[key] != settings[key]
     ]
-    return f"validation used {' '.join(words)}, and what it has chosen or fitted stays" if words else ""
+    return f"validation used {' '.join(overrides)}, and what it has chosen or fitted stays" if overrides else ""
 
 
 def _complete_model(session: Session) -> None:
-    """Let the model predict as it is scored, and add the alarm thresholds that only a new metric needs.
+    """Store the new window overlap in the model, and add alarm thresholds for metrics that have none yet.
 
-    That metric would otherwise choose them on the test cases.
+    Such a metric would otherwise choose its thresholds on the test cases.
     """
     info = describe(session.network)
     alarms = info.alarms or session.run.record.get("alarm_thresholds") or {}
     if own_alarms(session.scorer.metrics, session.scorer.others, alarms, session.reported_split):
-        chosen = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
-        alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in chosen.items()}}
+        new_thresholds = choose_thresholds(session, session.network, {}, "alarm thresholds")["alarms"]
+        alarms = {**alarms, **{name: {**levels, **alarms.get(name, {})} for name, levels in new_thresholds.items()}}
     session.network.medvid = replace(info, overlap=session.config.clip.overlap, alarms=alarms)  # type: ignore[assignment]
 
 
-def _replace_results(fitted: Fitted, results: Results, is_main: bool) -> None:
-    """Write the settings, the record, the tables and the report. Until all are there, the record says so."""
+def _replace_results(fitted: FittedModel, results: FinalScores, is_main: bool) -> None:
+    """Write the settings, the record, the tables and the report. Meanwhile, the record is marked as being scored."""
     session = fitted.session
     run = session.run
     run.main = is_main
-    earlier = run.stored.training_record
-    of_training = {key: earlier[key] for key in ("peak_memory_mib",) if key in earlier}
-    run.update(**of_training, **{IS_SCORING: True})
+    stored_record = run.stored.training_record
+    training_entries = {key: stored_record[key] for key in ("peak_memory_mib",) if key in stored_record}
+    run.update(**training_entries, **{IS_SCORING: True})
     forget_after(run, session.state.step)
     run.log(kind="result", split=session.reported_split, step=session.state.step, **results.summary)
     if is_main:

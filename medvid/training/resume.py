@@ -1,8 +1,8 @@
-"""Resume a run on its own cases, in its own order, whatever has happened to the data since.
+"""Resume a run on the same cases in the same order, even if the data have changed since it stopped.
 
 `ResumeState.read` reads what the run recorded. The set-up then calls its methods in the order of `restore_index`,
 `check_unchanged`, `restore_model_info`, `restore_unlabelled`, `restore_data` and `check_items`. Each restores what it
-can, and refuses what it cannot.
+can, and raises an error for changes that it cannot undo.
 """
 
 import dataclasses
@@ -39,18 +39,18 @@ class ResumeState:
 
     Attributes:
         directory: the folder of the run.
-        parts: the case ids of the training, validation and test parts.
-        left_out: ids of cases that could not be used when it began, or whose patients were in another part.
-        damaged: ids of cases that could not be read since.
-        memory: what it remembers of its cases; None for runs older than such records.
+        split_ids: the case ids of the training, validation and test splits.
+        excluded_ids: the ids of cases that were unusable when it began, or whose patients were in another split.
+        damaged: the ids of cases that could not be read since.
+        memory: the salted hashes and clip counts by which it recognises its cases; None for runs of early releases.
         fingerprint: a hash of all cases and their annotation; empty if it was not recorded.
-        omitted: see `Data`.
+        omitted: the ids of cases that the run does not use, to save time; see `Data`.
         has_finished: whether the run had ended, so that it is only scored again.
     """
 
     directory: Path
-    parts: Mapping[str, Sequence[str]]
-    left_out: frozenset[str]
+    split_ids: Mapping[str, Sequence[str]]
+    excluded_ids: frozenset[str]
     damaged: frozenset[str]
     memory: Memory | None
     fingerprint: str
@@ -66,7 +66,7 @@ class ResumeState:
             DataError: it is damaged, or see `require_resumable`.
         """
         run = StoredRun(directory)
-        remembered = read_identities(run)
+        identities = read_identities(run)
         record = require_resumable(run).training_record
         dataset = record.get("dataset") or {}
         return cls(
@@ -74,30 +74,30 @@ class ResumeState:
             run.splits,
             frozenset((*dataset.get("skipped", ()), *dataset.get("shared", ()))),
             frozenset(record.get("damaged", ())),
-            Memory.from_dict(remembered) if remembered else None,
+            Memory.from_dict(identities) if identities else None,
             dataset.get("fingerprint", ""),
             read_omitted(run),
             has_finished=record.get("status") == "done",
         )
 
-    def check_unchanged(self, composed: ResolvedConfig, index: Index) -> None:
-        """Refuse, as `check_result` does, data and code other than those that the run has learnt with."""
-        outputs = composed.outputs(index.outputs)
+    def check_unchanged(self, resolved: ResolvedConfig, index: Index) -> None:
+        """Raise an error, as `check_result` does, if the data or the code have changed since the run began."""
+        outputs = resolved.outputs(index.outputs)
         if masks_of(outputs) is not None:
-            scan_unknown_contents(index.cases, outputs, composed.config.data_root)  # the processes share this work
+            scan_unknown_contents(index.cases, outputs, resolved.config.data_root)  # the processes share this work
         advice = advise_new_run(self.directory)
         data = CurrentData(index, outputs)
-        check_result(self.directory, Inputs(composed=composed, data=data, is_resumed=True, advice=advice))
+        check_result(self.directory, Inputs(composed=resolved, data=data, is_resumed=True, advice=advice))
 
     def restore_model_info(self, info: ModelInfo) -> ModelInfo:
-        """Return the model as described when the run began: numbers stay standardised over the same training cases."""
+        """Return the model's description as it was when the run began, with the same standardisation of targets."""
         record = StoredRun(self.directory).training_record
-        recorded = record.get("dataset") or {}
-        if "outputs" not in recorded:
+        dataset_entry = record.get("dataset") or {}
+        if "outputs" not in dataset_entry:
             return info
-        outputs = outputs_from(recorded["outputs"])
+        outputs = outputs_from(dataset_entry["outputs"])
         if record.get("inherits") and (header := checkpoint.peek(self.directory / StoredRun.BEST)):
-            return ModelInfo.from_header(header)  # it holds what the weights have brought
+            return ModelInfo.from_header(header)  # it holds the fits that were inherited from the initial weights
         weights = record.get("weights") or {}
         weights = {} if weights.get("name") == RANDOM else weights
         info = dataclasses.replace(info, **{name: record.get(name, False) for name in OF_ANSWERS})
@@ -106,125 +106,142 @@ class ResumeState:
 
     @property
     def _has_other_key(self) -> bool:
+        """Whether the secret key from which pseudonyms are derived has changed since the run began."""
         return self.memory is not None and self.memory.key != SYNTHETIC and self.memory.key != key_fingerprint()
 
     def restore_ids(self, index: Index) -> Index:
-        """Give the run's recordings the ids they had when it began, if another key has changed these."""
+        """Give the run's recordings the ids that they had when it began, if a new pseudonym key has changed these."""
         if self.memory is None or not self._has_other_key:
             return index
-        former = self.memory.former_ids([*index.cases, *index.unlabelled])
-        cases, unlabelled = (
-            tuple(dataclasses.replace(case, case_id=former.get(case.case_id, case.case_id)) for case in each)
-            for each in (index.cases, index.unlabelled)
-        )
-        return dataclasses.replace(index, cases=cases, unlabelled=unlabelled)
+        former_ids = self.memory.former_ids([*index.cases, *index.unlabelled])
+
+        def rename(cases: Sequence[Case]) -> tuple[Case, ...]:
+            return tuple(
+                dataclasses.replace(case, case_id=former_ids.get(case.case_id, case.case_id)) for case in cases
+            )
+
+        return dataclasses.replace(index, cases=rename(index.cases), unlabelled=rename(index.unlabelled))
 
     def _restore_groups(self, index: Index) -> Index:
-        """Join the patients as the run did when it began, as the order of its clips may depend on that."""
-        known = self.memory.cases if self.memory else {}
-        pairs = {(case.group_id, known[case.case_id].patient) for case in index.cases if case.case_id in known}
+        """Group the cases into patients as the run did when it began, since the order of its clips may depend on it."""
+        stored_cases = self.memory.cases if self.memory else {}
+        pairs = {
+            (case.group_id, stored_cases[case.case_id].patient) for case in index.cases if case.case_id in stored_cases
+        }
+        # Each pair is (the patient now, the patient then). The groupings agree if the pairs are one to one.
         has_new_joins = len(dict(pairs)) < len(pairs)
         has_lost_joins = len({patient for _, patient in pairs}) < len(pairs)
         if self.memory and (has_new_joins or has_lost_joins) and fingerprint(index) == self.fingerprint:
             return dataclasses.replace(index, cases=self.memory.restore_groups(index.cases))
-        if known and not has_new_joins:
+        if stored_cases and not has_new_joins:
             return index
         return dataclasses.replace(index, cases=restore_listed_groups(index.cases))
 
     def restore_index(self, index: Index) -> Index:
-        """Return the index with the run's case ids. Masks count as drawn by people if they did when the run began."""
+        """Return the index with the run's case ids and patients. Masks count as manual if they did when it began."""
         index = self._restore_groups(self.restore_ids(index))
         if not any(case.model_labelled for case in index.cases):
             return index
         cases = tuple(dataclasses.replace(case, model_labelled=()) for case in index.cases)
-        as_drawn = dataclasses.replace(index, cases=cases)
-        return as_drawn if fingerprint(as_drawn) == self.fingerprint else index
+        manual_index = dataclasses.replace(index, cases=cases)
+        return manual_index if fingerprint(manual_index) == self.fingerprint else index
 
     @collector_paused()
     def restore_data(self, data: Data) -> tuple[Data, list[str]]:
         """Return the data with a placeholder for every missing training case, and notes on what has changed.
 
-        Nothing is learnt from a placeholder, and the order of all other clips stays the same.
+        A placeholder adds nothing to the loss, and keeps the order of all other clips the same.
 
         Raises:
             DataError: all cases are missing; or one is, and its number of clips is unknown.
         """
-        if not self.parts:
+        if not self.split_ids:
             return data, []
         available = {case.case_id: case for cases in data.splits.values() for case in cases}
-        gone = [name for names in self.parts.values() for name in names if name not in available]
-        known = self.left_out.union(*self.parts.values())
-        present = [case.case_id for case in data.index.cases]
-        new = [name for name in present if name not in known]
+        missing_ids = [name for names in self.split_ids.values() for name in names if name not in available]
+        known_ids = self.excluded_ids.union(*self.split_ids.values())
+        present_ids = [case.case_id for case in data.index.cases]
+        new_ids = [name for name in present_ids if name not in known_ids]
         if self.memory is None:
-            if gone:
+            if missing_ids:
                 raise DataError(
-                    f"{len(gone)} case(s) of {self.directory} are gone: {few(gone)}. {advise_new_run(self.directory)}"
+                    f"{len(missing_ids)} case(s) of {self.directory} are gone: {few(missing_ids)}. "
+                    f"{advise_new_run(self.directory)}"
                 )
             return data, []
         if not available:
-            raise DataError(f"All {len(gone)} cases of {self.directory} are gone. {advise_new_run(self.directory)}")
+            raise DataError(
+                f"All {len(missing_ids)} cases of {self.directory} are gone. {advise_new_run(self.directory)}"
+            )
         notes = []
         if self._has_other_key and any(case.study_uid for case in available.values()):
             notes.append("the pseudonym key has changed since the run began: it keeps its cases and their parts")
-        if gone:
-            notes.append(f"{len(gone)} case(s) of the run are gone, and the run continues without them: {few(gone)}")
-        if new:
-            notes.append(f"{len(new)} case(s) came after the run began and are in no part of it: {few(new)}")
-        same_cases = not gone and not new and self.left_out.isdisjoint(present)
+        if missing_ids:
+            notes.append(
+                f"{len(missing_ids)} case(s) of the run are gone, and the run continues without them: "
+                f"{few(missing_ids)}"
+            )
+        if new_ids:
+            notes.append(f"{len(new_ids)} case(s) came after the run began and are in no part of it: {few(new_ids)}")
+        has_same_cases = not missing_ids and not new_ids and self.excluded_ids.isdisjoint(present_ids)
         data = dataclasses.replace(data, fingerprint=fingerprint(data.index))
-        if same_cases and self.fingerprint not in ("", data.fingerprint):
+        if has_same_cases and self.fingerprint not in ("", data.fingerprint):
             notes.append(
                 "annotations, patients or frame times have changed since the run began; it continues with these"
             )
-            trained = {case.group_id for case in data.splits["train"]}
-            if shared := [case.case_id for case in data.splits.get("test", ()) if case.group_id in trained]:
+            training_patients = {case.group_id for case in data.splits["train"]}
+            if leaked := [case.case_id for case in data.splits.get("test", ()) if case.group_id in training_patients]:
                 notes.append(
-                    f"the patients of {len(shared)} test case(s) are also in training: {few(shared)}. The result will "
+                    f"the patients of {len(leaked)} test case(s) are also in training: {few(leaked)}. The result will "
                     "be too optimistic; a new run keeps them apart"
                 )
-        clips = {name: self.memory.cases[name].clips for name in self.parts["train"] if name not in available}
+        absent_clip_counts = {
+            name: self.memory.cases[name].clips for name in self.split_ids["train"] if name not in available
+        }
         groups = {self.memory.cases[name].patient: case.group_id for name, case in available.items()}
-        training = [
-            available[name] if name in available else _make_placeholder(name, groups.get(patient, patient))
-            for name in self.parts["train"]
-            for patient in (self.memory.cases[name].patient,)
-        ]
-        return dataclasses.replace(data, splits={**data.splits, "train": training}, absent=clips), notes
+        training = []
+        for name in self.split_ids["train"]:
+            patient = self.memory.cases[name].patient
+            if name in available:
+                training.append(available[name])
+            else:
+                training.append(_make_placeholder(name, groups.get(patient, patient)))
+        return dataclasses.replace(data, splits={**data.splits, "train": training}, absent=absent_clip_counts), notes
 
     def restore_unlabelled(self, data: Data) -> Data:
-        """Return the data with the run's own unlabelled videos, in its order. A missing one is reported when drawn.
+        """Return the data with the run's unlabelled videos, in its order. A missing one is reported when sampled.
 
         Raises:
             DataError: some of them hold other recordings now.
         """
-        if not self.parts:
+        if not self.split_ids:
             return data
         if self.memory and (changed := self.memory.changed(data.unlabelled)):
             problem = f"{len(changed)} unlabelled video(s) of {self.directory} hold other recordings: {few(changed)}"
             raise DataError(f"{problem}. {advise_new_run(self.directory)}")
-        former = self.memory.former_ids(data.unlabelled) if self.memory else {}  # pseudonyms may have changed
-        available = {former.get(case.case_id, case.case_id): case for case in data.unlabelled}
+        former_ids = self.memory.former_ids(data.unlabelled) if self.memory else {}  # pseudonyms may have changed
+        available = {former_ids.get(case.case_id, case.case_id): case for case in data.unlabelled}
         names = read_unlabelled(StoredRun(self.directory))
-        return dataclasses.replace(data, unlabelled=[available.get(n) or _make_placeholder(n, n) for n in names])
+        unlabelled = [available.get(name) or _make_placeholder(name, name) for name in names]
+        return dataclasses.replace(data, unlabelled=unlabelled)
 
     def check_items(self, items: Sequence[ClipItem], cases: Sequence[Case]) -> None:
-        """Refuse an epoch whose clips differ from those the run began with: their order would change.
+        """Check that each case has as many clips as when the run began, because their order would otherwise change.
 
         Raises:
-            DataError: naming cases whose annotation has changed.
+            DataError: the annotation of some cases has changed.
         """
-        found = Counter(cases[item.case].case_id for item in items)
-        remembered = self.memory.cases if self.memory is not None else {}
-        if other := [name for name, each in remembered.items() if each.clips != found[name]]:
+        clip_counts = Counter(cases[item.case].case_id for item in items)
+        stored_cases = self.memory.cases if self.memory is not None else {}
+        if changed_ids := [name for name, stored in stored_cases.items() if stored.clips != clip_counts[name]]:
             raise DataError(
-                f"The annotation of {len(other)} case(s) of {self.directory} has changed, and so would their "
-                f"clips: {few(other)}. {advise_new_run(self.directory)} {READER_CHANGED}"
+                f"The annotation of {len(changed_ids)} case(s) of {self.directory} has changed, and so would their "
+                f"clips: {few(changed_ids)}. {advise_new_run(self.directory)} {READER_CHANGED}"
             )
 
 
 def advise_new_run(directory: Path) -> str:
-    """Return what to do with a run that cannot be resumed."""
+    """Return advice for a run that cannot be resumed."""
     weights_option = suggest_weights_option(directory)
     hint = f" ({weights_option} takes over what was learnt)" if weights_option else ""
     return f"Undo the change, or start a new run{hint}."
@@ -237,7 +254,7 @@ def _make_placeholder(name: str, group: str) -> Case:
 
 
 def read_absent(source: Source, frames: Sequence[int]) -> Array:
-    """Refuse to read a missing case.
+    """The reader of a placeholder, which always fails.
 
     Raises:
         DataError: always.

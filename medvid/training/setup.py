@@ -1,4 +1,4 @@
-"""Build the network, and the session that joins it with the cohort."""
+"""Build the network with its loss, optimiser and scorer, and combine them with the data into a `Session`."""
 
 import dataclasses
 from dataclasses import dataclass
@@ -31,11 +31,11 @@ from medvid.settings.run import RunConfig
 from medvid.system import devices
 from medvid.training.cohort import Cohort
 from medvid.training.epoch import plan_batches
-from medvid.training.inputs import epoch_items, limit_windows, model_info
+from medvid.training.inputs import limit_windows, list_epoch_items, model_info
 from medvid.training.loss_module import place_loss
 from medvid.training.optimizer import build_optimizer, freeze
-from medvid.training.pretrained import base_of, initial_network
-from medvid.training.start import Start
+from medvid.training.pretrained import build_initial_network, describe_frozen_base
+from medvid.training.start import RunSetup
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.losses.base import Loss, build_loss
@@ -47,54 +47,54 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.weights import ImportReport
 
 
-def check_data(composed: ResolvedConfig) -> ModelInfo:
-    """Return the model for settings and data; refuse early what would otherwise fail hours later.
+def check_data(resolved: ResolvedConfig) -> ModelInfo:
+    """Check settings against data, so that errors do not appear hours into a run. Return the model's description.
 
     Raises:
         MedvidError: see `open_data` and `model_info`. DataError: a fan mask does not fit its video.
     """
-    data = open_data(composed)
-    check_fans([case for cases in data.splits.values() for case in cases], composed.config.clip.fan_crop)
-    info = model_info(composed, data.index.outputs, data.splits["train"])
-    _require_fitting_loss(composed, info)
-    refuse_idle_change(build_model(info), composed.model)  # also, what it needs may not be installed
-    _try_optimizer_and_transform(composed.config, info)
+    data = open_data(resolved)
+    check_fans([case for cases in data.splits.values() for case in cases], resolved.config.clip.fan_crop)
+    info = model_info(resolved, data.index.outputs, data.splits["train"])
+    _require_compatible_loss(resolved, info)
+    refuse_idle_change(build_model(info), resolved.model)  # building it also reveals missing dependencies
+    _try_optimizer_and_transform(resolved.config, info)
     return info
 
 
 def _try_optimizer_and_transform(config: RunConfig, info: ModelInfo) -> None:
-    """Refuse those of a program if they fail on made-up inputs."""
+    """Run a user-defined optimiser and transform on dummy inputs, and raise an error if they fail."""
     check_transform(config.augment.transform, info)
     if config.optimizer.is_own:
         device = devices.create_accelerator(config.train.precision).device  # some optimisers need a GPU
         check_optimizer(get_object("optimizer", config.optimizer.name), device)
 
 
-def _require_fitting_loss(composed: ResolvedConfig, info: ModelInfo) -> None:
-    if is_sum(composed.loss_terms):
-        require_matching_outputs(composed.loss_terms, info.outputs)
+def _require_compatible_loss(resolved: ResolvedConfig, info: ModelInfo) -> None:
+    if is_sum(resolved.loss_terms):
+        require_matching_outputs(resolved.loss_terms, info.outputs)
     else:
-        require_tasks(composed.loss, info.outputs)
+        require_tasks(resolved.loss, info.outputs)
 
 
-def require_trained_heads_early(composed: ResolvedConfig, info: ModelInfo) -> None:
-    """Like `require_trained_heads`, before a run begins. Its weights must hold no more than an encoder."""
-    if needs_trial(composed, info.outputs):
+def require_trained_heads_early(resolved: ResolvedConfig, info: ModelInfo) -> None:
+    """Call `require_trained_heads` before a run begins. The run's initial weights must cover at most an encoder."""
+    if needs_trial(resolved, info.outputs):
         with isolate():
             network = build_model(info)
-            freeze(network, composed.model, composed.config.train.trainable)
-            loss = build_loss(composed.loss, composed.config.loss.config, info.outputs)
-            require_trained_heads(composed, network, loss, ())
+            freeze(network, resolved.model, resolved.config.train.trainable)
+            loss = build_loss(resolved.loss, resolved.config.loss.config, info.outputs)
+            require_trained_heads(resolved, network, loss, ())
 
 
 @dataclass(frozen=True)
 class Learner:
-    """The network and all that trains and scores it, whatever the videos contain. The fields are those of `Session`."""
+    """The network with its loss, optimiser and scorer. `Session` has the same fields, and documents them."""
 
     network: nn.Module
     info: ModelInfo
     clips: ClipPlan
-    begun: ImportReport | None
+    import_report: ImportReport | None
     base: Base | None
     backend: dict[str, Any] | None
     average: nn.Module | None
@@ -104,43 +104,56 @@ class Learner:
     scorer: Scorer
 
 
-def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learner:
-    """Build the network, and everything that trains and scores it."""
-    composed, config = start.composed, start.composed.config
-    accelerator = start.accelerator
+def build_learner(setup: RunSetup, cohort: Cohort, is_trial: bool = False) -> Learner:
+    """Build the network, and everything that trains and scores it.
+
+    With ``is_trial``, the network is only benchmarked for a plan, so user-defined code is not checked.
+    """
+    resolved = setup.resolved
+    config = resolved.config
+    accelerator = setup.accelerator
     clips = cohort.clips
     cases = () if is_trial else cohort.data.index.cases
-    model, info, begun = initial_network(start, cohort.info)
+    network, info, import_report = build_initial_network(setup, cohort.info)
     if not is_trial:  # a plan may time networks that it does not choose
-        refuse_idle_change(model, composed.model)
+        refuse_idle_change(network, resolved.model)
         _try_optimizer_and_transform(config, info)
-    layers = [name for name, _ in model.named_modules()]
-    if (layer := config.study.features) not in layers:
-        raise ConfigError(f"study.features={layer}: the model has no such layer.{did_you_mean(layer, layers)}")
-    if find_abilities(model).revises_answers and config.clip.blend != "mean":
+    layers = [name for name, _ in network.named_modules()]
+    if (feature_layer := config.study.features) not in layers:
+        raise ConfigError(
+            f"study.features={feature_layer}: the model has no such layer.{did_you_mean(feature_layer, layers)}"
+        )
+    if find_abilities(network).revises_answers and config.clip.blend != "mean":
         raise ConfigError("This network follows whole recordings, and has no windows to centre. Set clip.blend=mean.")
-    freeze(model, composed.model, config.train.trainable)
-    _require_fitting_loss(composed, info)
-    spec = dataclasses.replace(info.clip, streams=clips.spec.streams)
-    learnt = dataclasses.replace(clips, spec=spec, feature_precision=config.train.feature_precision)
-    learnt = dataclasses.replace(learnt, config=limit_windows(learnt.config, config.train))
-    loss = build_loss(composed.loss, config.loss.config, info.outputs)
+    freeze(network, resolved.model, config.train.trainable)
+    _require_compatible_loss(resolved, info)
+    training_clips = dataclasses.replace(
+        clips,
+        spec=dataclasses.replace(info.clip, streams=clips.spec.streams),
+        feature_precision=config.train.feature_precision,
+        config=limit_windows(clips.config, config.train),
+    )
+    loss = build_loss(resolved.loss, config.loss.config, info.outputs)
     if is_trial and list_functions(loss):
         loss = copy_loss(loss)
     loss_module = place_loss(loss, accelerator, config, is_shared=not is_trial)
-    # the factors of a short run may name layers that the user has left out
-    optional = composed.method.short.settings.get("optimizer.lr_scale", ()) if composed.method else ()
+    # The learning rate factors of a method's short schedule may name layers that the user has removed.
+    optional_prefixes = resolved.method.short.settings.get("optimizer.lr_scale", ()) if resolved.method else ()
     is_selection = config.train.trainable != "all"
-    metrics = list_run_metrics(composed, info.outputs, cases, StoredRun(start.directory) if start.past else None)
+    metrics = list_run_metrics(
+        resolved, info.outputs, cases, StoredRun(setup.directory) if setup.resume_state else None
+    )
     return Learner(
-        network=model,
+        network=network,
         info=info,
-        clips=learnt,
-        begun=begun,
-        base=base_of(start, model, begun),
-        backend=devices.choose_backends(model, accelerator.device, config.train.precision),
-        average=copy_module(model).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
-        optimizer=build_optimizer(config.optimizer, model, loss_module, is_selection=is_selection, optional=optional),
+        clips=training_clips,
+        import_report=import_report,
+        base=describe_frozen_base(setup, network, import_report),
+        backend=devices.choose_backends(network, accelerator.device, config.train.precision),
+        average=copy_module(network).eval().requires_grad_(False).to(accelerator.device) if config.train.ema else None,
+        optimizer=build_optimizer(
+            config.optimizer, network, loss_module, is_selection=is_selection, optional_patterns=optional_prefixes
+        ),
         loss=loss,
         loss_module=loss_module,
         scorer=Scorer(
@@ -149,32 +162,42 @@ def build_learner(start: Start, cohort: Cohort, is_trial: bool = False) -> Learn
             dataclasses.replace(clips, spec=info.clip),
             accelerator.device,
             config.evaluate,
-            pointing_of(composed.model, config.evaluate),
-            watch=start.progress.frames,
+            pointing_of(resolved.model, config.evaluate),
+            watch=setup.progress.frames,
         ),
     )
 
 
-def assemble_session(start: Start, cohort: Cohort, learner: Learner) -> Session:
-    """Return a session whose batches are not yet divided among processes. For ``auto``, they are the smallest."""
-    config = start.composed.config
+def assemble_session(setup: RunSetup, cohort: Cohort, learner: Learner) -> Session:
+    """Return a session with preliminary batches: not yet sharded among processes, and of minimal size for ``auto``."""
+    config = setup.resolved.config
     cases = cohort.data.splits["train"]
-    items = epoch_items(start.composed, cases, learner.info, cohort.data.absent, cohort.data.omitted)
-    if start.past is not None:
-        start.past.check_items(items, cases)
-    smallest = start.accelerator.num_processes * config.train.accumulate
-    size = smallest if config.train.batch_size == "auto" else int(config.train.batch_size)
+    items = list_epoch_items(setup.resolved, cases, learner.info, cohort.data.absent, cohort.data.omitted)
+    if setup.resume_state is not None:
+        setup.resume_state.check_items(items, cases)
+    min_batch_size = setup.accelerator.num_processes * config.train.accumulate
+    batch_size = min_batch_size if config.train.batch_size == "auto" else int(config.train.batch_size)
     return Session(
-        **vars(learner),
-        accelerator=start.accelerator,
-        run=Run(start.directory, main=start.progress.enabled),
-        progress=start.progress,
-        stop=start.stop,
-        composed=start.composed,
+        network=learner.network,
+        info=learner.info,
+        clips=learner.clips,
+        import_report=learner.import_report,
+        base=learner.base,
+        backend=learner.backend,
+        average=learner.average,
+        optimizer=learner.optimizer,
+        loss=learner.loss,
+        loss_module=learner.loss_module,
+        scorer=learner.scorer,
+        accelerator=setup.accelerator,
+        run=Run(setup.directory, main=setup.progress.enabled),
+        progress=setup.progress,
+        stop=setup.stop,
+        composed=setup.resolved,
         registry=registry(),
         data=cohort.data,
         training_cases=thin_videos(learner.info, harmonise_all(learner.info, cases)),
         items=items,
-        batches=plan_batches(config, cases, items, size),
+        batches=plan_batches(config, cases, items, batch_size),
         prepared=cohort.prepared,
     )

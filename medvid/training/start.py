@@ -1,4 +1,4 @@
-"""What a run has before its data and its network."""
+"""The settings, folder and device of a run, which exist before its data are loaded and its network is built."""
 
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,27 +12,27 @@ from medvid_core.runtime.processes import Accelerator
 
 
 @dataclass(frozen=True, kw_only=True)
-class Start:
-    """Everything from which a session is built, once its settings are final. The session shares these objects.
+class RunSetup:
+    """The inputs from which a `Session` is built, once the settings are final. The session shares these objects.
 
     Attributes:
-        composed: the settings of the run.
+        resolved: the settings of the run.
         directory: the folder of the run.
         accelerator: the device and the other processes.
         progress: the console. Only the process in which it is enabled writes the run's folder.
-        stop: listens for Ctrl-C and SIGTERM once it is entered.
-        clock: has run since the set-up began.
-        past: what the resumed run remembers; None for a new run.
-        weights: a model file whose weights training starts from.
-        source: the importer that reads that file; None if it is a model file of medvid.
+        stop: handles Ctrl-C and SIGTERM while it is entered as a context manager.
+        clock: measures the time since the set-up began.
+        resume_state: what was stored by the run that is being resumed; None for a new run.
+        weights: the file of the initial weights; None for random initialisation.
+        source: the name of the importer that reads that file; None if it is a model file of medvid.
     """
 
-    composed: ResolvedConfig
+    resolved: ResolvedConfig
     directory: Path
     accelerator: Accelerator
     progress: Progress
     stop: StopRequest = field(default_factory=StopRequest)
     clock: Clock = field(default_factory=Clock)
-    past: ResumeState | None = None
+    resume_state: ResumeState | None = None
     weights: Path | None = None
     source: str | None = None

@@ -1,4 +1,4 @@
-"""Equip the core's training loop for a run: its strategy, its method, its observers and its caches."""
+"""Build the `Trainer` for the core's training loop: distributed strategy, training method, observers and caches."""
 
 import copy
 import inspect
@@ -23,15 +23,15 @@ from medvid.system.progress import announce_first_call
 from medvid.training.callback_watch import CallbackWatch
 from medvid.training.criterion import count_failures
 from medvid.training.dividing import BatchDivider
-from medvid.training.feeding.folder import frame_caches
+from medvid.training.feeding.folder import open_frame_caches
 from medvid.training.loss_module import MarginalLoss
 from medvid.training.optimizer import learning_rate
 from medvid.training.pace import watch_pace
 from medvid.training.scaling.strategies import DataParallel
 from medvid.training.scaling.whole_batch import WholeBatchLoss
-from medvid.training.start import Start
+from medvid.training.start import RunSetup
 from medvid.training.teaching.teacher import MeanTeacher
-from medvid.training.trial import ReloadingCheck
+from medvid.training.trial import RebuildCheck
 from medvid_core.data.loader import ClipPlan
 from medvid_core.data.sampling import steps_per_epoch
 from medvid_core.losses.base import Loss, segmentation_output
@@ -48,15 +48,15 @@ def build_trackers(config: RunConfig) -> dict[str, object]:
     Raises:
         PluginError: no plugin offers one. ConfigError: something a tracker needs is not installed.
     """
-    found = {}
+    trackers = {}
     for name in config.train.trackers:
         spec = registry().get(TrackerSpec, name)
-        found[f"{registry().find('tracker', name).distribution}:{spec.name}"] = resolve(spec.build)(config)
-    return found
+        trackers[f"{registry().find('tracker', name).distribution}:{spec.name}"] = resolve(spec.build)(config)
+    return trackers
 
 
 def choose_strategy(session: Session) -> DataParallel:
-    """Return how the processes train the network together."""
+    """Return the distributed strategy: sharded if ``train.shard`` is set for several processes, else data parallel."""
     if session.config.train.shard and session.accelerator.num_processes > 1:
         from medvid.training.scaling.sharding import Sharded
 
@@ -66,12 +66,12 @@ def choose_strategy(session: Session) -> DataParallel:
 
 def choose_method(session: Session) -> TrainingMethod:
     """Return the training method of a plugin, or else the mean teacher if there are unlabelled videos."""
-    offered: TrainingMethod | None = session.registry.manager.hook.medvid_method(session=session)
-    return offered or (MeanTeacher(session) if session.data.unlabelled else TrainingMethod())
+    plugin_method: TrainingMethod | None = session.registry.manager.hook.medvid_method(session=session)
+    return plugin_method or (MeanTeacher(session) if session.data.unlabelled else TrainingMethod())
 
 
-def build_lone_trainer(session: Session, method: TrainingMethod) -> Trainer:
-    """Return what trains the session's network in this process alone, and unobserved. A trial takes its steps."""
+def build_single_process_trainer(session: Session, method: TrainingMethod) -> Trainer:
+    """Return a trainer without distribution, validation or observers. Trial steps use it as it is."""
     config = session.config
     batches = session.batches
     dataset = session.build_dataset()
@@ -113,32 +113,35 @@ def build_lone_trainer(session: Session, method: TrainingMethod) -> Trainer:
 
 
 def build_trainer(
-    start: Start,
+    setup: RunSetup,
     session: Session,
     strategy: DataParallel,
     method: TrainingMethod,
     trackers: Mapping[str, object],
     callbacks: CallbackWatch,
 ) -> Trainer:
-    """Wrap the network for the processes, and return all that the loop needs. Any checkpoint must be loaded."""
+    """Wrap the network for distributed training, and return the run's trainer. Load any checkpoint before this."""
     train = session.config.train
     model, optimizer = strategy.prepare()
-    lone = build_lone_trainer(session, method)
+    base_trainer = build_single_process_trainer(session, method)
     report = LiveReport(session) if session.run.main else None
-    pace = watch_pace(start, session.note)
-    own = {name: each for name, each in (("medvid:pace", pace), ("medvid:report", report)) if each}
-    observers = {**trackers, **own, "medvid:callbacks": callbacks}
+    pace = watch_pace(setup, session.note)
+    builtin_observers = {"medvid:pace": pace, "medvid:report": report}
+    active_observers = {name: observer for name, observer in builtin_observers.items() if observer}
+    observers = {**trackers, **active_observers, "medvid:callbacks": callbacks}
     scorer = without_further_metrics(session.scorer, session.config.metrics)
-    first, *others = scorer.metrics
-    metrics = (count_failures(first, lone.higher_is_better), *others)
+    first_metric, *other_metrics = scorer.metrics
+    metrics = (count_failures(first_metric, base_trainer.higher_is_better), *other_metrics)
     on_masks = report.cases.keep_frame if report else scorer.on_masks
-    divider = announce_first_call(BatchDivider(session, is_new=start.past is None), session.progress)
-    loss, explain_divergence = _allow_unknown_classes(session), lone.explain_divergence
+    divider = announce_first_call(BatchDivider(session, is_new=setup.resume_state is None), session.progress)
+    loss = _allow_unknown_classes(session)
+    explain_divergence = base_trainer.explain_divergence
     if not session.composed.loss.capturable:  # a CUDA graph would not keep the watch's records
-        loss = watch = LossWatch(loss, lone)
-        explain_divergence = watch.explain_divergence
-    listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageFollower(session))
-    check_reloading = ReloadingCheck(session)
+        loss_watch = LossWatch(loss, base_trainer)
+        loss = loss_watch
+        explain_divergence = loss_watch.explain_divergence
+    listeners = (session.network, inspect.unwrap(session.loss), strategy, _AverageAttributeSync(session))
+    check_reloading = RebuildCheck(session)
 
     def after_saving() -> None:
         check_reloading()
@@ -146,7 +149,7 @@ def build_trainer(
             pace.skip_pause()
 
     return replace(
-        lone,
+        base_trainer,
         model=model,
         optimizer=optimizer,
         strategy=strategy,
@@ -154,19 +157,19 @@ def build_trainer(
         validation_cases=session.list_cases_to_score("val"),
         scorer=replace(scorer, metrics=metrics, on_masks=on_masks),
         observers=Observers(session.registry, observers, enabled=session.run.main, handlers=callbacks.handlers),
-        workers=count_workers(session, lone.dataset.clips),
+        workers=count_workers(session, base_trainer.dataset.clips),
         listeners=[find_methods(listener) for listener in listeners],
         run_passes=cuda_kernels(train.tf32, train.cudnn_benchmark)(divider),
-        run_accumulation=WholeBatchLoss(session) if list_functions(session.loss) else lone.run_accumulation,
+        run_accumulation=WholeBatchLoss(session) if list_functions(session.loss) else base_trainer.run_accumulation,
         explain_divergence=explain_divergence,
-        pack_optimizer=pack_state if session.config.optimizer.is_own else lone.pack_optimizer,
+        pack_optimizer=pack_state if session.config.optimizer.is_own else base_trainer.pack_optimizer,
         after_saving=after_saving,
-        between_steps=callbacks.obey,
+        between_steps=callbacks.handle_pending,
     )
 
 
-class _AverageFollower:
-    """Gives the moving average the attributes that the network's own methods have set, as it gets the buffers."""
+class _AverageAttributeSync:
+    """After each step, copies attributes that the network schedules itself to its moving average, like the buffers."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -176,33 +179,35 @@ class _AverageFollower:
 
 
 def _allow_unknown_classes(session: Session) -> Loss:
-    """Return the loss, wrapped if the masks of some training cases leave classes out."""
-    unknown = {case.case_id: case.unknown_classes for case in session.data.splits["train"] if case.unknown_classes}
-    return (
-        MarginalLoss(session.loss, segmentation_output(session.info.outputs).name, unknown) if unknown else session.loss
-    )
+    """Return the loss, wrapped in a marginal loss if some training cases are annotated for only some classes."""
+    unknown_classes = {
+        case.case_id: case.unknown_classes for case in session.data.splits["train"] if case.unknown_classes
+    }
+    if not unknown_classes:
+        return session.loss
+    return MarginalLoss(session.loss, segmentation_output(session.info.outputs).name, unknown_classes)
 
 
 def count_workers(session: Session, clips: ClipPlan) -> int:
-    """Return the number of processes that load the clips of the remaining steps."""
+    """Return the number of data loader workers for the remaining steps."""
     if clips.features:  # a missing feature must be computed by the network, which workers do not have
         return 0
     if (configured := session.config.train.workers) is not None:
         return configured
-    remaining = replace(session.batches, first_step=session.state.step)
-    pixels = remaining.clips_at_once * clips.config.frames * math.prod(clips.config.size)
-    return choose_worker_count(session.accelerator.device, pixels, len(remaining))
+    remaining_batches = replace(session.batches, first_step=session.state.step)
+    pixels = remaining_batches.clips_at_once * clips.config.frames * math.prod(clips.config.size)
+    return choose_worker_count(session.accelerator.device, pixels, len(remaining_batches))
 
 
 @contextmanager
 def keep_frames(session: Session, trainer: Trainer) -> Iterator[Trainer]:
-    """Yield a trainer that keeps decoded frames from one epoch to the next, until the block ends."""
+    """Yield a trainer that caches decoded frames from one epoch to the next, until the block ends."""
     batches = trainer.batches
-    validation = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
-    with frame_caches(
+    validation_cases = session.data.list_used("val") if session.clips.adapt_to(session.network).pixels else ()
+    with open_frame_caches(
         config=session.config,
         training=session.data.list_used("train") if trainer.dataset.clips.pixels else (),
-        validation=thin_videos(session.info, validation),
+        validation=thin_videos(session.info, validation_cases),
         epochs=(batches.last_step - trainer.state.step) / steps_per_epoch(batches.items, batches.batch_size),
         accelerator=session.accelerator,
         display=session.progress,

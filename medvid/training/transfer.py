@@ -1,7 +1,7 @@
-"""Carry the weights of a trained network over to one with other classes or another task.
+"""Transfer learning: copy the weights of a trained network into one with other classes or another task.
 
-No architecture has to name its last layers. The network is built once more with one further class, and whatever has
-grown belongs to the classes: an axis of a tensor, or a list with a module for each class.
+No architecture has to declare its output layers. They are found by building the network again with one more class:
+whatever has grown belongs to the classes, either an axis of a tensor, or a list with one module for each class.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,116 +18,146 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_core.weights import ImportReport
 
-State = Mapping[str, Tensor]
+StateDict = Mapping[str, Tensor]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Transfer(ImportReport):
-    """What a network has taken from a model file of medvid; ``summary`` says it in words."""
+class TransferReport(ImportReport):
+    """The report on the weights that a network has taken from a model file of medvid.
+
+    Attributes:
+        summary: a description for the run's header.
+        is_complete: whether the file was loaded as it is, without any change of outputs.
+        lost_fits: descriptions of the file's post-training fits that no longer apply.
+        lesions: the file's lesion threshold and level, if the network is fine-tuned.
+    """
 
     summary: str
-    is_whole: bool = False
+    is_complete: bool = False
     lost_fits: tuple[str, ...] = ()
-    lesions: Mapping[str, float] | None = None  # their threshold and level, if the network learns on
+    lesions: Mapping[str, float] | None = None
 
     def text(self) -> str:
         """Return the line of the run's header."""
         return f"kept     {self.summary}"
 
 
-def are_alike(ours: Sequence[OutputSpec], theirs: Sequence[OutputSpec]) -> bool:
-    """Whether outputs have the same classes in the same order, or all new names, as ``foreground`` and ``lesion``."""
-    return len(ours) == len(theirs) and all(
-        (new.name, new.task, len(new.classes)) == (old.name, old.task, len(old.classes)) and _keeps_places(new, old)
-        for new, old in zip(ours, theirs, strict=True)
+def are_outputs_equivalent(new_outputs: Sequence[OutputSpec], old_outputs: Sequence[OutputSpec]) -> bool:
+    """Return whether outputs have the same classes in the same order, or differ only by renaming all of them.
+
+    An example of the latter is ``foreground`` and ``lesion``.
+    """
+    return len(new_outputs) == len(old_outputs) and all(
+        (new.name, new.task, len(new.classes)) == (old.name, old.task, len(old.classes))
+        and _keeps_class_order(new, old)
+        for new, old in zip(new_outputs, old_outputs, strict=True)
     )
 
 
-def _keeps_places(new: OutputSpec, old: OutputSpec) -> bool:
+def _keeps_class_order(new: OutputSpec, old: OutputSpec) -> bool:
     matched = match_classes(new, old)
     are_all_new = matched.keys().isdisjoint(task_of(new).classes(new) or new.classes)
     return are_all_new or list(map(matched.get, new.classes)) == list(old.classes)
 
 
 def match_classes(new: OutputSpec, old: OutputSpec) -> dict[str, str]:
-    """Map the classes of an output to those of another. The background of masks may have any name."""
+    """Map the class names of a new output to those of an old one. The background of masks may have any name."""
     task = task_of(new)
     if task.belongs_to == "pixel" and min(len(new.classes), len(old.classes)) > 1:
         return {new.classes[0]: old.classes[0], **match_names(new.classes[1:], old.classes[1:])}
     return match_names(new.classes, old.classes, task.numeric)
 
 
-def build_for(info: ModelInfo, outputs: Sequence[OutputSpec]) -> nn.Module:
-    """Build the same network for other outputs, without drawing from the run's random numbers."""
+def build_for_outputs(info: ModelInfo, outputs: Sequence[OutputSpec]) -> nn.Module:
+    """Build the same network for other outputs, without advancing the global random generator."""
     with torch.random.fork_rng(devices=()):
         return build_model(replace(info, outputs=tuple(outputs)))
 
 
-def transfer_weights(trained: nn.Module, model: nn.Module) -> Transfer:
-    """Copy all that two networks have in common. Of the weights of classes, those whose names match are copied.
+def transfer_weights(trained: nn.Module, model: nn.Module) -> TransferReport:
+    """Copy all weights that two networks have in common. Class-specific ones are copied where the class names match.
 
     Raises:
         ConfigError: the network cannot be built for other classes.
     """
-    ours, theirs, state = describe(model).outputs, describe(trained).outputs, trained.state_dict()
-    names = match_names([each.name for each in ours], [each.name for each in theirs])
-    respelt = [replace(each, name=names.get(each.name, each.name)) for each in ours]
-    if are_alike(respelt, theirs) and state.keys() == model.state_dict().keys():
+    new_outputs = describe(model).outputs
+    old_outputs = describe(trained).outputs
+    state = trained.state_dict()
+    old_names = match_names([output.name for output in new_outputs], [output.name for output in old_outputs])
+    renamed_outputs = [replace(output, name=old_names.get(output.name, output.name)) for output in new_outputs]
+    if are_outputs_equivalent(renamed_outputs, old_outputs) and state.keys() == model.state_dict().keys():
         model.load_state_dict(state)
-        return Transfer(source="", loaded=tuple(state), summary="all weights")
+        return TransferReport(source="", loaded=tuple(state), summary="all weights")
     try:
         return _transfer_by_class(trained, model)
     except ConfigError as error:
-        new, old = ("; ".join(f"{each.name} [{', '.join(each.classes)}]" for each in side) for side in (ours, theirs))
         raise ConfigError(
-            f"The weights are for {old}, but the data have {new}. If these are the same classes, list them in the "
-            f"order of the weights. {error}"
+            f"The weights are for {_format_outputs(old_outputs)}, but the data have {_format_outputs(new_outputs)}. "
+            f"If these are the same classes, list them in the order of the weights. {error}"
         ) from None
 
 
-def _transfer_by_class(trained: nn.Module, model: nn.Module) -> Transfer:
-    old, new, of_classes, clauses = trained.state_dict(), model.state_dict(), dict[str, Tensor](), []
-    carried = dict(old)
+def _format_outputs(outputs: Sequence[OutputSpec]) -> str:
+    return "; ".join(f"{output.name} [{', '.join(output.classes)}]" for output in outputs)
+
+
+def _transfer_by_class(trained: nn.Module, model: nn.Module) -> TransferReport:
+    """Copy the class-independent weights, and those of each matching class. New classes keep their initial weights."""
+    old_state = trained.state_dict()
+    new_state = model.state_dict()
+    class_tensors: dict[str, Tensor] = {}  # the new network's class-specific tensors, filled in class by class
+    candidates = dict(old_state)  # the old tensors, with those of heads also under their new keys
+    clauses = []
     for output in describe(model).outputs:
         slots = _find_class_slots(model, output)
-        of_classes |= {key: new[key].clone() for key in slots.keys - of_classes.keys()}
-        kept = []
-        for before in _find_counterparts(output, describe(model).outputs, describe(trained).outputs):
-            old_slots = _find_class_slots(trained, before)
-            carried |= _move_head(old, old_slots.keys, slots.keys)
-            by_label = match_names(list(slots.of_class), list(old_slots.of_class))  # the thresholds between grades
-            for name, old_name in (by_label | match_classes(output, before)).items():
-                targets, sources = list(slots.select(of_classes, name)), list(old_slots.select(old, old_name))
-                if targets and [each.shape for each in targets] == [each.shape for each in sources]:
-                    kept.append(name)
+        class_tensors |= {key: new_state[key].clone() for key in slots.keys - class_tensors.keys()}
+        copied_classes = []
+        for old_output in _find_counterparts(output, describe(model).outputs, describe(trained).outputs):
+            old_slots = _find_class_slots(trained, old_output)
+            candidates |= _move_head(old_state, old_slots.keys, slots.keys)
+            by_label = match_names(
+                list(slots.entries_by_class), list(old_slots.entries_by_class)
+            )  # thresholds between ordinal grades
+            for name, old_name in (by_label | match_classes(output, old_output)).items():
+                targets = list(slots.select(class_tensors, name))
+                sources = list(old_slots.select(old_state, old_name))
+                if targets and [target.shape for target in targets] == [source.shape for source in sources]:
+                    copied_classes.append(name)
                     for target, source in zip(targets, sources, strict=True):
                         target.copy_(source)
-        clauses += [f"the weights for {few(kept)}"] if kept else []
-        if fresh := [name for name in slots.of_class if name not in kept]:
-            clauses.append(f"new: {few(fresh)}")
-    fitting = (key for key in new if key in carried and carried[key].shape == new[key].shape)
-    shared = {key: carried[key] for key in fitting if key not in of_classes}
-    model.load_state_dict({**new, **shared, **of_classes})
-    share = sum(new[key].numel() for key in shared) / sum(each.numel() for each in new.values())
-    summary = "; ".join([f"the layers that all classes share ({100 * share:.1f} % of the network)", *clauses])
-    return Transfer(source="", loaded=tuple(shared), summary=summary)
+        if copied_classes:
+            clauses.append(f"the weights for {few(copied_classes)}")
+        if new_classes := [name for name in slots.entries_by_class if name not in copied_classes]:
+            clauses.append(f"new: {few(new_classes)}")
+    matching_keys = [key for key in new_state if key in candidates and candidates[key].shape == new_state[key].shape]
+    shared = {key: candidates[key] for key in matching_keys if key not in class_tensors}
+    model.load_state_dict({**new_state, **shared, **class_tensors})
+    fraction = sum(new_state[key].numel() for key in shared) / sum(tensor.numel() for tensor in new_state.values())
+    summary = "; ".join([f"the layers that all classes share ({100 * fraction:.1f} % of the network)", *clauses])
+    return TransferReport(source="", loaded=tuple(shared), summary=summary)
 
 
 def _find_counterparts(
-    output: OutputSpec, ours: Sequence[OutputSpec], trained: Sequence[OutputSpec]
+    output: OutputSpec, new_outputs: Sequence[OutputSpec], old_outputs: Sequence[OutputSpec]
 ) -> list[OutputSpec]:
-    """Return the trained output of this task that has the name, else the only one, else those with its numbers."""
-    same_task, numeric = {each.name: each for each in trained if each.task == output.task}, task_of(output).numeric
-    if name := match_names([each.name for each in ours], list(same_task), numeric).get(output.name):
+    """Return the old outputs of the same task from which ``output`` can take weights.
+
+    That is the one with its name, else the only one, else those that share a regression target with it.
+    """
+    same_task = {old.name: old for old in old_outputs if old.task == output.task}
+    is_numeric = task_of(output).numeric
+    if name := match_names([new.name for new in new_outputs], list(same_task), is_numeric).get(output.name):
         return [same_task[name]]
-    return [each for each in same_task.values() if len(same_task) == 1 or (numeric and match_classes(output, each))]
+    return [old for old in same_task.values() if len(same_task) == 1 or (is_numeric and match_classes(output, old))]
 
 
-def _move_head(state: State, old_keys: set[str], new_keys: set[str]) -> State:
-    """Return the weights of an output's head under its new keys: networks file heads by the output's name or place."""
-    old, new = (min(keys, default="").split(".") for keys in (old_keys, new_keys))
-    for depth in range(1, len(new)):
-        source, target = (".".join(parts[:depth]) + "." for parts in (old, new))
+def _move_head(state: StateDict, old_keys: set[str], new_keys: set[str]) -> StateDict:
+    """Return the weights of an output's head under its new keys, which contain the output's name or index."""
+    old_path = min(old_keys, default="").split(".")
+    new_path = min(new_keys, default="").split(".")
+    for depth in range(1, len(new_path)):
+        source = ".".join(old_path[:depth]) + "."
+        target = ".".join(new_path[:depth]) + "."
         if source != target:
             return {target + key.removeprefix(source): value for key, value in state.items() if key.startswith(source)}
     return {}
@@ -135,40 +165,45 @@ def _move_head(state: State, old_keys: set[str], new_keys: set[str]) -> State:
 
 @dataclass(frozen=True)
 class _ClassSlots:
-    """Where a network keeps the weights of an output's classes.
+    """Where the state dict of a network holds the class-specific weights of an output.
 
     Attributes:
-        keys: all entries of its state that depend on the number of classes.
-        of_class: for each class, its entries, each with the axis on which the class lies, or None for all of it.
+        keys: all entries that depend on the number of classes.
+        entries_by_class: for each class, its entries as (key, class axis). The axis is None if the whole tensor
+            belongs to the class.
     """
 
     keys: set[str]
-    of_class: dict[str, list[tuple[str, int | None]]]
+    entries_by_class: dict[str, list[tuple[str, int | None]]]
 
-    def select(self, state: State, name: str) -> Iterator[Tensor]:
+    def select(self, state: StateDict, name: str) -> Iterator[Tensor]:
         """Yield views of the weights of a class; none for an unknown one."""
-        for key, axis in self.of_class.get(name, ()):
-            yield state[key] if axis is None else state[key].select(axis, list(self.of_class).index(name))
+        for key, axis in self.entries_by_class.get(name, ()):
+            yield state[key] if axis is None else state[key].select(axis, list(self.entries_by_class).index(name))
 
 
 def _find_class_slots(model: nn.Module, output: OutputSpec) -> _ClassSlots:
-    info, state, task = describe(model), model.state_dict(), task_of(output)
+    """Locate an output's class-specific weights, by comparing the network with one that has an additional class."""
+    info = describe(model)
+    state = model.state_dict()
+    task = task_of(output)
     names = output.classes if task.located else task.labels(output)
     larger = replace(output, classes=(*output.classes, "one more"), center=(), scale=())
     try:
-        grown = build_for(info, [larger if each is output else each for each in info.outputs]).state_dict()
+        grown = build_for_outputs(info, [larger if other is output else other for other in info.outputs]).state_dict()
     except ConfigError as error:
         raise ConfigError(f"This network cannot be built for other classes, so it cannot learn them. {error}") from None
     slots = _ClassSlots(set(), {name: [] for name in names})
     for key, tensor in grown.items():
-        if key not in state:  # the further class's own module, such as heads.3.weight
-            for number, name in enumerate(names):
-                if (sibling := key.replace(f".{len(names)}.", f".{number}.", 1)) in state:
+        if key not in state:  # a module of the additional class, such as heads.3.weight
+            for class_index, name in enumerate(names):
+                sibling = key.replace(f".{len(names)}.", f".{class_index}.", 1)
+                if sibling in state:
                     slots.keys.add(sibling)
-                    slots.of_class[name].append((sibling, None))
+                    slots.entries_by_class[name].append((sibling, None))
         elif axes := [axis for axis, length in enumerate(state[key].shape) if length != tensor.shape[axis]]:
             slots.keys.add(key)
             if [state[key].shape[axis] for axis in axes] == [len(names)]:
                 for name in names:
-                    slots.of_class[name].append((key, axes[0]))
+                    slots.entries_by_class[name].append((key, axes[0]))
     return slots

@@ -1,6 +1,6 @@
-"""Try the user's network, loss and metrics on one real batch before a run begins, and its model file after it.
+"""Smoke tests of user-defined code: the network, loss and metrics before a run, and its model file afterwards.
 
-Only copies are touched.
+They run on one real batch, and only on copies, so that they do not affect the training.
 """
 
 import copy
@@ -49,30 +49,30 @@ _BATCHES_TO_TRY = 10
 
 
 def try_own_code(session: Session) -> list[str]:
-    """Return what the user should know about the code that they have brought.
+    """Test user-defined metrics, networks and losses, and return warnings about them.
 
     Raises:
-        ConfigError: it cannot work.
+        ConfigError: the code cannot work.
     """
     with leave_no_trace():
         notes = _try_metrics(session)
         _try_temporal_stage(session)
-        has_own_step = is_own(session.info.name) or session.info.spec.base or list_functions(session.loss)
-        if has_own_step and not session.config.train.shard:  # a sharded network may not fit on one device
+        has_custom_step = is_own(session.info.name) or session.info.spec.base or list_functions(session.loss)
+        if has_custom_step and not session.config.train.shard:  # a sharded network may not fit on one device
             with cuda_kernels(session.config.train.tf32, session.config.train.cudnn_benchmark):
                 notes += _try_step_within_memory(session)
     return notes
 
 
 def _try_temporal_stage(session: Session) -> None:
-    """Try a changed stage, which would otherwise first run when the rest of the network has been trained."""
+    """Test a modified temporal refinement, which would otherwise first run after the rest has been trained."""
     stage = find_abilities(session.network).temporal_stage
     if stage is None or not is_changed(stage):
         return
     name = session.info.spec.name
     frames = torch.zeros(1, 4, 1, 32, 32)
     trial: Any = copy_module(stage).cpu().eval()
-    trial.is_lesion = None  # it would ask for the classes of the data
+    trial.is_lesion = None  # this buffer would require the dummy input to have the classes of the data
     with _explain_failure(f"The temporal stage, as the change of {name} has left it, fails"):
         trial(frames, frames)
     if stage.causal and not trial.mixes_causally():
@@ -83,27 +83,32 @@ def _try_temporal_stage(session: Session) -> None:
 
 
 def _try_step_within_memory(session: Session) -> list[str]:
-    for most_clips in (session.batches.batch_size, 2):
+    """Test a training step on a whole micro-batch or, if the GPU runs out of memory, on two clips."""
+    for max_clips in (session.batches.batch_size, 2):
         try:
-            return _try_step(session, most_clips)
+            return _try_step(session, max_clips)
         except RuntimeError as error:
             if not is_out_of_memory(error):
                 raise
     return ["your code was not tried before training, because the trial does not fit into the GPU's memory"]
 
 
-def _try_step(session: Session, most_clips: int) -> list[str]:
+def _try_step(session: Session, max_clips: int) -> list[str]:
+    """Run a copy of the network and the loss forward and backward on at most ``max_clips`` clips; return warnings."""
     # Loading a clip may run the network's frozen encoder, so that must be where training will have it.
     network = copy_module(session.network.to(session.accelerator.device))
-    batch, problem = _load_labelled_batch(session, most_clips), ""
+    batch = _load_labelled_batch(session, max_clips)
+    problem = ""
     if is_own(session.info.name):  # some networks add their sigmoid only in evaluation
         with suppress(Exception), session.accelerator.autocast():  # that mode may not allow for gradients
             problem = describe_probabilities(session.info.outputs, network.eval()(batch))
-    whose = f", as the change of {session.info.spec.name} has left it," if session.info.spec.base else ""
-    failure = f"The network{whose} fails on a training batch {list(batch['video'].shape)}"
+    qualifier = f", as the change of {session.info.spec.name} has left it," if session.info.spec.base else ""
+    failure = f"The network{qualifier} fails on a training batch {list(batch['video'].shape)}"
     with _explain_failure(failure), session.accelerator.autocast():
         outputs = convert_to_fp32(network.train()(batch))
-    if is_own(session.info.name) and (problem := problem or describe_probabilities(session.info.outputs, outputs)):
+    if is_own(session.info.name):
+        problem = problem or describe_probabilities(session.info.outputs, outputs)
+    if problem:
         raise ConfigError(problem)
     if problem := describe_foreign_parameters(network, outputs) or describe_unclear_heads(network, outputs):
         raise ConfigError(problem)
@@ -113,15 +118,21 @@ def _try_step(session: Session, most_clips: int) -> list[str]:
         notes = _try_loss(session, network, outputs, batch)
     if is_own(session.info.name):
         _try_rebuilding(session, network, batch)
-    idle = [name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None]
-    late = tuple(f"{name}." for name in find_abilities(network).late_layers)
-    if unreached := [name for name in idle if name in get_changes(network).new and not name.startswith(late)]:
+    names_without_gradient = [
+        name for name, weight in network.named_parameters() if weight.requires_grad and weight.grad is None
+    ]
+    late_prefixes = tuple(f"{name}." for name in find_abilities(network).late_layers)
+    new_names = get_changes(network).new
+    unreached = [name for name in names_without_gradient if name in new_names and not name.startswith(late_prefixes)]
+    if unreached:
         notes.append(f"the loss does not reach the new {few(unreached)} on a trial batch. Does the network call them?")
-    return [*notes, *_describe_layers(network, idle)] if is_own(session.info.name) else notes
+    if is_own(session.info.name):
+        notes += _describe_layers(network, names_without_gradient)
+    return notes
 
 
 def _try_rebuilding(session: Session, network: nn.Module, batch: Batch) -> None:
-    """Refuse a network now whose model file would fail `find_fault_of_model_file` after training."""
+    """Reject now a network whose model file would fail `verify_model_file` after training."""
     require_tensor_state(network)
     rebuilt = build_model(session.info).to(session.accelerator.device)
     with _explain_failure("Your network, when it is built again, cannot take its own weights"):
@@ -136,11 +147,11 @@ def _try_rebuilding(session: Session, network: nn.Module, batch: Batch) -> None:
         )
 
 
-class ReloadingCheck:
+class RebuildCheck:
     """Stops a run at the first checkpoint from which its network cannot be rebuilt, and not only after its last step.
 
-    It tries that once training has changed an attribute, and then each time that the number of steps has doubled.
-    Every process does so alone, on the same batch.
+    This happens if training changes an attribute that the state dict does not hold. The check runs once such an
+    attribute has changed, and then whenever the number of steps has doubled. Every process runs it on the same batch.
     """
 
     def __init__(self, session: Session) -> None:
@@ -150,25 +161,25 @@ class ReloadingCheck:
         self._checked_step = 0
 
     def __call__(self) -> None:
-        """Call it after a checkpoint is written. ConfigError: the network could not be saved."""
+        """Call this after a checkpoint is written. Raises a ConfigError if the network cannot be rebuilt from it."""
         session = self._session
         step = self._session.state.step
         if not self._is_needed or session.stop.asked or not 2 * self._checked_step <= step < session.batches.last_step:
             return
         if summarise_unsaved_state(session.network) == self._checked_state:
             return
-        fault = self._find_fault()
+        problem = self._find_problem()
         self._checked_state = summarise_unsaved_state(session.network)
         self._checked_step = step
-        if fault:
+        if problem:
             option = suggest_weights_option(session.run.directory)
             advice = f" Its weights are kept, and a new run can start from them: {option}" if option else ""
             raise ConfigError(
                 f"Training stops at step {step}, because your network could not be saved: built again and given the "
-                f"same weights, it computes something else. {fault}{advice}"
+                f"same weights, it computes something else. {problem}{advice}"
             )
 
-    def _find_fault(self) -> str:
+    def _find_problem(self) -> str:
         session = self._session
         device = self._session.accelerator.device
         with leave_no_trace(), suppress(Exception):  # such as a lack of memory; the model file is checked in any case
@@ -181,10 +192,10 @@ class ReloadingCheck:
         return ""
 
 
-def find_fault_of_model_file(session: Session) -> str:
-    """Load the run's model file, and say how it differs from the session's network; empty if it does not.
+def verify_model_file(session: Session) -> str:
+    """Load the run's model file, and return how it differs from the session's network; an empty string if it does not.
 
-    The networks of medvid's own packages are left to their tests.
+    The networks of medvid's own packages are skipped, since their tests cover this.
     """
     if session.info.name.partition("/")[0] in PACKAGES:
         return ""
@@ -207,18 +218,18 @@ def find_fault_of_model_file(session: Session) -> str:
     return f"Loaded from its file, the network computes something else than the one that was trained. {advice}"
 
 
-def _load_labelled_batch(session: Session, most_clips: int) -> Batch:
-    """Return an early micro-batch of the main process, so that all processes come to the same verdict."""
+def _load_labelled_batch(session: Session, max_clips: int) -> Batch:
+    """Return an early labelled micro-batch of the main process, so that all processes reach the same result."""
     dataset = session.build_dataset()
     for keys in itertools.islice(replace(session.batches, rank=0, last_step=_BATCHES_TO_TRY), _BATCHES_TO_TRY):
-        batch = to_device(collate([dataset[key] for key in keys[:most_clips]]), session.accelerator.device)
+        batch = to_device(collate([dataset[key] for key in keys[:max_clips]]), session.accelerator.device)
         if _has_labels(session, batch):
             break
     batch_size = session.batches.batch_size
     is_cut_to_one_clip = session.batches.clips_at_once == 1 < batch_size
     if is_cut_to_one_clip and not is_divisible(session.loss, batch, batch_size):
         # Such a loss gets the whole batch in training, and may be undefined for a single clip, as a correlation is.
-        return _load_labelled_batch(replace(session, batches=replace(session.batches, overlap=1)), most_clips)
+        return _load_labelled_batch(replace(session, batches=replace(session.batches, overlap=1)), max_clips)
     return batch
 
 
@@ -237,14 +248,16 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     sums = loss(outputs, batch)
     total = torch.stack(list(sums.values())).sum()
     if not total.isfinite():
-        failed = [part for part, value in sums.items() if not value.isfinite()]
+        failed = [term for term, value in sums.items() if not value.isfinite()]
         subject = f"The term {few(failed)} of the loss" if failed and len(sums) > 1 else "The loss"
         is_single_frame = batch["video"].shape[1] == 1
-        on_time = " The clips have one frame: to compare frames, set clip.frames=2 or more." if is_single_frame else ""
+        frames_hint = (
+            " The clips have one frame: to compare frames, set clip.frames=2 or more." if is_single_frame else ""
+        )
         raise ConfigError(
             f"{subject} is {total.item()} before the first step. It gets logits, which may be negative: write "
             "`F.logsigmoid(logits)` or `logits.log_softmax(1)` for their logarithm, and add 1e-6 to a divisor."
-            + on_time
+            + frames_hint
         )
     leaves = find_leaves(total)
     if leaves:
@@ -253,52 +266,64 @@ def _try_loss(session: Session, network: nn.Module, outputs: Mapping[str, Tensor
     if not any(gradient.any() for gradient in gradients):
         # a loss may skip batches without a structure
         can_learn = loss.has_gradient(outputs, batch) if isinstance(loss, FunctionLoss) else None
-        if not (gradients if can_learn is None else can_learn):
+        has_gradient = bool(gradients) if can_learn is None else can_learn
+        if not has_gradient:
             raise ConfigError(NO_GRADIENT)
         notes.append("the gradient of the loss is 0 on a trial batch. If that is so on all, the network learns nothing")
     modules = [network, *(term for term in map(inspect.unwrap, split_loss(loss)) if isinstance(term, nn.Module))]
-    known = {weight for module in modules for weight in module.parameters()}
-    if functions and any(isinstance(leaf, nn.Parameter) for leaf in leaves - known):
+    trained_weights = {weight for module in modules for weight in module.parameters()}
+    if functions and any(isinstance(leaf, nn.Parameter) for leaf in leaves - trained_weights):
         notes.append(UNTRAINED_PARAMETERS)
     return notes
 
 
 def _require_gradient(term: FunctionLoss, outputs: Mapping[str, Tensor], batch: Batch) -> None:
-    """Refuse a term that is cut off from the network. In a sum, the gradient of the other terms would hide that."""
+    """Reject a loss term that is detached from the network. In a sum, the other terms' gradients would hide that."""
     is_attached = any(value.requires_grad for value in term(outputs, batch).values())
     if not is_attached and not term.has_gradient(outputs, batch):
         raise ConfigError(f"The term {shorten_name(term.name)} has no effect on the sum. {NO_GRADIENT}")
 
 
-def _describe_layers(network: nn.Module, idle: list[str]) -> Iterator[str]:
-    """Yield notes on layers that will not do what their author may expect; ``idle`` parameters have no gradient."""
-    if idle:
+def _describe_layers(network: nn.Module, names_without_gradient: list[str]) -> Iterator[str]:
+    """Yield warnings about parameters that get no gradient, and frozen batch norms whose statistics still change."""
+    if names_without_gradient:
         yield (
-            f"the loss does not reach {few(idle)} on a trial batch. To train auxiliary heads, write a loss of "
-            "(heads: list, target)"
+            f"the loss does not reach {few(names_without_gradient)} on a trial batch. To train auxiliary heads, "
+            "write a loss of (heads: list, target)"
         )
     layers = network.named_modules()
-    norms = [(name, each) for name, each in layers if isinstance(each, nn.modules.batchnorm._BatchNorm)]
-    if moving := [name for name, norm in norms if norm.training and norm.affine and not norm.weight.requires_grad]:
-        yield f"the batch-norm statistics of the frozen {few(moving)} still change. To keep them, call .eval() on them"
+    norms = [(name, layer) for name, layer in layers if isinstance(layer, nn.modules.batchnorm._BatchNorm)]
+    if updating_norms := [
+        name for name, norm in norms if norm.training and norm.affine and not norm.weight.requires_grad
+    ]:
+        yield (
+            f"the batch-norm statistics of the frozen {few(updating_norms)} still change. To keep them, call .eval() "
+            "on them"
+        )
 
 
 def _try_metrics(session: Session) -> list[str]:
-    """Refuse a metric that cannot score, and say if the one that chooses the checkpoint may choose badly."""
+    """Reject a user-defined metric that fails, and warn if the one that selects the checkpoint may select badly."""
     scorer = session.scorer
     for metric in scorer.metrics:
-        if not isinstance(metric, FunctionMetric) or not (failure := metric.find_failure()):
+        if not isinstance(metric, FunctionMetric):
+            continue
+        failure = metric.find_failure()
+        if not failure:
             continue
         advice = " Give options with functools.partial, such as partial(f1_score, average='macro')."
         with _explain_failure(f"Your metric {metric.name!r} fails", advice):
-            # It could not score made-up answers, but it may rely on something that only the real ones have.
+            # It has failed on dummy predictions, but it may rely on something that only real ones have.
             cases = session.list_cases_to_score("val") or session.list_cases_to_score(session.reported_split)
-            network, alone = copy_module(session.network).to(scorer.device), replace(scorer, metrics=(metric,))
+            network = copy_module(session.network).to(scorer.device)
+            metric_scorer = replace(scorer, metrics=(metric,))
+            trial_cases = cases[:1] if isinstance(metric, Metric) else cases
             try:
-                alone.summarise(score_cases(network, cases[:1] if isinstance(metric, Metric) else cases, alone))
+                metric_scorer.summarise(score_cases(network, trial_cases, metric_scorer))
             except Exception as error:
                 raise failure from error
-    if not isinstance(first := scorer.metrics[0], FunctionMetric):
+    first = scorer.metrics[0]
+    if not isinstance(first, FunctionMetric):
         return []
     if any(call.rewards_misses for call in first.calls.values()):
         return [
@@ -315,7 +340,7 @@ def _try_metrics(session: Session) -> list[str]:
 
 @contextmanager
 def _explain_failure(subject: str, advice: str = "") -> Iterator[None]:
-    """Turn an error of the user's code into one that says where it arose; the original stays as its cause."""
+    """Wrap an error from user-defined code in a ConfigError that names where it arose; the original is its cause."""
     try:
         yield
     except Exception as error:

@@ -1,4 +1,4 @@
-"""The weights that a run starts from, and the settings that they bring. Imports no torch."""
+"""The initial weights of a run, and the settings that come with them. Imports no torch."""
 
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,54 +17,59 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class PlanAndWeights:
-    """What must be settled before the settings of a run can be composed. Folds and seeds share it.
+    """The plan and the initial weights, from which a run's settings are resolved. Folds and seeds share them.
 
     Attributes:
-        weights: the file of its initial weights; None for random ones.
-        source: the importer that reads it; None for a model file of medvid.
-        listed: their origin, terms and settings.
-        plan: of ``preset=auto``.
-        goes_on: whether the weights are a trained model that keeps its clips, while the rest may be planned.
+        weights: the file of the initial weights; None for random initialisation.
+        source: the name of the importer that reads the file; None for a model file of medvid.
+        listed: the origin, licence terms and settings of the weights, as a model card lists them.
+        plan: the settings that were chosen automatically for ``preset=auto``.
+        continues_training: whether the weights are a trained model, whose clip settings are kept while the rest
+            may be planned.
     """
 
     weights: Path | None = None
     source: str | None = None
     listed: Weights | None = None
     plan: Plan | None = None
-    goes_on: bool = False
+    continues_training: bool = False
 
     def begun_from(self) -> dict[str, str | None] | None:
-        """Return the weights as a run records them; None for random ones."""
-        from medvid.training.pretrained import start_of
+        """Return the entry ``begun_from`` of the run's record; None for random initialisation."""
+        from medvid.training.pretrained import describe_weights_file
 
-        return start_of(self.weights, self.source)
+        return describe_weights_file(self.weights, self.source)
 
-    def dry_session(self, composed: ResolvedConfig) -> Session:
-        """Return the data and the network that a training would start with, for work outside any run."""
+    def dry_session(self, resolved: ResolvedConfig) -> Session:
+        """Return the session that a training would start with, without creating a run or writing any files of one."""
         from medvid.system.devices import create_accelerator
         from medvid.training.cohort import load_cohort, prepare_cohort
         from medvid.training.setup import assemble_session, build_learner
-        from medvid.training.start import Start
+        from medvid.training.start import RunSetup
 
-        accelerator = create_accelerator(composed.config.train.precision)
-        start = Start(
-            composed=replace(composed, weights_file=self.weights),
+        accelerator = create_accelerator(resolved.config.train.precision)
+        setup = RunSetup(
+            resolved=replace(resolved, weights_file=self.weights),
             directory=Path(),
             accelerator=accelerator,
             progress=Progress(enabled=accelerator.is_main_process),
             weights=self.weights,
             source=self.source,
         )
-        cohort = prepare_cohort(start, load_cohort(start))
-        return assemble_session(start, cohort, build_learner(start, cohort))
+        cohort = prepare_cohort(setup, load_cohort(setup))
+        return assemble_session(setup, cohort, build_learner(setup, cohort))
 
 
-def add_clips(of_network: Settings, trained: ModelInfo, given: Settings) -> Settings:
-    """Add the settings under which a trained model's clips were made, except for those that suit only its data."""
-    preprocess = {"name": NO_PREPROCESSOR, **trained.preprocess} if "preprocess.name" not in given else {}
-    settings = {f"clip.{key}": value for key, value in trained.clip_settings.items()}
-    settings |= {**{f"preprocess.{key}": value for key, value in preprocess.items()}, **of_network}
+def add_clip_settings(network_settings: Settings, trained_info: ModelInfo, user_settings: Settings) -> Settings:
+    """Return ``network_settings`` plus a trained model's clip and preprocessing settings, to fine-tune it.
+
+    Settings that suit only the data on which it was trained are dropped.
+    """
+    preprocess = {"name": NO_PREPROCESSOR, **trained_info.preprocess} if "preprocess.name" not in user_settings else {}
+    settings = {f"clip.{key}": value for key, value in trained_info.clip_settings.items()}
+    settings |= {f"preprocess.{key}": value for key, value in preprocess.items()}
+    settings |= network_settings
     del settings["clip.windows"]
-    if trained.fan_crop == "mask":  # the new videos may have no fan masks
+    if trained_info.fan_crop == "mask":  # the new videos may have no fan masks
         settings["clip.fan_crop"] = "auto"
     return settings

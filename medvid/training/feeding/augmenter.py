@@ -1,6 +1,7 @@
-"""Apply the random changes to whole batches on their device, from the parameters that the CPU would use.
+"""Augment whole batches on their device, with the same random parameters that the CPU would use.
 
-On CUDA, each group of changes is replayed as a graph: launching its small kernels takes longer than running them.
+A *group* is one kind of augmentation, with the indices and parameters of the clips that get it. On CUDA, each group is
+replayed as a graph, because launching its small kernels takes longer than running them.
 """
 
 from collections.abc import Callable
@@ -15,29 +16,29 @@ from medvid.media.augmenting.packing import Group, Layout
 from medvid.system.sharing import collector_paused
 
 
-class _Replay(NamedTuple):
-    """Applies a group whose fields have been copied into ``parameters``."""
+class _GroupReplay(NamedTuple):
+    """Applies a group again: copy its new values into ``parameters``, and call ``run``."""
 
     parameters: Tensor
     run: Callable[[], None]
 
 
 class BatchAugmenter:
-    """Applies the changes of packed batches on a device. All calls must use one stream, which is not the default one.
+    """Augments packed batches on a device. All calls must use the same CUDA stream, which is not the default one.
 
     Args:
         device: where the batches are needed.
-        captures: whether to replay CUDA graphs.
+        use_graphs: whether to replay CUDA graphs.
     """
 
     def __init__(self, device: torch.device, captures: bool) -> None:
         self.device = device
         self._pool = torch.cuda.graph_pool_handle() if captures else None
         self._pixels: dict[tuple[int, ...], Pixels] = {}
-        self._replays: dict[tuple[object, ...], _Replay] = {}
+        self._replays: dict[tuple[object, ...], _GroupReplay] = {}
 
     def augment(self, buffer: Tensor, layout: Layout) -> tuple[Tensor, Tensor]:
-        """Return the video, uint8 [N,T,1 or 3,H,W], and the masks, uint8 [N,T,H,W], of a buffer on the host."""
+        """Augment a batch from a host buffer. Return the video [N,T,1 or 3,H,W] and the masks [N,T,H,W], as uint8."""
         shape = layout.frames.shape
         if shape not in self._pixels:
             self._pixels[shape] = self._allocate_pixels(shape)
@@ -46,23 +47,26 @@ class BatchAugmenter:
         pixels.masks.copy_(layout.masks.view_tensor(buffer), non_blocking=True)
         for group in layout.groups:
             key = shape, group.kind, group.fields
-            if (replay := self._replays.get(key)) is None:
-                self._replays[key] = self._apply_first(group, buffer, pixels)
+            replay = self._replays.get(key)
+            if replay is None:
+                self._replays[key] = self._apply_and_capture(group, buffer, pixels)
             else:
                 replay.parameters.copy_(buffer[group.start : group.start + len(replay.parameters)], non_blocking=True)
                 replay.run()
         return pixels.frames.clone(), pixels.masks[:, :, 0].clone()
 
     def _allocate_pixels(self, shape: tuple[int, ...]) -> Pixels:
-        count, length, _, height, width = shape
-        shapes = shape, (count, length, 1, height, width), *[(count, 1, 1, height, width)] * 2
+        """Allocate the tensors that all batches of a shape reuse, since a CUDA graph needs fixed addresses."""
+        num_clips, num_frames, _, height, width = shape
+        mask_shape = (num_clips, num_frames, 1, height, width)
+        plane_shape = (num_clips, 1, 1, height, width)  # one plane for a whole clip
+        shapes = (shape, mask_shape, plane_shape, plane_shape)
         return Pixels(*(torch.zeros(planes, dtype=torch.uint8, device=self.device) for planes in shapes))
 
-    def _apply_first(self, group: Group, buffer: Tensor, pixels: Pixels) -> _Replay:
+    def _apply_and_capture(self, group: Group, buffer: Tensor, pixels: Pixels) -> _GroupReplay:
         """Apply a group that has no replay yet, which also loads its kernels, and return the replay."""
-        parameters = buffer[group.start : group.start + group.fields[-1].end].to(
-            self.device, non_blocking=True, copy=True
-        )
+        host_parameters = buffer[group.start : group.start + group.fields[-1].end]
+        parameters = host_parameters.to(self.device, non_blocking=True, copy=True)
         indices, *values = (field.view_tensor(parameters) for field in group.fields)
         change = group.kind(*values)
 
@@ -76,13 +80,13 @@ class BatchAugmenter:
         run()
         if self._pool is not None:
             try:
-                return _Replay(parameters, self._capture(run).replay)
+                return _GroupReplay(parameters, self._capture(run).replay)
             except RuntimeError:  # such as a lack of memory: unlike the call above, a capture cannot free cached blocks
                 self._pool = None
-        return _Replay(parameters, run)
+        return _GroupReplay(parameters, run)
 
     def _capture(self, run: Callable[[], None]) -> torch.cuda.CUDAGraph:
-        """Return the graph of some work. It waits for the GPU, since capturing resets what other graphs draw from."""
+        """Capture a function as a CUDA graph. It synchronises, since capturing resets state that other graphs use."""
         graph = torch.cuda.CUDAGraph()
         torch.cuda.synchronize(self.device)
         with collector_paused():  # freeing an unreachable graph would break the capture

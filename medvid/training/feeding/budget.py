@@ -1,8 +1,8 @@
-"""The room of a cache, which processes share without locks.
+"""The disk space of a cache, which processes share without locks.
 
-It is cut into shares. A process takes one by creating a file with its number, which only one of them can do, also on a
-network file system. Nothing is given back: an epoch visits every clip, so that evicting the oldest frames would evict
-those that are needed next.
+The space is divided into equal quotas. A process claims one by creating a file with its number, which only one process
+can do, even on a network file system. Nothing is ever evicted: an epoch visits every clip, so evicting the oldest
+frames would evict those that are needed next.
 """
 
 import functools
@@ -16,32 +16,35 @@ from pathlib import Path
 GB = 10**9
 RESERVE = 5 * GB
 """Bytes that stay free on the disk, for checkpoints and for other programs."""
-SHARES = 1024
-_BLOCK = 4096
-_REST = "Frames that are not kept yet are decoded whenever they are read; the results are the same."
+NUM_QUOTAS = 1024
+_DISK_BLOCK_BYTES = 4096
+_WARNING_BYTES = 512
+"""The size of the file that is preallocated for the warning, so that it can be written on a full disk."""
+_WARNING_SUFFIX = "Frames that are not kept yet are decoded whenever they are read; the results are the same."
 
 
 @dataclass
 class _Account:
-    """What one process has taken and not yet spent, and the first share that may still be free."""
+    """The bytes that one process has claimed and not yet used, and the first quota that may still be free."""
 
-    credit: int = 0
-    share: int = 0
-    closed: bool = False
+    unspent_bytes: int = 0
+    next_quota: int = 0
+    is_closed: bool = False
     lock: threading.Lock = field(default_factory=threading.Lock)
 
 
 @functools.cache
-def _account(folder: Path, process: int) -> _Account:
+def _get_account(folder: Path, process_id: int) -> _Account:
+    """Return the account of a process. The process id is part of the key, so that a forked worker gets its own."""
     return _Account()
 
 
 @dataclass(frozen=True)
 class Budget:
-    """The room in a folder.
+    """The disk space that a cache may use in a folder.
 
     Attributes:
-        folder: it exists; its parent holds the remark for the user, which all budgets in it share.
+        folder: the cache's folder. Its parent holds the file for the warning, which all budgets in it share.
         size: in bytes.
     """
 
@@ -50,41 +53,44 @@ class Budget:
 
     @property
     def has_room(self) -> bool:
-        """Whether this process has not yet been refused."""
-        return not _account(self.folder, os.getpid()).closed
+        """Whether all of this process's requests for space have succeeded so far."""
+        return not _get_account(self.folder, os.getpid()).is_closed
 
     def take(self, size: int) -> bool:
-        """Take the room for a file of so many bytes; return whether there is any.
+        """Reserve the space for a file of ``size`` bytes; return whether there is enough.
 
         Raises:
             OSError: the folder cannot be written to.
         """
-        account, size = _account(self.folder, os.getpid()), (size // _BLOCK + 2) * _BLOCK  # one for a new folder
+        account = _get_account(self.folder, os.getpid())
+        size = (
+            size // _DISK_BLOCK_BYTES + 2
+        ) * _DISK_BLOCK_BYTES  # rounded up to whole blocks, plus one in case a new folder is needed
         with account.lock:
-            if not account.closed and shutil.disk_usage(self.folder).free - size < RESERVE:
+            if not account.is_closed and shutil.disk_usage(self.folder).free - size < RESERVE:
                 self.close(f"only {RESERVE / GB:g} GB are left on its disk. Make room, or choose another: cache=DIR")
-            while account.credit < size and not account.closed:
-                if account.share == SHARES:
+            while account.unspent_bytes < size and not account.is_closed:
+                if account.next_quota == NUM_QUOTAS:
                     self.close("it is full. For more room, raise train.cache_gb")
                     break
-                if first_to_create(self.folder / f"share-{account.share}"):
-                    account.credit += self.size // SHARES
-                account.share += 1
-            account.credit -= size
-            return not account.closed
+                if create_exclusively(self.folder / f"share-{account.next_quota}"):
+                    account.unspent_bytes += self.size // NUM_QUOTAS
+                account.next_quota += 1
+            account.unspent_bytes -= size
+            return not account.is_closed
 
     def close(self, reason: str) -> None:
-        """Write nothing more, and leave the reason for `remark`."""
-        _account(self.folder, os.getpid()).closed = True
-        with suppress(OSError):  # the file exists and has room, so that this works on a full disk
-            if not (path := self.folder.parent / "remark").read_bytes().strip():
+        """Stop caching in this process, and store the reason for `remark`."""
+        _get_account(self.folder, os.getpid()).is_closed = True
+        path = self.folder.parent / "remark"
+        warning = f"The cache of decoded frames has stopped growing: {reason}. {_WARNING_SUFFIX}"
+        with suppress(OSError):
+            if not path.read_bytes().strip():  # only the first reason is kept
                 with path.open("r+b") as file:
-                    file.write(
-                        f"The cache of decoded frames has stopped growing: {reason}. {_REST}".encode().ljust(512)
-                    )
+                    file.write(warning.encode().ljust(_WARNING_BYTES))
 
     def remark(self) -> str:
-        """Return why the cache has stopped growing, to the first who asks."""
+        """Return the warning that the cache has stopped growing, to the first caller only; else an empty string."""
         with suppress(OSError):
             text = (self.folder.parent / "remark").read_text("utf-8", "replace").strip()
             if text:
@@ -93,12 +99,12 @@ class Budget:
         return ""
 
     def create(self) -> None:
-        """Make the folder, and the room for a remark."""
+        """Create the folder, and preallocate the file for the warning."""
         self.folder.mkdir()
-        (self.folder.parent / "remark").write_bytes(b" " * 512)
+        (self.folder.parent / "remark").write_bytes(b" " * _WARNING_BYTES)
 
 
-def first_to_create(path: Path) -> bool:
+def create_exclusively(path: Path) -> bool:
     """Create an empty file; return false if another process or thread has done so."""
     try:
         path.touch(exist_ok=False)

@@ -1,4 +1,9 @@
-"""Give the frames of a clip from disk where they are kept, and decode and keep the others."""
+"""A disk cache of decoded frames: read a clip's frames from it where possible, and decode and store the others.
+
+Most readers decode each frame independently of the others (``by_frame``), so that clips can share cached frames. With
+the other readers, a clip is cached as a whole. Each cached frame has a *stamp*, a hash of the versions of its source
+files, by which stale frames are detected.
+"""
 
 import hashlib
 from collections.abc import Iterator, Sequence
@@ -14,161 +19,181 @@ from medvid.system.background import reads_by_frame
 from medvid.system.clocks import filling_a_cache
 from medvid.system.hashes import hash_of
 from medvid.training.feeding import chunks
-from medvid.training.feeding.budget import Budget, first_to_create
+from medvid.training.feeding.budget import Budget, create_exclusively
 from medvid_core.arrays import Bools, Integers
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.loader import ClipPlan, Decoded
 from medvid_core.data.readers import unwrap_thinned
 from medvid_core.errors import ConfigError, DataError
 
-_MOST_FILES = 1000
+_MAX_SOURCE_FILES = 1000
 """Checking more files than this for every clip may take longer than decoding it."""
+
+_MIN_DECODE_AHEAD_FRAMES = 16
+"""When frames are decoded ahead, at least this many are decoded in one call."""
 
 
 def is_stored(case: Case) -> bool:
-    """Whether a video is read from files or a store. Others are drawn or in memory, and are not kept."""
+    """Return whether a video is read from files or a URL. Others are rendered or in memory, and are not cached."""
     video = case.streams.get("video")
     return video is not None and bool(video.paths or video.url)
 
 
 @dataclass(frozen=True)
 class DiskCache:
-    """A `medvid_core.data.loader.FrameCache` in a folder, for plans with one framing. No fault of its own is an error.
+    """A `medvid_core.data.loader.FrameCache` in a folder, for plans that crop and resize frames in the same way.
+
+    If the cache itself fails, the frames are simply decoded.
 
     Attributes:
-        budget: the folder, and the room in it.
-        draws: how many clips will be drawn at random from each video; 0 if the clips are the same in every epoch.
+        budget: the folder, and the disk space in it.
+        clips_per_video: how many clips will be sampled at random from each video; 0 if the clips are fixed.
     """
 
     budget: Budget
-    draws: float = 0.0
+    clips_per_video: float = 0.0
 
     def remark(self) -> str:
-        """Return why the cache has stopped growing, once."""
+        """Return the warning that the cache has stopped growing, once."""
         return self.budget.remark()
 
     def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> Decoded:
-        """Return what `ClipPlan.decode` does."""
+        """Return the same as `ClipPlan.decode`, from the cache where possible."""
         if not is_stored(case):
             return plan.decode(case, indices, real)
-        framed = plan.framing is None or getattr(plan.framing, "by_frame", False)
-        by_frame = framed and all(map(reads_by_frame, _readers(case)))
-        if not self._pays(plan, case, by_frame):
+        is_framed_by_frame = plan.framing is None or getattr(plan.framing, "by_frame", False)
+        by_frame = is_framed_by_frame and all(map(reads_by_frame, _readers(case)))
+        if not self._is_worth_caching(plan, case, by_frame):
             return plan.decode(case, indices, real)
-        numbers: list[int] = indices.tolist() if by_frame else list(range(len(indices)))
+        frame_indices: list[int] = indices.tolist() if by_frame else list(range(len(indices)))
         try:
-            video = self.budget.folder / _key(plan, case, () if by_frame else (indices, real))
-            stamps = _stamps(case, sorted(set(numbers)), by_frame)
-        except OSError, IndexError, ConfigError:  # the reader will say what is missing; or options are no plain data
+            video_path = self.budget.folder / _compute_cache_key(plan, case, () if by_frame else (indices, real))
+            stamps = _compute_stamps(case, sorted(set(frame_indices)), by_frame)
+        except OSError, IndexError, ConfigError:  # a missing file, which the reader reports; or unhashable options
             return plan.decode(case, indices, real)
-        frames = chunks.Gathered(stamps, plan.config.size)
-        frames.read(video)
-        if frames.missing and by_frame and self._decode_ahead(plan, case, video, list(frames.missing)):
-            frames.read(video)
+        frames = chunks.ClipAssembler(stamps, plan.config.size)
+        frames.read(video_path)
+        if frames.missing and by_frame and self._decode_ahead(plan, case, video_path, list(frames.missing)):
+            frames.read(video_path)
         if frames.missing and not by_frame:
-            return self._decode_and_keep(plan, case, indices, real, video, stamps)
-        if missing := {number: stamps[number] for number in frames.missing}:
-            wanted = np.array(list(missing), np.int64)
+            return self._decode_and_store(plan, case, indices, real, video_path, stamps)
+        if missing := {index: stamps[index] for index in frames.missing}:
+            missing_indices = np.array(list(missing), np.int64)
             try:
-                frames.complete(self._decode_and_keep(plan, case, wanted, np.ones(len(wanted), bool), video, missing))
+                frames.complete(
+                    self._decode_and_store(
+                        plan, case, missing_indices, np.ones(len(missing_indices), bool), video_path, missing
+                    )
+                )
             except DataError:
-                if list(missing) == numbers:
+                if list(missing) == frame_indices:
                     raise
-                return plan.decode(case, indices, real)  # for the very error that the whole clip gives
-        if len(frames.geometries) > 1:  # the frames differ in size, of which the reader has its own view
+                return plan.decode(case, indices, real)  # to raise the same error as without a cache
+        if len(frames.geometries) > 1:  # the frames differ in size, which the reader handles in its own way
             return plan.decode(case, indices, real)
-        return frames.clip(numbers)._replace(real=real) if by_frame else frames.clip(numbers)
+        clip = frames.clip(frame_indices)
+        return clip._replace(real=real) if by_frame else clip
 
-    def _pays(self, plan: ClipPlan, case: Case, by_frame: bool) -> bool:
-        """Whether the files of a video are quickly checked, and what is kept of it is likely to be read again."""
-        checked = (source for source in _sources(case, by_frame) if not by_frame or source.reader != "frames")
-        if sum(len(source.paths) for source in checked) > _MOST_FILES:
+    def _is_worth_caching(self, plan: ClipPlan, case: Case, by_frame: bool) -> bool:
+        """Return whether a video's files can be checked quickly, and its cached frames are likely to be read again."""
+        checked = (source for source in _list_sources(case, by_frame) if not by_frame or source.reader != "frames")
+        if sum(len(source.paths) for source in checked) > _MAX_SOURCE_FILES:
             return False
         span = plan.config.frames * plan.config.stride
-        return by_frame or not self.draws or self.draws >= len(_within_reach(plan, case)) - span
+        return (
+            by_frame
+            or not self.clips_per_video
+            or self.clips_per_video >= len(_list_reachable_frames(plan, case)) - span
+        )
 
-    def _decode_and_keep(
-        self, plan: ClipPlan, case: Case, indices: Integers, real: Bools, video: Path, stamps: dict[int, int]
+    def _decode_and_store(
+        self, plan: ClipPlan, case: Case, indices: Integers, real: Bools, video_path: Path, stamps: dict[int, int]
     ) -> Decoded:
         with filling_a_cache() if self.budget.has_room else nullcontext():
             decoded = plan.decode(case, indices, real)
             try:
                 if self.budget.has_room:
-                    chunks.write(video, stamps, decoded, self.budget)
+                    chunks.write(video_path, stamps, decoded, self.budget)
             except OSError as error:
                 self.budget.close(f"it cannot be written to ({error.strerror}). Choose another disk: cache=DIR")
         return decoded
 
-    def _decode_ahead(self, plan: ClipPlan, case: Case, video: Path, missing: Sequence[int]) -> bool:
-        """Keep the stretches around some frames, if training will draw them anyway; return whether any was kept.
+    def _decode_ahead(self, plan: ClipPlan, case: Case, video_path: Path, missing: Sequence[int]) -> bool:
+        """Cache the segments around missing frames, if training will sample them anyway; return whether any was cached.
 
-        Decoding them in one pass is cheaper than seeking in every epoch. A video that is too long for that is left out.
+        Decoding them in one pass is cheaper than seeking in every epoch. A video that is too long for that is skipped.
         """
-        if not self.draws or not self.budget.has_room or case.labelled == ():  # few clips of unlabelled videos are seen
+        if (
+            not self.clips_per_video or not self.budget.has_room or case.labelled == ()
+        ):  # few clips of unlabelled videos are seen
             return False
-        reach, count, kept = _within_reach(plan, case), plan.config.frames, False
-        if self.draws * count < len(reach):
+        reachable = _list_reachable_frames(plan, case)
+        if self.clips_per_video * plan.config.frames < len(reachable):
             return False
-        for stretch in sorted({number // chunks.STRETCH for number in missing}):
-            folder, numbers = (
-                chunks.folder_of(video, stretch * chunks.STRETCH),
-                reach[reach // chunks.STRETCH == stretch],
-            )
-            with suppress(OSError, IndexError, DataError):  # damage counts only in the frames of a clip
-                if not first_to_create(folder.with_name(f"{folder.name}-ahead")):
+        frames_per_call = max(plan.config.frames, _MIN_DECODE_AHEAD_FRAMES)
+        has_cached = False
+        for segment in sorted({index // chunks.SEGMENT_FRAMES for index in missing}):
+            folder = chunks.get_segment_folder(video_path, segment * chunks.SEGMENT_FRAMES)
+            segment_indices = reachable[reachable // chunks.SEGMENT_FRAMES == segment]
+            with suppress(OSError, IndexError, DataError):  # damage is an error only in the frames of a sampled clip
+                if not create_exclusively(folder.with_name(f"{folder.name}-ahead")):  # another process does it
                     continue
-                for first in range(0, len(numbers), step := max(count, 16)):
+                for first in range(0, len(segment_indices), frames_per_call):
                     if self.budget.has_room:
-                        part, kept = numbers[first : first + step], True
-                        stamps = _stamps(case, part.tolist(), by_frame=True)
-                        self._decode_and_keep(plan, case, part, np.ones(len(part), bool), video, stamps)
-        return kept
+                        has_cached = True
+                        indices = segment_indices[first : first + frames_per_call]
+                        stamps = _compute_stamps(case, indices.tolist(), by_frame=True)
+                        self._decode_and_store(plan, case, indices, np.ones(len(indices), bool), video_path, stamps)
+        return has_cached
 
 
 def _readers(case: Case) -> Iterator[str]:
-    """Yield the readers of video and mask, also those behind a thinned video or a patient's joined visits."""
-    for outer in _sources(case, by_frame=True):
+    """Yield the readers of video and mask, including those behind a subsampled video or a patient's joined visits."""
+    for outer in _list_sources(case, by_frame=True):
         source, _ = unwrap_thinned(outer, ())
-        for part in source.options if source.reader.endswith(".formats.joined:read_joined") else (source,):
-            yield part.reader
+        if source.reader.endswith(".formats.joined:read_joined"):
+            yield from (visit.reader for visit in source.options)
+        else:
+            yield source.reader
 
 
-def _sources(case: Case, by_frame: bool) -> list[Source]:
-    """Return the streams from which what is kept may come."""
+def _list_sources(case: Case, by_frame: bool) -> list[Source]:
+    """Return the sources on which cached frames depend: video and mask if ``by_frame``, and else all streams."""
     names = ("video",) if case.labelled == () else ("video", "mask")
     return [source for name, source in case.streams.items() if name in names or not by_frame]
 
 
-def _within_reach(plan: ClipPlan, case: Case) -> Integers:
-    """Return the frames that a random clip may hold, rising: it holds an annotated frame."""
+def _list_reachable_frames(plan: ClipPlan, case: Case) -> Integers:
+    """Return, in ascending order, the frames that a random clip can contain. Every clip has an annotated frame."""
     if not case.annotated:
         return np.arange(case.frames)
     offsets = plan.config.stride * np.arange(1 - plan.config.frames, plan.config.frames)
     return np.unique((np.array(case.annotated)[:, None] + offsets).clip(0, case.frames - 1))
 
 
-def _key(plan: ClipPlan, case: Case, window: tuple[object, ...]) -> str:
-    """Return the name for a video as a plan decodes it; ``window`` tells clips apart that share no frames."""
+def _compute_cache_key(plan: ClipPlan, case: Case, window: tuple[object, ...]) -> str:
+    """Return the cache key of a video as a plan decodes it. ``window`` distinguishes clips that are cached whole."""
     box = None
     if plan.config.fan_crop in ("mask", "auto"):  # a fan mask is a file of its own; an estimate follows from the video
         with suppress(DataError):
             box = fan_box(case, "mask")
-    video, mask = case.streams["video"], case.streams.get("mask") if case.labelled != () else None
-    how = (plan.config.size, plan.config.fan_crop, box, window)
-    return hash_of([case.case_id, case.frames, video, video.paths[:1], video.url, mask, how])[:32]
+    video = case.streams["video"]
+    mask = case.streams.get("mask") if case.labelled != () else None
+    decoding = (plan.config.size, plan.config.fan_crop, box, window)
+    return hash_of([case.case_id, case.frames, video, video.paths[:1], video.url, mask, decoding])[:32]
 
 
-def _stamps(case: Case, numbers: Sequence[int], by_frame: bool) -> dict[int, int]:
-    """Return a number for each frame that changes with its files. Take it before reading them."""
-    sources = _sources(case, by_frame)
-    single: list[Source] = [source for source in sources if by_frame and source.reader == "frames"]
-    shared = _digest([FileVersion.of(path) for source in sources if source not in single for path in source.paths])
-    return {
-        number: _digest(
-            [shared, case.is_labelled(number), *(FileVersion.of(source.paths[number]) for source in single)]
-        )
-        for number in numbers
-    }
+def _compute_stamps(case: Case, indices: Sequence[int], by_frame: bool) -> dict[int, int]:
+    """Return a stamp for each frame, which changes with its source files. Compute it before reading them."""
+    sources = _list_sources(case, by_frame)
+    image_sequences = [source for source in sources if by_frame and source.reader == "frames"]  # one file per frame
+    shared_paths = [path for source in sources if source not in image_sequences for path in source.paths]
+    shared_digest = _digest([FileVersion.of(path) for path in shared_paths])
+    stamps = {}
+    for index in indices:
+        frame_versions = [FileVersion.of(source.paths[index]) for source in image_sequences]
+        stamps[index] = _digest([shared_digest, case.is_labelled(index), *frame_versions])
+    return stamps
 
 
 def _digest(values: Sequence[object]) -> int:

@@ -1,7 +1,7 @@
-"""Files of decoded frames, which never change once they have their name, and are open only while they are read.
+"""The file format of the frame cache. A file never changes once it has its name, and is open only while it is read.
 
-A chunk holds some frames of one block of 64. Each frame is a header, followed by the planes of its picture and its
-mask. Grey pictures have a single plane, and unlabelled masks have none.
+A video is divided into blocks of 64 frames, and a *chunk* is a file with some frames of one block. Each frame is a
+header, followed by the uint8 planes of its image and its mask. Grey images have one plane, and unlabelled masks none.
 """
 
 import os
@@ -21,15 +21,15 @@ from medvid_core.box import Box
 from medvid_core.data.cases import UNLABELLED
 from medvid_core.data.loader import Decoded
 
-BLOCK = 64
-STRETCH = 8 * BLOCK
-"""Frames of a video whose chunks share a folder."""
+BLOCK_FRAMES = 64
+SEGMENT_FRAMES = 8 * BLOCK_FRAMES
+"""The number of consecutive frames whose chunks share a folder."""
 _HEADER = struct.Struct("q?6q")
-"""The stamp of a frame's source files, whether the frame is real, the source's height and width, and the box."""
+"""A frame's stamp, whether it is real and not padding, the source's height and width, and the crop box."""
 
 
 class _Layout(NamedTuple):
-    """What a chunk holds. Its name consists of these numbers; ``frames`` has a bit for each frame of the block."""
+    """What a chunk holds. Its file name consists of these numbers; ``frames`` has a bit for each frame of the block."""
 
     block: int
     frames: int
@@ -37,74 +37,74 @@ class _Layout(NamedTuple):
     mask_planes: int
 
 
-def folder_of(video: Path, frame: int) -> Path:
-    """Return the folder for a frame of a video."""
-    return video.with_name(f"{video.name}-{frame // STRETCH}")
+def get_segment_folder(video_path: Path, frame: int) -> Path:
+    """Return the folder that holds the chunks with a frame of a video."""
+    return video_path.with_name(f"{video_path.name}-{frame // SEGMENT_FRAMES}")
 
 
-def write(video: Path, stamps: Mapping[int, int], decoded: Decoded, budget: Budget) -> None:
-    """Keep frames, as far as there is room.
+def write(video_path: Path, stamps: Mapping[int, int], decoded: Decoded, budget: Budget) -> None:
+    """Write frames into the cache, as far as there is space.
 
     Args:
-        video: stands for the video and for how it was decoded.
-        stamps: number → stamp of each frame in ``decoded``, rising.
+        video_path: the prefix of the folders, which identifies the video and how it was decoded.
+        stamps: index → stamp of each frame in ``decoded``, in ascending order.
         decoded: the frames.
-        budget: the room.
+        budget: the disk space.
 
     Raises:
         OSError: the disk is full, or the folder is gone.
     """
-    pictures = decoded.video.numpy()
+    images = decoded.video.numpy()
     masks = decoded.mask.numpy()[:, None]
-    colour_planes = 1 if all((frame[1:] == frame[0]).all() for frame in pictures) else 3
+    colour_planes = 1 if all((frame[1:] == frame[0]).all() for frame in images) else 3
     mask_planes = int(masks.min() < UNLABELLED)
     frame_bytes = _HEADER.size + (colour_planes + mask_planes) * masks[0].size
-    for block in {number // BLOCK for number in stamps}:
-        places = {number: place for place, number in enumerate(stamps) if number // BLOCK == block}
-        if not budget.take(len(places) * frame_bytes):
+    for block in {index // BLOCK_FRAMES for index in stamps}:
+        positions = {index: position for position, index in enumerate(stamps) if index // BLOCK_FRAMES == block}
+        if not budget.take(len(positions) * frame_bytes):
             return
-        layout = _Layout(block, sum(1 << number % BLOCK for number in places), colour_planes, mask_planes)
-        folder = folder_of(video, block * BLOCK)
+        layout = _Layout(block, sum(1 << index % BLOCK_FRAMES for index in positions), colour_planes, mask_planes)
+        folder = get_segment_folder(video_path, block * BLOCK_FRAMES)
         folder.mkdir(exist_ok=True)
-        unfinished = folder / f"new-{secrets.token_hex(8)}"
+        temporary_path = folder / f"new-{secrets.token_hex(8)}"
         try:
-            with unfinished.open("xb") as file:
-                for number, place in places.items():
-                    file.write(_HEADER.pack(stamps[number], decoded.real[place], *decoded.source_size, *decoded.box))
-                    file.write(pictures[place, :colour_planes].data)
-                    file.write(masks[place, :mask_planes].data)
-            with suppress(PermissionError):  # Windows cannot replace a twin that is being read
-                os.replace(unfinished, folder / "-".join(map(str, layout)))
+            with temporary_path.open("xb") as file:
+                for index, position in positions.items():
+                    file.write(_HEADER.pack(stamps[index], decoded.real[position], *decoded.source_size, *decoded.box))
+                    file.write(images[position, :colour_planes].data)
+                    file.write(masks[position, :mask_planes].data)
+            with suppress(PermissionError):  # Windows cannot replace an identical chunk that is being read
+                os.replace(temporary_path, folder / "-".join(map(str, layout)))
         finally:
             with suppress(OSError):
-                unfinished.unlink()
+                temporary_path.unlink()
 
 
-class Gathered:
+class ClipAssembler:
     """Collects the frames of a clip, from chunks and from the decoder.
 
     Args:
-        stamps: number → stamp of each frame that is wanted, rising.
+        stamps: index in the video → stamp of each frame that is needed, in ascending order.
         size: height and width of a frame.
 
     Attributes:
-        missing: number → place of each frame that is not there yet.
-        geometries: the source sizes and boxes of those that are; more than one means that they do not fit together.
+        missing: index in the video → position in the arrays, for each frame that has not been collected yet.
+        geometries: the source sizes and crop boxes of the collected frames. More than one means that they do not match.
     """
 
     def __init__(self, stamps: Mapping[int, int], size: Sequence[int]) -> None:
         self.stamps = stamps
-        self.missing = {number: place for place, number in enumerate(stamps)}
+        self.missing = {index: position for position, index in enumerate(stamps)}
         self.geometries: set[tuple[int, ...]] = set()
         self.video = np.empty((len(stamps), 3, *size), np.uint8)
         self.mask = np.empty((len(stamps), *size), np.uint8)
         self.real = np.empty(len(stamps), bool)
 
-    def read(self, video: Path) -> None:
-        """Take the missing frames that are kept. What cannot be read stays missing."""
-        blocks = {number // BLOCK for number in self.missing}
+    def read(self, video_path: Path) -> None:
+        """Read those missing frames that are cached. Frames that are stale or cannot be read stay missing."""
+        blocks = {index // BLOCK_FRAMES for index in self.missing}
         prefixes = tuple(f"{block}-" for block in blocks)
-        for folder in {folder_of(video, block * BLOCK) for block in blocks}:
+        for folder in {get_segment_folder(video_path, block * BLOCK_FRAMES) for block in blocks}:
             with suppress(OSError):
                 for name in os.listdir(folder):
                     if name.startswith(prefixes):
@@ -112,44 +112,48 @@ class Gathered:
 
     def _read_chunk(self, folder: Path, name: str) -> None:
         block, frames, colour_planes, mask_planes = _Layout(*map(int, name.split("-")))
-        wanted = [number for number in self.missing if number // BLOCK == block and frames >> number % BLOCK & 1]
-        if not wanted:
+        indices = [
+            index for index in self.missing if index // BLOCK_FRAMES == block and (frames >> (index % BLOCK_FRAMES)) & 1
+        ]
+        if not indices:
             return
         pixel_bytes = (colour_planes + mask_planes) * self.mask[0].size
         with suppress(OSError, struct.error), open(folder / name, "rb", buffering=0) as file:
-            for number in wanted:
-                earlier_frames = frames % (1 << number % BLOCK)
+            for index in indices:
+                earlier_frames = frames % (1 << (index % BLOCK_FRAMES))  # the bits of the frames before it in the file
                 file.seek(earlier_frames.bit_count() * (_HEADER.size + pixel_bytes))
                 stamp, is_real, *geometry = _HEADER.unpack(file.read(_HEADER.size))
-                place = self.missing[number]
-                if stamp == self.stamps[number] and self._read_planes(file, place, colour_planes, mask_planes):
-                    self.real[place] = is_real
+                position = self.missing[index]
+                if stamp == self.stamps[index] and self._read_planes(file, position, colour_planes, mask_planes):
+                    self.real[position] = is_real
                     self.geometries.add(tuple(geometry))
-                    del self.missing[number]
+                    del self.missing[index]
 
-    def _read_planes(self, file: FileIO, place: int, colour_planes: int, mask_planes: int) -> bool:
-        """Read the picture and the mask of a frame; return whether the file held all of them."""
-        picture = self.video[place]
-        mask = self.mask[place]
-        count = file.readinto(picture[:colour_planes].data)
-        picture[colour_planes:] = picture[0]
+    def _read_planes(self, file: FileIO, position: int, colour_planes: int, mask_planes: int) -> bool:
+        """Read the image and the mask of a frame; return whether the file held all their bytes."""
+        image = self.video[position]
+        mask = self.mask[position]
+        bytes_read = file.readinto(image[:colour_planes].data)
+        image[colour_planes:] = image[0]
         if mask_planes:
-            count += file.readinto(mask.data)
+            bytes_read += file.readinto(mask.data)
         else:
             mask[:] = UNLABELLED
-        return bool(count == (colour_planes + mask_planes) * mask.size)
+        return bool(bytes_read == (colour_planes + mask_planes) * mask.size)
 
     def complete(self, decoded: Decoded) -> None:
-        """Take all the missing frames from the decoder."""
-        places = list(self.missing.values())
-        self.video[places], self.mask[places] = decoded.video.numpy(), decoded.mask.numpy()
-        self.real[places] = decoded.real
+        """Fill in all missing frames from the decoder's output."""
+        positions = list(self.missing.values())
+        self.video[positions] = decoded.video.numpy()
+        self.mask[positions] = decoded.mask.numpy()
+        self.real[positions] = decoded.real
         self.geometries.add((*decoded.source_size, *decoded.box))
         self.missing = {}
 
-    def clip(self, numbers: Sequence[int]) -> Decoded:
-        """Return the frames in any order, and with repeats."""
-        places = slice(None) if list(self.stamps) == numbers else np.searchsorted(list(self.stamps), numbers)
+    def clip(self, indices: Sequence[int]) -> Decoded:
+        """Return the frames with these indices, which may be in any order, and may repeat."""
+        positions = slice(None) if list(self.stamps) == indices else np.searchsorted(list(self.stamps), indices)
         ((height, width, *box),) = self.geometries
-        video, mask = torch.from_numpy(self.video[places]), torch.from_numpy(self.mask[places])
-        return Decoded(video, mask, self.real[places], Box(*box), (height, width))
+        video = torch.from_numpy(self.video[positions])
+        mask = torch.from_numpy(self.mask[positions])
+        return Decoded(video, mask, self.real[positions], Box(*box), (height, width))

@@ -1,8 +1,8 @@
 """Feed a CUDA GPU so that it does not wait for a batch.
 
-Batches are copied from pinned memory on a stream of their own, while the GPU still works on the step before. If a clip
-is only a video with its masks, the workers merely fetch its frames and draw its changes, and the GPU applies these on
-that stream too. Which of the two augments depends on the settings and the data, but never on the number of workers.
+Batches are copied from pinned memory on a side stream, while the GPU still works on the last step. If a clip is only
+a video with its masks, the workers merely load its frames and sample the parameters of its augmentation, which the GPU
+applies on that stream too. Which of the two augments depends on the settings and the data, never on the worker count.
 """
 
 import math
@@ -19,7 +19,7 @@ from medvid.system.clocks import read_steady_clock
 from medvid.training.feeding.augmenter import BatchAugmenter
 from medvid.training.feeding.deferred import DeferredClips, can_defer
 from medvid.training.feeding.handover import HostFeeder
-from medvid.training.feeding.parcels import PARCEL, Packer, Parcel
+from medvid.training.feeding.parcels import PARCEL, BatchPacker, PackedBatch
 from medvid.training.feeding.processes import make_worker_setup, prepare_workers
 from medvid_core.cases import Batch, Sample
 from medvid_core.data.batches import collate, to_device
@@ -30,22 +30,24 @@ from medvid_core.training.feeder import BatchFeeder
 from medvid_core.training.trainer import Trainer
 
 _SLOT_BYTES_PER_PIXEL = 16
-"""Room for three channels, a mask, grain as float32, and the planes of a clip's other changes."""
+"""Space for three channels, a mask, noise as float32, and the planes of a clip's other augmentations."""
+
+_SLOT_OVERHEAD_BYTES = 2**20
 
 
 def uses_cuda_feeder(device: torch.device) -> bool:
-    """Whether a device is fed by `CudaFeeder`, and not by the loop's plain feeder."""
+    """Return whether a device is fed by `CudaFeeder`, and not by the loop's plain feeder."""
     return device.type == "cuda" and is_experimental_enabled()
 
 
 def prepare_feeder(device: torch.device, workers: int | None) -> None:
-    """Let the imports of a later feeder's workers begin in the background. ``workers`` is ``train.workers``."""
+    """Start the imports for the data loader's workers in the background. ``workers`` is ``train.workers``."""
     if uses_cuda_feeder(device) and workers != 0:
         prepare_workers()
 
 
 def build_feeder(trainer: Trainer) -> BatchFeeder:
-    """Return what brings a trainer its batches."""
+    """Return the feeder that loads a trainer's batches and moves them to its device."""
     return CudaFeeder(trainer) if uses_cuda_feeder(trainer.accelerator.device) else HostFeeder(trainer)
 
 
@@ -58,7 +60,7 @@ class CudaFeeder(HostFeeder):
 
     def __init__(self, trainer: Trainer) -> None:
         super().__init__(trainer)
-        # It comes first, since its kernels are small and the next step needs them.
+        # It has a high priority, since its kernels are small and the next step needs them.
         self.stream = torch.cuda.Stream(self.device, priority=-1)  # type: ignore[no-untyped-call]
         self.augmenter: BatchAugmenter | None = None
         if can_defer(self.dataset):
@@ -75,14 +77,14 @@ class CudaFeeder(HostFeeder):
             config = self.clip_plan.config
             pixels = self.trainer.batches.clips_at_once * config.frames * math.prod(config.size)
             slots = 1 + (loader.prefetch_factor or 0)
-            loader.collate_fn = Packer(workers, slots, _SLOT_BYTES_PER_PIXEL * pixels + 2**20)
+            loader.collate_fn = BatchPacker(workers, slots, _SLOT_BYTES_PER_PIXEL * pixels + _SLOT_OVERHEAD_BYTES)
         return loader
 
     def send(self, batch: Batch) -> Batch:
         """Return a batch on the GPU, ready for whatever the current stream does next."""
         current = torch.cuda.current_stream(self.device)
         entries: dict[str, Any] = dict(batch)
-        parcel: Parcel | None = entries.pop(PARCEL, None)
+        parcel: PackedBatch | None = entries.pop(PARCEL, None)
         with torch.cuda.stream(self.stream):
             moved = to_device(entries, self.device)
             if parcel is not None and self.augmenter is not None:
@@ -100,7 +102,7 @@ class CudaFeeder(HostFeeder):
 
 
 def _can_capture() -> bool:
-    """Whether this build of PyTorch has CUDA graphs, and takes its usual kernels, none of which waits."""
+    """Return whether PyTorch has CUDA graphs and uses its default kernels. Deterministic ones may synchronise."""
     try:
         torch.cuda.CUDAGraph()
     except RuntimeError:
@@ -111,14 +113,17 @@ def _can_capture() -> bool:
 def time_loading(dataset: TrainingClips, batches: RankBatches, seconds: float) -> float:
     """Return the seconds that one worker of a CUDA GPU takes for a clip whose frames are in the caches."""
     is_deferred = can_defer(dataset)
-    samples, stack = (DeferredClips(dataset), Packer()) if is_deferred else (dataset, collate)
-    ends_at, spent_s, clip_count = time.perf_counter() + seconds, 0.0, 0
+    samples = DeferredClips(dataset) if is_deferred else dataset
+    collate_samples = BatchPacker() if is_deferred else collate
+    ends_at = time.perf_counter() + seconds
+    spent_s = 0.0
+    clip_count = 0
     for keys in batches:
         if is_deferred:
-            stack([samples[key] for key in keys])  # fills the cache in memory
-        began = read_steady_clock()
-        stack([samples[key] for key in keys])
-        spent_s += read_steady_clock() - began
+            collate_samples([samples[key] for key in keys])  # fills the cache in memory
+        started_at = read_steady_clock()
+        collate_samples([samples[key] for key in keys])
+        spent_s += read_steady_clock() - started_at
         clip_count += len(keys)
         if time.perf_counter() >= ends_at:
             break

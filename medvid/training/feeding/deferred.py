@@ -1,4 +1,4 @@
-"""Training clips whose random changes are drawn by the loader, but applied later by the GPU."""
+"""Training clips whose augmentation is sampled by the data loader, but applied later by the GPU."""
 
 import functools
 import math
@@ -17,27 +17,28 @@ from medvid_core.data.loader import Augmentation, ClipPlan
 from medvid_core.data.training_clips import TrainingClips
 
 CHANGES = "drawn_changes"
-"""The entry of a sample that lists its changes."""
+"""The key of a sample that lists its augmentations, as `Change` objects."""
 
-BUDGET = 2**28
-"""The bytes of clips that each loading process keeps in its memory."""
+MEMORY_CACHE_BYTES = 2**28
+"""The bytes of unaugmented clips that each loader process caches in its memory."""
 
 LIFETIME_S = 60.0
-"""After this time it reads them again, so that it notices a file that has changed or gone."""
+"""After this time the memory cache is cleared, so that a changed or deleted file is noticed."""
 
-_LARGEST_CLIP = 2 * GROUP_PIXELS
+_MAX_CLIP_PIXELS = 2 * GROUP_PIXELS
 """The pixels of the largest clip that a GPU augments. More would take too much of its memory from the network."""
 
 _ENTRY_BYTES = 2**13
-"""About what the small tensors of a sample take."""
+"""The approximate size of the small tensors of a sample."""
 
 
 def can_defer(dataset: TrainingClips) -> bool:
-    """Whether the clips are only videos with their masks, and a GPU can apply all their changes."""
-    plan, augmentation = dataset.clips, dataset.augmentation
+    """Return whether the clips are only videos with their masks, and a GPU can apply all their augmentations."""
+    plan = dataset.clips
+    augmentation = dataset.augmentation
     if not (dataset.compact and plan.pixels and plan.spec.channels == 3) or plan.features or plan.augmented_features:
         return False
-    if plan.config.frames * math.prod(plan.config.size) > _LARGEST_CLIP:
+    if plan.config.frames * math.prod(plan.config.size) > _MAX_CLIP_PIXELS:
         return False
     if augmentation is not None and not (isinstance(augmentation, RandomChanges) and augmentation.suits_batches):
         return False
@@ -50,7 +51,7 @@ def can_defer(dataset: TrainingClips) -> bool:
 
 @dataclass
 class _PlainClip:
-    """The sample of a clip before it is changed, and what the draws need to know of its pixels."""
+    """A sample before augmentation, with the properties of its pixels that sampling an augmentation needs."""
 
     case: Case
     sample: Sample
@@ -64,34 +65,34 @@ class _PlainClip:
         return anatomy.MarkRegion.find(self.sample["video"].numpy())
 
     def draw_changes(self, config: AugmentConfig, seed: int) -> list[Change]:
-        random = drawing.make_generator(seed)
-        changes = list(drawing.draw_changes(self.sample["video"].shape, lambda: self.labels, config, random))
+        rng = drawing.make_generator(seed)
+        changes = list(drawing.draw_changes(self.sample["video"].shape, lambda: self.labels, config, rng))
         return [self.region, *changes] if anatomy.FindSector in map(type, changes) else changes
 
 
 class DeferredClips(TrainingClips):
-    """The samples of a data set that passes `can_defer`, unchanged and with their changes under `CHANGES`.
+    """Wraps a data set that passes `can_defer`. Samples are not augmented, but list their augmentations in `CHANGES`.
 
-    A grey video has a single channel. Samples of the same clip share their tensors, which must not be changed.
+    A grey video has a single channel. Samples of the same clip share their tensors, which must not be modified.
     """
 
     def __init__(self, dataset: TrainingClips) -> None:
         vars(self).update(vars(dataset))
-        self._forget()
+        self._clear_cache()
 
-    def _forget(self) -> None:
+    def _clear_cache(self) -> None:
         self._plain_clips: dict[tuple[str, bytes, bytes], _PlainClip] = {}
-        self._free_bytes = 0 if self.clips.frame_cache is None else BUDGET
+        self._free_bytes = 0 if self.clips.frame_cache is None else MEMORY_CACHE_BYTES
         self._expires_at = time.monotonic() + LIFETIME_S
 
     def _read(
         self, case: Case, indices: Integers, real: Bools, clips: ClipPlan, augment: tuple[Augmentation, int] | None
     ) -> Sample:
         if time.monotonic() > self._expires_at:
-            self._forget()
+            self._clear_cache()
         key = case.case_id, indices.tobytes(), real.tobytes()
         plain = self._plain_clips.get(key)
-        # A training method may bring another video with the same id.
+        # A training method may supply a different video with the same id.
         if plain is None or not (plain.case is case or _is_same_case(plain.case, case)):
             sample = super()._read(case, indices, real, clips, None)
             sample["video"] = drawing.drop_equal_channels(sample["video"]).clone()
@@ -107,8 +108,8 @@ class DeferredClips(TrainingClips):
         return plain.sample | {CHANGES: plain.draw_changes(augmentation.config, seed)}
 
 
-def _is_same_case(one: Case, other: Case) -> bool:
+def _is_same_case(case: Case, other: Case) -> bool:
     try:
-        return one == other
+        return case == other
     except ValueError, RuntimeError:  # a reader's options hold arrays or tensors
         return False

@@ -22,16 +22,17 @@ from medvid.training.feeding.cache import DiskCache, is_stored
 from medvid_core.cases import Case
 from medvid_core.runtime.display import Display
 
-MOST = 100 * GB
-"""The largest budget that is chosen without being asked for."""
-_LOOKED_AT = 1000
+MAX_DEFAULT_BYTES = 100 * GB
+"""The largest size of a cache if ``train.cache_gb`` is not set."""
+_MAX_INSPECTED_CASES = 1000
+"""This many cases of each split are inspected to decide whether any video is read from files."""
 _WINDOWS_DRIVE = Path("/mnt/c")
 
 Caches = tuple[DiskCache, DiskCache]
 
 
 @contextmanager
-def frame_caches(
+def open_frame_caches(
     config: RunConfig,
     training: Sequence[Case],
     validation: Sequence[Case],
@@ -39,19 +40,21 @@ def frame_caches(
     accelerator: Accelerator | None,
     display: Display,
 ) -> Iterator[Caches | None]:
-    """Yield the caches of training and of validation; None if nothing is kept.
+    """Yield the frame caches of training and of validation; None if nothing is cached.
 
     ``epochs`` is the number of epochs still to come. All processes of the ``accelerator`` enter the context together;
     if that is None, this process is alone.
     """
-    some = itertools.chain(itertools.islice(training, _LOOKED_AT), itertools.islice(validation, _LOOKED_AT))
-    if config.train.cache_gb == 0 or epochs <= 1 or not any(map(is_stored, some)):
+    inspected = itertools.chain(
+        itertools.islice(training, _MAX_INSPECTED_CASES), itertools.islice(validation, _MAX_INSPECTED_CASES)
+    )
+    if config.train.cache_gb == 0 or epochs <= 1 or not any(map(is_stored, inspected)):
         yield None
         return
 
-    def open_caches(held: ExitStack) -> Caches | None:
+    def open_caches(exit_stack: ExitStack) -> Caches | None:
         try:
-            return _open(config, validation, epochs, held, display)
+            return _create_frame_caches(config, validation, epochs, exit_stack, display)
         except OSError as error:
             display.say(f"frames   are decoded in every epoch: {error}. To keep them, choose a disk with cache=DIR")
             return None
@@ -64,14 +67,14 @@ def frame_caches(
 def open_output_cache(config: RunConfig, network: nn.Module, accelerator: Accelerator) -> Iterator[OutputCache]:
     """Yield the cache of a network's outputs. All processes enter the context together.
 
-    It keeps nothing for a GPU, which is quick at computing again, and would stand still while its batches are compared.
+    On a GPU it caches nothing: recomputing is fast there, and the GPU would idle while batches are compared.
     """
 
-    def open_budget(held: ExitStack) -> Budget | None:
+    def open_budget(exit_stack: ExitStack) -> Budget | None:
         if accelerator.device.type == "cpu" and config.train.cache_gb != 0:
             with suppress(OSError):  # without a disk, the network computes again
-                folder, size = _make_folder(config, held)
-                budget = Budget(folder / "outputs", size // 2)  # at first, the decoded frames lie on the same disk
+                folder, size = _make_folder(config, exit_stack)
+                budget = Budget(folder / "outputs", size // 2)  # at first, the frame cache uses the same disk
                 budget.create()
                 return budget
         return None
@@ -84,86 +87,94 @@ def open_output_cache(config: RunConfig, network: nn.Module, accelerator: Accele
 def _open_once_per_host[T](open_cache: Callable[[ExitStack], T], accelerator: Accelerator | None) -> Iterator[T]:
     """Yield what the first process of this host has opened. That process closes it at the end of the block."""
 
-    def gather_objects(own: Any) -> list[Any]:
-        return [own] if accelerator is None else accelerator.gather_objects(own)
+    def gather_objects(value: Any) -> list[Any]:
+        return [value] if accelerator is None else accelerator.gather_objects(value)
 
-    first = gather_objects(platform.node()).index(platform.node())
-    with ExitStack() as held:
-        is_first = accelerator is None or accelerator.process_index == first
-        yield gather_objects(open_cache(held) if is_first else None)[first]
+    first_rank = gather_objects(platform.node()).index(platform.node())
+    with ExitStack() as exit_stack:
+        is_first = accelerator is None or accelerator.process_index == first_rank
+        yield gather_objects(open_cache(exit_stack) if is_first else None)[first_rank]
 
 
-def _make_folder(config: RunConfig, held: ExitStack) -> tuple[Path, int]:
-    """Make a folder, which ``held`` removes, and return it with the bytes that it may take.
+def _make_folder(config: RunConfig, exit_stack: ExitStack) -> tuple[Path, int]:
+    """Create a cache folder, which ``exit_stack`` removes, and return it with the bytes that it may use.
 
     Raises:
-        OSError: there is no disk with room that can be written to.
+        OSError: there is no writable disk with enough space.
     """
-    parent = Path(config.cache).expanduser().absolute() if config.cache else _temporary_disk()
-    last = held.enter_context(ExitStack())
-    outer = held.enter_context(open_private_folder(parent))  # before measuring: it removes what killed runs have left
-    free, asked = shutil.disk_usage(outer).free, config.train.cache_gb
-    size = int(min(free - RESERVE, min(free / 2, _free_on_windows(outer) / 2, MOST) if asked is None else asked * GB))
-    if free <= RESERVE:
-        raise OSError(f"{parent} has only {free / GB:.1f} GB free")
-    last.enter_context(remove_after_exit(outer))
+    parent = Path(config.cache).expanduser().absolute() if config.cache else _find_temporary_disk()
+    closed_last = exit_stack.enter_context(ExitStack())
+    # Open it before measuring the free space, because this removes the caches that killed runs have left.
+    outer = exit_stack.enter_context(open_private_folder(parent))
+    free_bytes = shutil.disk_usage(outer).free
+    if config.train.cache_gb is None:
+        requested_bytes = min(free_bytes / 2, _measure_wsl_free_bytes(outer) / 2, MAX_DEFAULT_BYTES)
+    else:
+        requested_bytes = config.train.cache_gb * GB
+    size = int(min(free_bytes - RESERVE, requested_bytes))
+    if free_bytes <= RESERVE:
+        raise OSError(f"{parent} has only {free_bytes / GB:.1f} GB free")
+    closed_last.enter_context(remove_after_exit(outer))
     folder = outer / "frames"
     folder.mkdir(0o700)
-    held.callback(_withdraw, folder)
+    exit_stack.callback(_rename_for_removal, folder)
     return folder, size
 
 
-def _open(config: RunConfig, validation: Sequence[Case], epochs: float, held: ExitStack, display: Display) -> Caches:
-    """Make the caches of frames. OSError: see `_make_folder`."""
-    folder, size = _make_folder(config, held)
-    asked = config.train.cache_gb
-    validated = _room_for(validation, config.clip.size, size // 2)
-    budgets = Budget(folder / "train", size - validated), Budget(folder / "val", validated)
-    for budget in budgets:
-        budget.create()
-    lowered = asked is not None and size < int(asked * GB)
-    why = f"the disk has no room for train.cache_gb={asked:g}" if lowered else "train.cache_gb"
-    line = f"frames   are kept in {folder.parents[1]} until training ends, up to {size / GB:.3g} GB ({why})"
-    display.say(line, "message" if lowered else "detail")
-    draws = epochs * config.clip.per_case if config.clip.sampling == "random" else 0
-    return DiskCache(budgets[0], draws), DiskCache(budgets[1])
+def _create_frame_caches(
+    config: RunConfig, validation: Sequence[Case], epochs: float, exit_stack: ExitStack, display: Display
+) -> Caches:
+    """Create the frame caches of training and of validation. Raises an OSError as `_make_folder` does."""
+    folder, size = _make_folder(config, exit_stack)
+    requested_gb = config.train.cache_gb
+    validation_bytes = _estimate_validation_bytes(validation, config.clip.size, size // 2)
+    training_budget = Budget(folder / "train", size - validation_bytes)
+    validation_budget = Budget(folder / "val", validation_bytes)
+    training_budget.create()
+    validation_budget.create()
+    is_reduced = requested_gb is not None and size < int(requested_gb * GB)
+    reason = f"the disk has no room for train.cache_gb={requested_gb:g}" if is_reduced else "train.cache_gb"
+    line = f"frames   are kept in {folder.parents[1]} until training ends, up to {size / GB:.3g} GB ({reason})"
+    display.say(line, "message" if is_reduced else "detail")
+    clips_per_video = epochs * config.clip.per_case if config.clip.sampling == "random" else 0
+    return DiskCache(training_budget, clips_per_video), DiskCache(validation_budget)
 
 
-def _free_on_windows(folder: Path) -> float:
-    """Return the bytes by which the virtual disk of WSL can grow, which claims a terabyte; elsewhere, infinity."""
+def _measure_wsl_free_bytes(folder: Path) -> float:
+    """Return the free bytes of the Windows drive, since WSL's virtual disk claims a terabyte; elsewhere, infinity."""
     if "microsoft" in platform.release().lower() and not folder.is_relative_to("/mnt"):
         with suppress(OSError):
             return shutil.disk_usage(_WINDOWS_DRIVE).free
     return math.inf
 
 
-def _room_for(cases: Sequence[Case], size: Sequence[int], most: int) -> int:
-    """Return the bytes that are set aside for validation, which reads each of its frames again and again."""
+def _estimate_validation_bytes(cases: Sequence[Case], size: Sequence[int], max_bytes: int) -> int:
+    """Return the bytes to reserve for validation, which reads each of its frames again and again."""
     needed = 0
     for case in cases:
-        needed += case.frames * (4 * math.prod(size) + 8192)
-        if needed >= most:
-            return most
+        needed += case.frames * (4 * math.prod(size) + 8192)  # three colours, a mask, and two disk blocks of overhead
+        if needed >= max_bytes:
+            return max_bytes
     return needed
 
 
-def _withdraw(folder: Path) -> None:
-    """Take the folder away from loading processes that still write, so that it can be removed."""
+def _rename_for_removal(folder: Path) -> None:
+    """Rename the folder, so that loader processes can no longer write into it, and it can be removed."""
     with suppress(OSError):
         folder.rename(folder.with_name("withdrawn"))
 
 
-def _temporary_disk() -> Path:
-    """Return the temporary folder, unless it lies in memory.
+def _find_temporary_disk() -> Path:
+    """Return a temporary folder that is on a disk, and not in memory.
 
     Unlike the home folder, it is not backed up, and on a cluster it is usually a disk of the node, without a quota.
 
     Raises:
         OSError: there is none on a disk.
     """
-    kinds = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+    file_systems = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
     for folder in (Path(tempfile.gettempdir()).resolve(), Path("/var/tmp")):
-        kind = next((kinds[each] for each in (folder, *folder.parents) if each in kinds), "")
-        if folder.is_dir() and kind not in ("tmpfs", "ramfs"):
+        file_system = next((file_systems[path] for path in (folder, *folder.parents) if path in file_systems), "")
+        if folder.is_dir() and file_system not in ("tmpfs", "ramfs"):
             return folder
     raise OSError("the temporary folder lies in memory")

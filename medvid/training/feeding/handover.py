@@ -13,6 +13,7 @@ from medvid_core.training.feeder import BatchFeeder
 
 _SMALL_BYTES = 2**14
 _NUMPY_TYPES = (torch.bool, torch.uint8, torch.int64, torch.float32, torch.float64)
+"""Tensors of these types and below ``_SMALL_BYTES`` are sent through the pipe, as NumPy arrays."""
 
 
 class _CopiedTensor:
@@ -30,7 +31,7 @@ def pack_for_handover(value: Any) -> Any:
     """Return a batch, or an entry of one, with its tensors in shared memory if there is room, and copied otherwise.
 
     Containers often have only 64 MB of shared memory. PyTorch would drop a batch that does not fit, and training would
-    wait for ever. Small tensors are always copied, since each piece of shared memory costs a connection.
+    wait for ever. Small tensors are always copied, since each block of shared memory costs a socket connection.
     """
     if isinstance(value, Tensor):
         if value.nbytes < _SMALL_BYTES and value.dtype in _NUMPY_TYPES and not value.requires_grad:
@@ -51,7 +52,7 @@ def collate_in_worker(samples: Sequence[Sample]) -> Batch:
 
 
 class HostFeeder(BatchFeeder):
-    """A feeder whose workers hand their batches over even where shared memory is short."""
+    """A feeder whose workers deliver their batches even if shared memory is scarce."""
 
     def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:
         """Return the loader of the remaining steps."""

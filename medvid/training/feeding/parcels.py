@@ -1,4 +1,4 @@
-"""Hand the pixels of a batch from a loader's worker to the training process, in memory that is used again and again.
+"""Transfer the pixels of a batch from a loader's worker to the training process, through reusable shared memory.
 
 PyTorch would create and map new shared memory for each batch, whose page faults cost more than making the batch.
 """
@@ -23,19 +23,19 @@ from medvid_core.cases import Sample
 from medvid_core.data.batches import collate
 
 PARCEL = "parcel"
-"""The entry of a batch that holds its `Parcel`, in place of ``video`` and ``mask``."""
+"""The entry of a batch that holds its `PackedBatch`, in place of ``video`` and ``mask``."""
 
-_PACKERS = weakref.WeakValueDictionary[str, "Packer"]()
-"""The packers that this process has made, by their names."""
+_PACKERS = weakref.WeakValueDictionary[str, "BatchPacker"]()
+"""The packers that this process has created, by name."""
 
 
 @dataclass(frozen=True)
-class Parcel:
-    """The packed pixels and changes of a batch.
+class PackedBatch:
+    """The pixels and augmentation parameters of a batch, packed into one buffer of bytes.
 
     Attributes:
         layout: what the buffer holds.
-        buffer: the bytes, or the name of a `Packer` and the slot in which they lie.
+        buffer: the bytes, or the name of a `BatchPacker` and the index of the slot that holds them.
     """
 
     layout: Layout
@@ -48,22 +48,23 @@ class Parcel:
             return torch.from_numpy(_PACKERS[name].view_slot(slot)[: self.layout.size])
         return torch.as_tensor(self.buffer)
 
-    def pin_memory(self) -> Parcel:
-        """Return a copy in pinned memory, which frees the slot. The loader calls this before it asks for more."""
-        return Parcel(self.layout, self.open().pin_memory())
+    def pin_memory(self) -> PackedBatch:
+        """Return a copy in pinned memory, which frees the slot. The loader calls this before it requests more."""
+        return PackedBatch(self.layout, self.open().pin_memory())
 
 
-class Packer:
-    """The ``collate_fn`` of a loader that pins its batches. Each worker fills its own slots in turn.
+class BatchPacker:
+    """The ``collate_fn`` of a loader that pins its batches. Each worker fills its own ring of slots in shared memory.
 
     Args:
         workers: their number; 0 if this process loads the clips.
-        slots_per_worker: more than the batches that a worker makes ahead.
-        slot_bytes: the room for a batch, of which only the used pages take memory. A larger one goes through a pipe.
+        slots_per_worker: must exceed the number of batches that a worker prefetches.
+        slot_bytes: the size of a slot, of which only the used pages take memory. A larger batch goes through a pipe.
     """
 
     def __init__(self, workers: int = 0, slots_per_worker: int = 0, slot_bytes: int = 0) -> None:
-        self._slots_per_worker, self._slot_bytes = slots_per_worker, slot_bytes
+        self._slots_per_worker = slots_per_worker
+        self._slot_bytes = slot_bytes
         self._memory = allocate_shared(workers * slots_per_worker * slot_bytes) if workers else None
         self._packed_count = 0
         self._name = secrets.token_hex(8)
@@ -75,7 +76,7 @@ class Packer:
         return np.frombuffer(self._memory.buffer, np.uint8, self._slot_bytes, slot * self._slot_bytes)
 
     def __call__(self, samples: Sequence[Sample]) -> dict[str, Any]:
-        """Stack samples of `DeferredClips` into a batch with a `Parcel`."""
+        """Stack samples of `DeferredClips` into a batch with a `PackedBatch`."""
         worker = get_worker_info() if self._memory is not None else None
         buffer: Array | tuple[str, int] = np.empty(0, np.uint8)
 
@@ -94,4 +95,4 @@ class Packer:
         changes = [sample.pop(CHANGES) for sample in samples]
         layout = pack_clips(videos, masks, changes, allocate)
         batch = collate(samples) if worker is None else pack_for_handover(collate(samples))
-        return {**batch, PARCEL: Parcel(layout, buffer)}
+        return {**batch, PARCEL: PackedBatch(layout, buffer)}

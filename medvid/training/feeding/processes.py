@@ -1,4 +1,4 @@
-"""Start the workers of a GPU at once: on Linux, they are forked from a server that has already imported PyTorch.
+"""Start the data loader's workers quickly: on Linux, they are forked from a server that has imported PyTorch.
 
 The server is a new process that never touches CUDA or a decoder, so forking it is safe.
 """

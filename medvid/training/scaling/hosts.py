@@ -1,4 +1,4 @@
-"""Several processes, perhaps on several hosts: say who takes part, and refuse what would go wrong hours later."""
+"""Distributed runs, perhaps on several hosts: report the processes, and check early what would fail hours later."""
 
 import ipaddress
 import os
@@ -23,13 +23,13 @@ from medvid.system.progress import Progress
 from medvid_core.errors import ConfigError, few
 from medvid_core.plugins import registry
 
-VISIBLE_S = 10.0
+MAX_VISIBILITY_DELAY_S = 10.0
 """Seconds that a new file may take to appear on another host."""
 
 
 @dataclass(frozen=True)
-class Member:
-    """One process, as it introduces itself to the others.
+class ProcessInfo:
+    """The description that a process sends to the others.
 
     Attributes:
         host: name and address of its machine.
@@ -40,113 +40,117 @@ class Member:
     must_match: dict[str, str]
 
 
-def several_hosts() -> bool:
-    """Whether the launcher started processes on more than one host."""
+def is_multi_host() -> bool:
+    """Return whether the launcher has started processes on more than one host."""
     return os.environ.get("LOCAL_WORLD_SIZE") not in (None, os.environ.get("WORLD_SIZE"))
 
 
 def join_processes(arguments: Namespace) -> None:
-    """Join the other processes.
+    """Initialise the process group, and check that all hosts run the same command with the same versions.
 
     Raises:
         ConfigError: hosts differ in versions or arguments, or do not share the folder to write to.
     """
-    address = _choose_network() if several_hosts() else ""
+    address = _choose_network_interface() if is_multi_host() else ""
     accelerator = create_accelerator()
-    asked = {name: str(value) for name, value in vars(arguments).items() if name != "run"}
+    argument_values = {name: str(value) for name, value in vars(arguments).items() if name != "run"}
     versions = {"torch": str(torch.__version__), **registry().distributions}
-    members: list[Member] = accelerator.gather_objects(Member(f"{socket.gethostname()} ({address})", versions | asked))
+    this_process = ProcessInfo(f"{socket.gethostname()} ({address})", versions | argument_values)
+    members: list[ProcessInfo] = accelerator.gather_objects(this_process)
     if accelerator.is_main_process:
-        Progress().say(f"runs on  {_spread(members)}")
-    if several_hosts():
-        _require_same(members)
-        if folder := _written_to(arguments):
+        Progress().say(f"runs on  {_describe_hosts(members)}")
+    if is_multi_host():
+        _require_matching_hosts(members)
+        if folder := _find_output_folder(arguments):
             require_shared(accelerator, folder, "--out DIR")
 
 
-def _choose_network() -> str:
-    """Return this host's address on the way to the main one, and let gloo use that interface.
+def _choose_network_interface() -> str:
+    """Return this host's address on the route to the main host, and let gloo use that network interface.
 
     By itself gloo takes the address of the host's name, which on Debian and Ubuntu is a loopback address.
     """
-    family, kind, _, _, main = socket.getaddrinfo(os.environ["MASTER_ADDR"], 1, type=socket.SOCK_DGRAM)[0]
+    family, kind, _, _, main_address = socket.getaddrinfo(os.environ["MASTER_ADDR"], 1, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as probe:
-        probe.connect(main)  # looks up the route, and sends nothing
+        probe.connect(main_address)  # looks up the route, and sends nothing
         address = str(probe.getsockname()[0])
-    outward = {
-        each.address: name
-        for name, bound in psutil.net_if_addrs().items()
-        for each in bound
-        if each.family == family and not ipaddress.ip_address(each.address).is_loopback
+    interface_by_address = {
+        entry.address: interface
+        for interface, entries in psutil.net_if_addrs().items()
+        for entry in entries
+        if entry.family == family and not ipaddress.ip_address(entry.address).is_loopback
     }
-    if len(outward) == 1 and address not in outward:  # the main host has looked up its own name
-        (address,) = outward
-    if address in outward:
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", outward[address])
+    # On the main host, the route to its own name may be the loopback interface.
+    if len(interface_by_address) == 1 and address not in interface_by_address:
+        (address,) = interface_by_address
+    if address in interface_by_address:
+        os.environ.setdefault("GLOO_SOCKET_IFNAME", interface_by_address[address])
     return address
 
 
-def _spread(members: Sequence[Member]) -> str:
+def _describe_hosts(members: Sequence[ProcessInfo]) -> str:
     """Return how many processes run on which hosts."""
-    if not several_hosts():
+    if not is_multi_host():
         return f"{len(members)} processes on 1 host"
-    named = [f"{count} on {host}" for host, count in Counter(member.host for member in members).items()]
-    return f"{len(members)} processes on {counted(len(named), 'host')}: {few(named)}"
+    host_counts = [f"{count} on {host}" for host, count in Counter(member.host for member in members).items()]
+    return f"{len(members)} processes on {counted(len(host_counts), 'host')}: {few(host_counts)}"
 
 
-def _require_same(members: Sequence[Member]) -> None:
-    """Refuse hosts that would compute different things."""
+def _require_matching_hosts(members: Sequence[ProcessInfo]) -> None:
+    """Raise a ConfigError if the processes differ in a version or an argument."""
     main, *others = members
     for other in others:
         for name in main.must_match | other.must_match:
-            ours, theirs = (member.must_match.get(name, "absent") for member in (main, other))
-            if ours != theirs:
+            main_value = main.must_match.get(name, "absent")
+            other_value = other.must_match.get(name, "absent")
+            if main_value != other_value:
                 raise ConfigError(
-                    f"The hosts differ in {name}: {ours} on {main.host}, {theirs} on {other.host}. Start the same "
-                    "command, with the same versions installed, on all hosts."
+                    f"The hosts differ in {name}: {main_value} on {main.host}, {other_value} on {other.host}. Start "
+                    "the same command, with the same versions installed, on all hosts."
                 )
 
 
-def _written_to(arguments: Namespace) -> Path | None:
+def _find_output_folder(arguments: Namespace) -> Path | None:
     """Return the folder that a command writes to, or one above it; None if it has no such option."""
-    given = vars(arguments)
-    folder = given.get("out") or given.get("resume") or given.get("run_or_file") or Path()
-    return folder if "out" in given and isinstance(folder, Path) else None
+    options = vars(arguments)
+    folder = options.get("out") or options.get("resume") or options.get("run_or_file") or Path()
+    return folder if "out" in options and isinstance(folder, Path) else None
 
 
 def require_shared(accelerator: Accelerator, folder: Path, option: str) -> None:
-    """Refuse a folder that is not the same on all hosts. Every process must call it.
+    """Check that a folder is on a file system that all hosts share. Every process must call this.
 
     Args:
         accelerator: the processes.
         folder: it need not exist yet.
-        option: how the user chooses another.
+        option: the option with which the user chooses another folder, for the error message.
 
     Raises:
         ConfigError: a host does not see what the main one writes there.
     """
-    marker = (
-        from_main(accelerator, lambda: _mark(folder)) if several_hosts() and accelerator.num_processes > 1 else None
-    )
+    if not is_multi_host() or accelerator.num_processes == 1:
+        return
+    marker = from_main(accelerator, lambda: _create_marker(folder))
     if marker is None:
         return
-    deadline = time.monotonic() + VISIBLE_S
+    deadline = time.monotonic() + MAX_VISIBILITY_DELAY_S
     while not marker.exists() and time.monotonic() < deadline:
         time.sleep(0.2)
-    apart = sorted(set(accelerator.gather_objects("" if marker.exists() else socket.gethostname())) - {""})
+    reports = accelerator.gather_objects("" if marker.exists() else socket.gethostname())
+    hosts_without_marker = sorted(set(reports) - {""})
     if accelerator.is_main_process:
         marker.unlink()
-    if apart:
+    if hosts_without_marker:
         raise ConfigError(
-            f"{folder} is another folder on {few(apart)} than on the main host. Choose one that all hosts share: "
-            f"{option}."
+            f"{folder} is another folder on {few(hosts_without_marker)} than on the main host. Choose one that all "
+            f"hosts share: {option}."
         )
 
 
-def _mark(folder: Path) -> Path | None:
-    """Leave a file in a folder, or in the nearest above it; None if it is read-only, which the command reports."""
+def _create_marker(folder: Path) -> Path | None:
+    """Create a marker file in a folder or its nearest existing parent; None if that is read-only."""
     with suppress(OSError):
-        marker = next(each for each in (folder, *folder.parents) if each.is_dir()) / f".shared-{secrets.token_hex(8)}"
+        marker = next(path for path in (folder, *folder.parents) if path.is_dir()) / f".shared-{secrets.token_hex(8)}"
         marker.touch()
         return marker
     return None

@@ -1,4 +1,4 @@
-"""What surrounds every command: the launcher's settings, the other processes, a full GPU. Imports no torch."""
+"""The context of every command: thread limits, the launcher's processes, and GPU errors. Imports no torch."""
 
 import ctypes
 import os
@@ -14,20 +14,25 @@ from medvid.system.speaker import is_one_of_several
 from medvid.system.workers import limit_threads
 from medvid_core.errors import MedvidError
 
-_NO_TRAINING = ("evaluate", "predict", "stream", "explain", "calibrate", "features", "preprocess", "serve")
-_ALONE = "report data annotate calibrate explain board cardiobench pull import serve stream export push doctor plugins"
+_INFERENCE_COMMANDS = ("evaluate", "predict", "stream", "explain", "calibrate", "features", "preprocess", "serve")
+_SINGLE_PROCESS_COMMANDS = (
+    *("report", "data", "data collect", "annotate", "calibrate", "explain", "board", "cardiobench"),
+    *("pull", "import", "serve", "stream", "export", "push", "doctor", "plugins"),
+)
 
 _SAVE_MEMORY = (
     f"{FREE_MEMORY} In training, you can also raise train.accumulate, or use train.checkpointing=true or a smaller "
     "clip.size."
 )
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # see mallopt(3)
+# Parameters of glibc's allocator; see mallopt(3).
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 
 
 @contextmanager
 def surround_command(arguments: Namespace, printer: Printer) -> Iterator[None]:
-    """Look after cores, memory and processes. Several processes watch one another, and finish together.
+    """Set up threads, the allocator and the process group. Several processes monitor one another, and end together.
 
     Raises:
         MedvidError: a GPU's memory is full, cuDNN does not work, or as `hosts.join_processes`.
@@ -60,21 +65,21 @@ def surround_command(arguments: Namespace, printer: Printer) -> Iterator[None]:
 
 
 def _check_launcher(command: str) -> None:
-    """Refuse processes that would each do all the work; say if the precision or the processes are of no use."""
-    if command in (*_ALONE.split(), "data collect") and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+    """Reject several processes for a single-process command; warn if the launcher's precision or tasks go unused."""
+    if command in _SINGLE_PROCESS_COMMANDS and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         raise MedvidError(f"{command} works in one process. Start it without a launcher: medvid-run {command} …")
-    half = os.environ.get("ACCELERATE_MIXED_PRECISION", "").lower() in ("bf16", "fp16")
-    if half and command in _NO_TRAINING and os.environ.get("RANK", "0") == "0":
+    is_half_precision = os.environ.get("ACCELERATE_MIXED_PRECISION", "").lower() in ("bf16", "fp16")
+    if is_half_precision and command in _INFERENCE_COMMANDS and os.environ.get("RANK", "0") == "0":
         print(f"note     {command} computes in float32: the launcher's precision is for training", file=sys.stderr)
     if {"WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE"} & os.environ.keys():
         return
     if {"ACCELERATE_DYNAMO_BACKEND", "MASTER_PORT"} <= os.environ.keys():
-        alone = "accelerate launch started only one; give it --multi_gpu instead of --cpu, also without a GPU"
+        reason = "accelerate launch started only one; give it --multi_gpu instead of --cpu, also without a GPU"
     elif int(os.environ.get("SLURM_STEP_NUM_TASKS", "1")) > 1:
-        alone = "each task of srun works alone; to share the work, let srun start torchrun"
+        reason = "each task of srun works alone; to share the work, let srun start torchrun"
     else:
         return
-    print(f"runs on  1 process: {alone}", file=sys.stderr)
+    print(f"runs on  1 process: {reason}", file=sys.stderr)
 
 
 def reuse_freed_memory() -> None:
@@ -84,8 +89,8 @@ def reuse_freed_memory() -> None:
     all its activations again: up to a sixth of a run. The setting holds for the whole process, so only the command
     changes it, never the Python API.
     """
-    tuned = {"MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES"} & os.environ.keys()
-    if tuned or platform.system() != "Linux" or platform.libc_ver()[0] != "glibc":
+    user_limits = {"MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "GLIBC_TUNABLES"} & os.environ.keys()
+    if user_limits or platform.system() != "Linux" or platform.libc_ver()[0] != "glibc":
         return
     mallopt = ctypes.CDLL(None).mallopt
     if mallopt(_M_MMAP_THRESHOLD, 32 * 2**20):

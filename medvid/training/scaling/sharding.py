@@ -1,6 +1,6 @@
-"""``train.shard``: each process holds a part of the weights, gradients and optimiser state (FSDP2).
+"""``train.shard``: each process holds a shard of the weights, gradients and optimiser state (FSDP2).
 
-Model files and checkpoints are whole, so a run can resume on any number of processes.
+Model files and checkpoints are stored unsharded, so a run can resume on any number of processes.
 """
 
 import copy
@@ -34,118 +34,126 @@ class Sharded(DataParallel):
     def __init__(self, session: Session) -> None:
         super().__init__(session)
         blocks = find_blocks(session, "train.shard")
-        self.classes = sorted({type(block).__name__ for block in blocks})
+        self.block_class_names = sorted({type(block).__name__ for block in blocks})
         if session.config.optimizer.is_own:
             raise ConfigError("train.shard cannot divide the state of your own optimiser. Leave one of them out.")
         if self.train.precision == "fp16":
             raise ConfigError("train.shard does not scale gradients, as fp16 needs. Use train.precision=bf16.")
-        if self.accelerator.device.type == "cpu" and torch.accelerator.is_available():  # FSDP would choose it unasked
+        if self.accelerator.device.type == "cpu" and torch.accelerator.is_available():  # FSDP would use the GPU anyway
             raise ConfigError("train.shard cannot run on the CPU of a machine with a GPU. Leave it out.")
         if scalars := [name for name, weight in session.network.named_parameters() if not weight.ndim]:
             raise ConfigError(f"train.shard cannot divide weights without any axis: {few(scalars)}. Leave it out.")
         if self.unused and not hasattr(FSDPModule, "set_reduce_scatter_unused_params"):
             raise ConfigError("This model leaves some weights unused. To shard it, install PyTorch 2.15 or later.")
-        self.watched: set[str] = set()
-        self.used: set[str] = set()
+        self.hooked_names: set[str] = set()
+        self.used_names: set[str] = set()
         self.notes.append(
             f"the network is sharded over {self.accelerator.num_processes} processes in {len(blocks)} blocks"
         )
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Shard the network, its moving average and the optimiser's state."""
-        session, network = self.session, self.session.network
-        before = dict(network.named_parameters())
-        self.outline = _copy_with(network, {name: weight.to("meta") for name, weight in before.items()})
-        for each in (network, session.average) if session.average is not None else (network,):
-            self._shard(each)
+        session = self.session
+        network = session.network
+        unsharded = dict(network.named_parameters())
+        # The structure without data, from which unsharded copies are built.
+        self.meta_network = _copy_with_tensors(network, {name: weight.to("meta") for name, weight in unsharded.items()})
+        self._shard(network)
+        if session.average is not None:
+            self._shard(session.average)
         if self.unused:  # processes may use different ones, but must exchange the same gradients
             assert isinstance(network, FSDPModule)
             network.set_reduce_scatter_unused_params(True)
-            for unit in (each for each in network.modules() if isinstance(each, FSDPModule)):
-                unit.register_forward_pre_hook(torch.compiler.disable(self._watch_use))  # type: ignore[no-untyped-call]
-        parts: dict[Tensor, Any] = {before[name]: part for name, part in network.named_parameters()}
+            for unit in (module for module in network.modules() if isinstance(module, FSDPModule)):
+                unit.register_forward_pre_hook(torch.compiler.disable(self._hook_optional_weights))  # type: ignore[no-untyped-call]
+        # Sharding has replaced the parameters, so point the optimiser to the new ones.
+        shards: dict[Tensor, Any] = {unsharded[name]: shard for name, shard in network.named_parameters()}
         for group in session.optimizer.param_groups:
-            group["params"] = [parts[weight] for weight in group["params"]]
+            group["params"] = [shards[weight] for weight in group["params"]]
         state = session.optimizer.state
         for weight in list(state):
-            state[parts[weight]] = {name: _part_of(value, parts[weight]) for name, value in state.pop(weight).items()}
+            shard = shards[weight]
+            state[shard] = {name: _shard_like(value, shard) for name, value in state.pop(weight).items()}
         return network, session.optimizer
 
     def _shard(self, network: nn.Module) -> None:
-        """Let Accelerate shard a network. Its ``prepare`` would do so only on GPUs, and use DDP on a CPU unasked."""
+        """Shard a network with Accelerate. Its ``prepare`` would do so only on GPUs, and silently use DDP on a CPU."""
         network.to(memory_format=torch.contiguous_format)
-        for module in (network, *(each for each in network.modules() if type(each).__name__ in self.classes)):
-            module.register_forward_hook(_without_views)
+        blocks = [module for module in network.modules() if type(module).__name__ in self.block_class_names]
+        for module in (network, *blocks):
+            module.register_forward_hook(_clone_views)
         self.accelerator.state.fsdp_plugin = FullyShardedDataParallelPlugin(
-            fsdp_version=2, auto_wrap_policy="transformer_based_wrap", transformer_cls_names_to_wrap=self.classes
+            fsdp_version=2,
+            auto_wrap_policy="transformer_based_wrap",
+            transformer_cls_names_to_wrap=self.block_class_names,
         )
         fsdp2_prepare_model(self.accelerator, network)
         assert all(isinstance(weight, DTensor) for weight in network.parameters())
 
-    def _watch_use(self, *_: object) -> None:
-        """Have the optional weights that FSDP has just gathered report when they receive a gradient."""
-        for name in set(self.unused) - self.watched:
+    def _hook_optional_weights(self, *_: object) -> None:
+        """Register hooks on the optional weights that FSDP has just gathered, to note when they get a gradient."""
+        for name in set(self.unused) - self.hooked_names:
             weight = self.session.network.get_parameter(name)
             if weight.requires_grad and not isinstance(weight, DTensor):
-                weight.register_post_accumulate_grad_hook(lambda _, name=name: self.used.add(name))  # type: ignore[no-untyped-call]
-                self.watched.add(name)
+                weight.register_post_accumulate_grad_hook(lambda _, name=name: self.used_names.add(name))  # type: ignore[no-untyped-call]
+                self.hooked_names.add(name)
 
     def backward(self, loss: Tensor) -> None:
         """Add the gradients. As with DDP, a weight that no process has used in this step gets none, and stays as is."""
         network = self.session.network
-        self.used -= {name for name in self.unused if network.get_parameter(name).grad is None}
+        self.used_names -= {name for name in self.unused if network.get_parameter(name).grad is None}
         super().backward(loss)
         if self.unused:
-            users = self.accelerator.reduce_max([int(name in self.used) for name in self.unused])
-            for name, used in zip(self.unused, users, strict=True):
-                if not used:
+            usage_flags = self.accelerator.reduce_max([int(name in self.used_names) for name in self.unused])
+            for name, is_used in zip(self.unused, usage_flags, strict=True):
+                if not is_used:
                     network.get_parameter(name).grad = None
 
     def gather_weights(self, network: nn.Module) -> nn.Module:
-        """Return a whole copy: processes score different numbers of cases, so they cannot exchange weights."""
-        return super().gather_weights(self._assembled(network, self.accelerator.device))
+        """Return an unsharded copy: processes score different numbers of cases, so they cannot exchange weights."""
+        return super().gather_weights(self._build_unsharded_copy(network, self.accelerator.device))
 
     def should_save(self, due: bool) -> bool:
-        """Save as soon as any process's clock says so: all of them must take part."""
+        """Return whether a checkpoint is due in any process, since all of them must take part in saving."""
         return bool(self.accelerator.reduce_max([int(due)])[0])
 
     def gather_checkpoint(self, trainer: Trainer) -> tuple[nn.Module, torch.optim.Optimizer, nn.Module | None]:
         """Gather everything, tensor by tensor, in the main process's CPU memory."""
         self.accelerator.wait_for_everyone()  # the main process may still be writing the best weights
-        place = torch.device("cpu" if trainer.run.main else "meta")
-        network = self._assembled(trainer.network, place)
-        average = None if trainer.average is None else self._assembled(trainer.average, place)
+        device = torch.device("cpu" if trainer.run.main else "meta")
+        network = self._build_unsharded_copy(trainer.network, device)
+        average = None if trainer.average is None else self._build_unsharded_copy(trainer.average, device)
         optimizer = copy.copy(trainer.optimizer)
         optimizer.state = copy.copy(optimizer.state)
         for weight in (weight for weight in trainer.network.parameters() if weight in optimizer.state):
             slots = sorted(optimizer.state[weight].items())
-            optimizer.state[weight] = {name: _gathered(value, place) for name, value in slots}
+            optimizer.state[weight] = {name: _gather_tensor(value, device) for name, value in slots}
         return network, optimizer, average
 
-    def _assembled(self, sharded: nn.Module, device: torch.device) -> nn.Module:
+    def _build_unsharded_copy(self, sharded: nn.Module, device: torch.device) -> nn.Module:
         tensors = [*sharded.named_parameters(), *sharded.named_buffers()]
-        return _copy_with(self.outline, {name: _gathered(tensor, device) for name, tensor in tensors})
+        return _copy_with_tensors(self.meta_network, {name: _gather_tensor(tensor, device) for name, tensor in tensors})
 
 
-def _without_views(module: nn.Module, inputs: Any, outputs: Any) -> Any:
+def _clone_views(module: nn.Module, inputs: Any, outputs: Any) -> Any:
     """Copy outputs that are views: changed in place, they would lose FSDP's hook and give wrong gradients."""
-    return tree_map_only(Tensor, lambda each: each if each._base is None else each.clone(), outputs)
+    return tree_map_only(Tensor, lambda tensor: tensor if tensor._base is None else tensor.clone(), outputs)
 
 
-def _gathered(value: Any, device: torch.device) -> Any:
-    """Return the whole of a sharded tensor on a device; anything else as it is."""
+def _gather_tensor(value: Any, device: torch.device) -> Any:
+    """Return the unsharded value of a sharded tensor on a device; anything else as it is."""
     return value.full_tensor().detach().to(device) if isinstance(value, DTensor) else value
 
 
-def _part_of(value: Tensor, weight: DTensor) -> Tensor:
-    """Return this process's part of a value of the optimiser's state; counters stay whole."""
+def _shard_like(value: Tensor, weight: DTensor) -> Tensor:
+    """Return this process's shard of a tensor of the optimiser's state. Scalars, such as step counts, stay whole."""
     if not value.ndim:
         return value.to(weight.device)
-    part = distribute_tensor(value.contiguous(), weight.device_mesh, weight.placements, src_data_rank=None)
-    return part.clone()  # a view would keep the whole alive
+    shard = distribute_tensor(value.contiguous(), weight.device_mesh, weight.placements, src_data_rank=None)
+    return shard.clone()  # a view would keep the full tensor alive
 
 
-def _copy_with(network: nn.Module, tensors: Mapping[str, Tensor]) -> nn.Module:
+def _copy_with_tensors(network: nn.Module, tensors: Mapping[str, Tensor]) -> nn.Module:
     """Return a copy of a network in which the named parameters and buffers are replaced; tied ones stay tied."""
     replaced: dict[int, Any] = {id(old): tensors[name] for name, old in network.named_buffers() if name in tensors}
     for name, old in network.named_parameters():

@@ -1,4 +1,4 @@
-"""How several processes train one network, and what saves time or memory: ``train.compile`` and ``checkpointing``."""
+"""Data-parallel training, and the options that save time or memory: ``train.compile`` and ``train.checkpointing``."""
 
 import fnmatch
 import functools
@@ -23,17 +23,17 @@ from medvid_core.training.trainer import Strategy
 
 
 class DataParallel(Strategy):
-    """Each process holds the whole network (DistributedDataParallel). Make it before any step or checkpoint.
+    """Each process holds the whole network (DistributedDataParallel). Create it before any step or checkpoint loading.
 
-    A network may train in stages: its ``before_step`` or ``after_step`` may change which parameters learn.
+    A network may train in phases: its ``before_step`` or ``after_step`` may change which parameters are trainable.
 
     Attributes:
-        unused: the names of the parameters that the model declares to receive no gradient.
-        always_trained: the names of the parameters that a derived model has added, which no stage may freeze.
-        first_stage: whether each parameter learns at the start.
-        late_parameters: those that begin frozen, if the network may let them learn in a later stage.
-        recomputed: the blocks whose activations are not kept.
-        notes: for the user.
+        unused: the names of the parameters that, as the model declares, may receive no gradient.
+        always_trained: the names of the parameters that a derived model has added, which no phase may freeze.
+        first_phase: whether each parameter is trainable in the first phase.
+        late_parameters: the parameters that begin frozen, if the network may unfreeze them in a later phase.
+        recomputed_blocks: the blocks with activation checkpointing.
+        notes: messages for the user.
 
     Raises:
         ConfigError: a setting cannot be used with this model, or on this machine.
@@ -43,58 +43,64 @@ class DataParallel(Strategy):
         super().__init__(session.accelerator)
         self.session = session
         self.train = session.config.train
-        names = dict(session.network.named_parameters())
+        parameters = dict(session.network.named_parameters())
         patterns = session.composed.model.unused_parameters
-        self.unused = [name for pattern in patterns for name in fnmatch.filter(names, pattern)]
-        self.always_trained = [name for name, learns in get_changes(session.network).learning.items() if learns]
-        self.first_stage = self._read_stage()
+        self.unused = [name for pattern in patterns for name in fnmatch.filter(parameters, pattern)]
+        self.always_trained = [
+            name for name, is_trainable in get_changes(session.network).learning.items() if is_trainable
+        ]
+        self.first_phase = self._get_trainable_flags()
         self.late_parameters: list[nn.Parameter] = []
         self.notes: list[Note] = []
-        if self.train.shard and self.accelerator.num_processes == 1:  # not refused: such a run may resume on one
+        if self.train.shard and self.accelerator.num_processes == 1:  # no error: a sharded run may resume on one
             self.notes.append("train.shard has no effect on a single process")
         if self.train.compile:
             _require_compiler(self.accelerator.device)
             self.notes.append("the network is compiled for training: the first step may take minutes")
-        self.recomputed = find_blocks(session, "train.checkpointing") if self.train.checkpointing else []
-        if self.recomputed:
+        self.recomputed_blocks = find_blocks(session, "train.checkpointing") if self.train.checkpointing else []
+        if self.recomputed_blocks:
             self.notes.append(
-                Remark("note", f"the activations of {len(self.recomputed)} blocks are recomputed, not kept")
+                Remark("note", f"the activations of {len(self.recomputed_blocks)} blocks are recomputed, not kept")
             )
 
     def prepare(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the module that a step calls, and its optimiser. Call it once any checkpoint is loaded.
 
-        The network is wrapped as in its first stage, so that a resumed run computes the same. Only what training calls
+        The network is wrapped as in its first phase, so that a resumed run computes the same. Only what training calls
         is compiled; evaluation runs the network as it is, like every other command.
         """
         network = self.session.network
-        reached = self._read_stage()
+        current_phase = self._get_trainable_flags()
         self.accelerator.wait_for_everyone()
-        self._set_stage(self.first_stage)
+        self._set_trainable_flags(self.first_phase)
         model, optimizer = self.distribute()
         if find_methods(network).has_stages:
-            self.late_parameters = [each for each in network.parameters() if not each.requires_grad]
-            self._set_stage(reached)
-        for weight in network.parameters() if self.accelerator.num_processes > 1 else ():
-            if type(weight) is nn.Parameter and weight.requires_grad and 1 in weight.shape:  # shards have another type
-                weight.register_post_accumulate_grad_hook(_match_strides)  # type: ignore[no-untyped-call]
+            self.late_parameters = [weight for weight in network.parameters() if not weight.requires_grad]
+            self._set_trainable_flags(current_phase)
+        if self.accelerator.num_processes > 1:
+            for weight in network.parameters():
+                is_unsharded = type(weight) is nn.Parameter
+                if is_unsharded and weight.requires_grad and 1 in weight.shape:
+                    weight.register_post_accumulate_grad_hook(_match_strides)  # type: ignore[no-untyped-call]
         if self.session.state.scaler and self.accelerator.scaler is not None:
             self.accelerator.scaler.load_state_dict(self.session.state.scaler)
-        return cast(nn.Module, torch.compile(model, dynamic=False)) if self.train.compile else model, optimizer
+        if self.train.compile:
+            model = cast(nn.Module, torch.compile(model, dynamic=False))
+        return model, optimizer
 
     def distribute(self) -> tuple[nn.Module, torch.optim.Optimizer]:
         """Return the network and the optimiser, wrapped for the processes."""
-        may_skip_some = (
+        may_have_unused = (
             bool(self.unused or self.session.composed.model.change) or find_methods(self.session.network).has_stages
         )
-        self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_skip_some)
+        self.accelerator.ddp_handler = DistributedDataParallelKwargs(find_unused_parameters=may_have_unused)
         model, optimizer = self.accelerator.prepare(self.session.network, self.session.optimizer)
         # Accelerate has made every call of the network use mixed precision. Undo that, so that scoring uses float32.
         self.accelerator.unwrap_model(model, keep_fp32_wrapper=False)
         return model, optimizer
 
     def before_step(self, step: int, steps: int) -> None:
-        """Keep new layers learning, and refuse a new stage under the settings that count on frozen parameters."""
+        """Keep new layers trainable, and reject a new phase if a setting relies on parameters staying frozen."""
         for name in self.always_trained:  # by name, since sharding replaces the parameters
             self.session.network.get_parameter(name).requires_grad_(True)
         must_stay_frozen = self.train.shard or self.session.base is not None
@@ -107,54 +113,56 @@ class DataParallel(Strategy):
 
     def backward(self, loss: Tensor) -> None:
         """Add the gradients; batch normalisation must not count a batch again when it is recomputed."""
-        with unchanged([buffer for block in self.recomputed for buffer in block.buffers()]):
+        with preserve_buffers([buffer for block in self.recomputed_blocks for buffer in block.buffers()]):
             super().backward(loss)
 
     def share_gradients(self) -> None:
-        """Do for the loss, and for weights that were frozen at the start, what DDP does for the rest of the network."""
+        """Average the gradients that DDP does not cover: those of the loss, and of weights that began frozen."""
         accelerator = self.accelerator
         if accelerator.num_processes == 1:
             return
         loss = self.session.loss_module
-        of_loss = () if loss is None else loss.parameters()
-        weights = [each for each in (*self.late_parameters, *of_loss) if each.requires_grad]
-        are_used = weights and accelerator.reduce_max([int(each.grad is not None) for each in weights])
-        for weight in itertools.compress(weights, are_used):
-            own = torch.zeros_like(weight) if weight.grad is None else weight.grad
-            weight.grad = accelerator.reduce(own, "mean")
+        loss_parameters = () if loss is None else loss.parameters()
+        weights = [weight for weight in (*self.late_parameters, *loss_parameters) if weight.requires_grad]
+        if weights:
+            usage_flags = accelerator.reduce_max([int(weight.grad is not None) for weight in weights])
+            for weight in itertools.compress(weights, usage_flags):
+                local_gradient = torch.zeros_like(weight) if weight.grad is None else weight.grad
+                weight.grad = accelerator.reduce(local_gradient, "mean")
         if self.session.data.unlabelled:  # each process's teacher then has the statistics that a checkpoint would store
             broadcast_buffers(accelerator, self.session.network)
-        # A memory bank may grow unevenly, and is then not shared.
-        if loss is not None and len(set(accelerator.gather_objects(tuple(each.shape for each in loss.buffers())))) == 1:
-            share_buffers(accelerator, loss)
+        if loss is not None:
+            shapes_by_process = accelerator.gather_objects(tuple(buffer.shape for buffer in loss.buffers()))
+            if len(set(shapes_by_process)) == 1:  # a memory bank may grow unevenly, and is then not shared
+                share_buffers(accelerator, loss)
 
     def gather_weights(self, network: nn.Module) -> nn.Module:
         """Return the network with the main process's batch-norm statistics."""
         share_buffers(self.accelerator, network)
         return network
 
-    def _read_stage(self) -> list[bool]:
+    def _get_trainable_flags(self) -> list[bool]:
         return [weight.requires_grad for weight in self.session.network.parameters()]
 
-    def _set_stage(self, learns: list[bool]) -> None:
-        for weight, flag in zip(self.session.network.parameters(), learns, strict=True):
+    def _set_trainable_flags(self, flags: list[bool]) -> None:
+        for weight, flag in zip(self.session.network.parameters(), flags, strict=True):
             weight.requires_grad_(flag)
 
 
 def share_buffers(accelerator: Accelerator, module: nn.Module) -> None:
-    """Give a module the buffers of the main process, such as its batch-norm statistics."""
+    """Wait for all processes, and give a module the buffers of the main one, such as its batch-norm statistics."""
     accelerator.wait_for_everyone()  # the main process may be saving, and NCCL would not wait for that
     broadcast_buffers(accelerator, module)
 
 
 @contextmanager
-def unchanged(buffers: Sequence[Tensor]) -> Iterator[None]:
+def preserve_buffers(buffers: Sequence[Tensor]) -> Iterator[None]:
     """Restore buffers, such as batch statistics, after the block."""
-    before = [buffer.clone() for buffer in buffers]
+    saved = [buffer.clone() for buffer in buffers]
     try:
         yield
     finally:
-        for buffer, values in zip(buffers, before, strict=True):
+        for buffer, values in zip(buffers, saved, strict=True):
             buffer.copy_(values)
 
 
@@ -166,33 +174,36 @@ def _match_strides(weight: nn.Parameter) -> None:
 
 
 def find_blocks(session: Session, setting: str) -> list[nn.Module]:
-    """Return the blocks that the model names in ``shard_units``.
+    """Return the blocks that the model names in ``shard_units``, for ``setting``: sharding or checkpointing.
 
     Raises:
-        ConfigError: training runs none, so that the setting would save nothing.
+        ConfigError: training runs no such block, so that the setting would save nothing.
     """
     spec = session.composed.model
     if session.training_clip_plan.features is not None:
         raise ConfigError(f"{setting} saves nothing: only a head is trained, on cached features. Leave it out.")
-    found = [module for module in session.network.modules() if type(module).__name__ in spec.shard_units]
-    if not found:
+    blocks = [module for module in session.network.modules() if type(module).__name__ in spec.shard_units]
+    if not blocks:
         raise ConfigError(
             f"{setting} works block by block, and this {spec.name!r} has none of the blocks that its plugin names "
             f"(ModelSpec.shard_units: {', '.join(spec.shard_units) or 'none'}). Leave it out."
         )
-    return found
+    return blocks
 
 
 def enable_checkpointing(session: Session) -> None:
     """With ``train.checkpointing``, let the network's blocks compute their activations again in the backward pass."""
-    for block in find_blocks(session, "train.checkpointing") if session.config.train.checkpointing else ():
-        block.forward = functools.partial(_recomputing, block.forward)  # no wrapper: names of weights must stay
+    if not session.config.train.checkpointing:
+        return
+    for block in find_blocks(session, "train.checkpointing"):
+        # A wrapper module would change the names of the weights.
+        block.forward = functools.partial(_forward_with_checkpointing, block.forward)
 
 
-def _recomputing(forward: Callable[..., Any], *inputs: Any, **named: Any) -> Any:
+def _forward_with_checkpointing(forward: Callable[..., Any], *inputs: Any, **kwargs: Any) -> Any:
     if not torch.is_grad_enabled():
-        return forward(*inputs, **named)
-    return checkpoint(forward, *inputs, use_reentrant=False, **named)
+        return forward(*inputs, **kwargs)
+    return checkpoint(forward, *inputs, use_reentrant=False, **kwargs)
 
 
 def _require_compiler(device: torch.device) -> None:

@@ -1,4 +1,4 @@
-"""Compute a plain loss function on the whole batch of a step, however that is divided.
+"""Compute a user's loss function on the whole batch of a step, even if that is divided into micro-batches or processes.
 
 A mean over clips or frames can be added up from micro-batches. Many functions are no such mean: cross-entropy with
 class weights divides by the weights of the batch, and a Dice loss may pool its pixels. For these, a step caches the
@@ -37,11 +37,11 @@ from medvid_core.runtime.processes import Accelerator
 from medvid_core.training.step import MicroBatch, prepare_pass
 from medvid_core.training.trainer import Trainer
 
-_LABELS = (
+_LABEL_KEYS = (
     *("case_id", "frame_real", "mask", "mask_labelled"),
     *("targets", "targets_present", "frame_targets", "frame_targets_present"),
 )
-"""What a function of ``(logits, target)`` needs of a batch."""
+"""The entries of a batch that a function of ``(logits, target)`` needs."""
 
 type _Outputs = Mapping[str, Any]
 type _Terms = dict[str, Tensor]
@@ -55,7 +55,7 @@ class _Prediction(NamedTuple):
 
 
 class WholeBatchLoss:
-    """Stands in for the accumulation of gradients, in a run whose loss is a `FunctionLoss`, or has one as a term."""
+    """Replaces gradient accumulation, in a run whose loss is a `FunctionLoss`, or has one as a term."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -66,21 +66,23 @@ class WholeBatchLoss:
     def __call__(
         self, accumulate: Callable[..., _Terms], trainer: Trainer, micro_batches: Sequence[MicroBatch], counts: _Terms
     ) -> _Terms:
-        """Add the gradients of a step, and return this process's share of the loss."""
-        is_whole = len(micro_batches) == trainer.accelerator.num_processes == 1
-        if is_whole or self._check_divisible(micro_batches[0].batch):
+        """Accumulate the gradients of a step, and return this process's contribution to the loss."""
+        is_undivided = len(micro_batches) == trainer.accelerator.num_processes == 1
+        if is_undivided or self._check_divisible(micro_batches[0].batch):
             return accumulate(trainer, micro_batches, counts)
         micro_batches = sorted(micro_batches, key=lambda micro_batch: not micro_batch.is_usable)
-        loss = _CachingLoss(trainer, self._loss, micro_batches, self._predict_later(trainer, micro_batches), counts)
+        loss = _CachingLoss(
+            trainer, self._loss, micro_batches, self._predict_later_micro_batches(trainer, micro_batches), counts
+        )
         return accumulate(replace(trainer, loss=loss), micro_batches, counts)
 
     def _check_divisible(self, batch: Batch) -> bool:
-        """Try the function at the first divided step, and let all processes agree on the verdict."""
+        """Return whether the loss can be summed over micro-batches. It is tested once, and all processes must agree."""
         if self._is_divisible is None:
             is_divisible_here = is_divisible(self._loss, batch, self._session.batches.batch_size)
-            (needs_whole,) = self._session.accelerator.reduce_max([int(not is_divisible_here)])
-            self._is_divisible = not needs_whole
-            if needs_whole:
+            (needs_whole_batch,) = self._session.accelerator.reduce_max([int(not is_divisible_here)])
+            self._is_divisible = not needs_whole_batch
+            if needs_whole_batch:
                 self._session.note(
                     "your loss is computed on the whole batch, since it may be no plain mean over clips or frames. "
                     "Each micro-batch after the first takes a second forward pass for that",
@@ -89,14 +91,14 @@ class WholeBatchLoss:
         return self._is_divisible
 
     @torch.no_grad()
-    def _predict_later(self, trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> list[_Outputs]:
-        """Return the outputs for all micro-batches but the first, as tensors at which a gradient can be left."""
+    def _predict_later_micro_batches(self, trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> list[_Outputs]:
+        """Return the outputs for all micro-batches but the first, as leaf tensors that will collect a gradient."""
         if len(micro_batches) == 1:
             return []
         later_outputs = []
         self._backup.save()  # batch normalisation must not count the clips twice
-        for number, (batch, is_usable) in enumerate(micro_batches[1:], 1):
-            with prepare_pass(trainer, batch, is_usable, number), trainer.accelerator.autocast():
+        for index, (batch, is_usable) in enumerate(micro_batches[1:], 1):
+            with prepare_pass(trainer, batch, is_usable, index), trainer.accelerator.autocast():
                 outputs = _select_outputs(self._loss, convert_to_fp32(trainer.network(batch)))
             later_outputs.append(_map_floats(lambda output: output.clone().requires_grad_(), outputs))
         self._backup.restore()
@@ -104,7 +106,10 @@ class WholeBatchLoss:
 
 
 class _CachingLoss:
-    """The loss of one step, which is called once for each micro-batch. The usable ones must come first."""
+    """The loss of one step, which is called once for each micro-batch. The usable ones must come first.
+
+    The first call computes the loss of the whole batch. Later calls return zeros that inject the cached gradients.
+    """
 
     def __init__(
         self,
@@ -125,15 +130,15 @@ class _CachingLoss:
         return self._trainer.loss.counts(batch)
 
     def __call__(self, outputs: _Outputs, batch: Batch) -> _Terms:
-        number = self._calls
+        index = self._calls
         self._calls += 1
         selected = _select_outputs(self._loss, outputs)
-        if number == 0 and (sums := self._compute_whole(selected)) is not None:
+        if index == 0 and (sums := self._compute_whole_batch(selected)) is not None:
             return sums
         leaves = tree_leaves(selected)
-        if number < len(self._usable):
-            gradients = [getattr(cached, "grad", None) for cached in tree_leaves(self._later_outputs[number - 1])]
-        else:  # it passes backward only because the other processes wait for that
+        if index < len(self._usable):
+            gradients = [getattr(cached, "grad", None) for cached in tree_leaves(self._later_outputs[index - 1])]
+        else:  # an unusable micro-batch passes backward only because the other processes wait for that
             gradients = [torch.zeros_like(output) if isinstance(output, Tensor) else None for output in leaves]
         zeros = [
             _inject_gradient(output, gradient)
@@ -142,33 +147,34 @@ class _CachingLoss:
         ]
         return {next(iter(self._counts)): torch.stack(zeros).sum()}
 
-    def _compute_whole(self, first_outputs: _Outputs) -> _Terms | None:
-        """Return this process's share of the whole batch's loss; None if it has no usable clip."""
+    def _compute_whole_batch(self, first_outputs: _Outputs) -> _Terms | None:
+        """Return this process's contribution to the whole batch's loss; None if it has no usable clip."""
         trainer = self._trainer
-        own = []
-        reads_all = not isinstance(self._loss, FunctionLoss) or self._loss.takes_batch
+        local_predictions = []
+        reads_whole_batch = not isinstance(self._loss, FunctionLoss) or self._loss.takes_batch
         for outputs, batch in zip([first_outputs, *self._later_outputs], self._usable, strict=False):
-            labels = {key: value for key, value in batch.items() if reads_all or key in _LABELS}
-            own.append(_Prediction(outputs, labels))
-        by_process = _exchange(trainer.accelerator, own)
-        if not own:
+            labels = {key: value for key, value in batch.items() if reads_whole_batch or key in _LABEL_KEYS}
+            local_predictions.append(_Prediction(outputs, labels))
+        by_process = _all_gather(trainer.accelerator, local_predictions)
+        if not local_predictions:
             return None
-        # Each process gives a share of the same loss. Only this one passes a gradient to its own outputs: all of it.
-        sharers = sum(map(bool, by_process))
+        # Each process contributes an equal fraction of the same loss, but only this one passes a gradient to its own
+        # outputs. So that gradient is scaled up to the full loss.
+        num_contributors = sum(map(bool, by_process))
         by_process[trainer.accelerator.process_index] = [
-            _Prediction(_map_floats(lambda output: _scale_gradient(output, sharers), outputs), labels)
-            for outputs, labels in own
+            _Prediction(_map_floats(lambda output: _scale_gradient(output, num_contributors), outputs), labels)
+            for outputs, labels in local_predictions
         ]
-        predictions = [prediction for of_process in by_process for prediction in of_process]
-        outputs, batch = _join(predictions, copies=1 + trainer.batches.overlap)
+        predictions = [prediction for process_predictions in by_process for prediction in process_predictions]
+        outputs, batch = _concatenate(predictions, copies=1 + trainer.batches.overlap)
         counts = trainer.loss.counts(batch)
         sums = check_loss_parts(trainer.loss_name, trainer.loss(outputs, batch), counts)
-        means = {part: value / torch.as_tensor(counts[part]).clamp(min=1).reshape(()) for part, value in sums.items()}
-        return {part: mean * self._counts[part] / sharers for part, mean in means.items()}
+        means = {term: value / torch.as_tensor(counts[term]).clamp(min=1).reshape(()) for term, value in sums.items()}
+        return {term: mean * self._counts[term] / num_contributors for term, mean in means.items()}
 
 
 def _select_outputs(loss: Loss, outputs: _Outputs) -> _Outputs:
-    """Return the outputs that a loss gets."""
+    """Return the outputs that a loss receives."""
     if not isinstance(loss, FunctionLoss) or loss.takes_batch:
         return outputs
     names = (loss.output.name, AUXILIARY) if takes_all_heads(loss.function) else (loss.output.name,)
@@ -183,7 +189,7 @@ def _map_floats(change: Callable[[Tensor], Tensor], outputs: _Outputs) -> _Outpu
 
 
 def _scale_gradient(output: Tensor, factor: int) -> Tensor:
-    """Return the same values, whose gradient is multiplied on its way back."""
+    """Return the same values, whose gradient is multiplied by ``factor`` in the backward pass."""
     alias = output.view_as(output)
     if alias.requires_grad:
         alias.register_hook(lambda grad: None if grad is None else factor * grad)  # type: ignore[no-untyped-call]
@@ -197,15 +203,19 @@ def _inject_gradient(output: Tensor, gradient: Tensor) -> Tensor:
     return alias.flatten()[:0].sum()
 
 
-def _exchange(accelerator: Accelerator, own: list[_Prediction]) -> list[list[_Prediction]]:
+def _all_gather(accelerator: Accelerator, local_predictions: list[_Prediction]) -> list[list[_Prediction]]:
     """Return the predictions of each process, without gradients. Only shapes and text travel through the host."""
     if accelerator.num_processes == 1:
-        return [own]
-    layouts = accelerator.gather_objects(tree_map_only(Tensor, lambda tensor: tensor.detach().to("meta"), own))
+        return [local_predictions]
+    layouts = accelerator.gather_objects(
+        tree_map_only(Tensor, lambda tensor: tensor.detach().to("meta"), local_predictions)
+    )
     by_process = []
     for rank, layout in enumerate(layouts):
         if rank == accelerator.process_index:
-            predictions = tree_map_only(Tensor, lambda tensor: tensor.detach().to(accelerator.device).contiguous(), own)
+            predictions = tree_map_only(
+                Tensor, lambda tensor: tensor.detach().to(accelerator.device).contiguous(), local_predictions
+            )
         else:
             predictions = tree_map_only(
                 Tensor, lambda meta: meta.new_empty(meta.shape, device=accelerator.device), layout
@@ -217,7 +227,7 @@ def _exchange(accelerator: Accelerator, own: list[_Prediction]) -> list[list[_Pr
     return by_process
 
 
-def _join(predictions: Sequence[_Prediction], copies: int) -> tuple[_Outputs, Batch]:
+def _concatenate(predictions: Sequence[_Prediction], copies: int) -> tuple[_Outputs, Batch]:
     """Return the outputs and the batch of all clips, each once. Overlapping micro-batches hold ``copies`` of each.
 
     Raises:

@@ -1,1 +1,1 @@
-"""Learning from videos without masks: the mean teacher, and the commands for outlining more of them."""
+"""Semi-supervised learning from videos without masks: the mean teacher and its augmentation."""

@@ -1,11 +1,11 @@
-"""A mean teacher: the network's moving average draws masks for unlabelled clips, and the network learns from them.
+"""Mean teacher: the network's moving average pseudo-labels unlabelled clips, and the network is trained on them.
 
 The teacher sees a clip or patch unchanged. The network sees it augmented, and often with a box from a labelled clip
 pasted into it. It thereby learns to find in a hard view what the teacher has found in an easy one. The ordinary loss
 serves labelled and unlabelled clips alike. See Tarvainen and Valpola (NeurIPS 2017), UniMatch (Yang et al., CVPR 2023)
 and BCP (Bai et al., CVPR 2023).
 
-The teachers of all processes have the same batch-norm statistics: `DataParallel.share_gradients` sees to that.
+The teachers of all processes have the same batch-norm statistics, which `DataParallel.share_gradients` broadcasts.
 """
 
 from collections.abc import Mapping
@@ -29,15 +29,17 @@ from medvid_core.errors import ConfigError
 from medvid_core.tasks import masks_of
 from medvid_core.training import TrainingMethod
 
-_ORDER, _STEP, _CLIP = range(2, 5)
-"""The spawn keys of the teacher's random numbers, which keep them apart from the loader's."""
+# The spawn keys of the teacher's random streams, which make them independent of the data loader's.
+_ORDER_KEY = 2
+_STEP_KEY = 3
+_CLIP_KEY = 4
 
 
 class MeanTeacher(TrainingMethod):
-    """Fills every other place of a batch with an unlabelled clip, and labels these clips.
+    """After a warm-up, fills every other position of a batch with an unlabelled clip, and pseudo-labels these clips.
 
     Raises:
-        ConfigError: the network reads something that would not follow a change of the pictures.
+        ConfigError: the network has inputs that cannot be augmented along with the frames.
     """
 
     def __init__(self, session: Session) -> None:
@@ -50,59 +52,67 @@ class MeanTeacher(TrainingMethod):
             raise ConfigError(_explain_refusal("needs a prompt for each video"))
         output = masks_of(session.info.outputs)
         assert output is not None
-        self.session, self.output = session, output.name
+        self.session = session
+        self.output = output.name
         self.first_step = round(WARM_UP * session.batches.last_step)
-        draws = (session.batches.last_step - self.first_step) * session.batches.batch_size // 2
-        self.clip_count = max(1, draws // REPEATS)
-        self.order = self._create_generator(_ORDER, 0).permutation(len(session.data.unlabelled))
+        num_samples = (session.batches.last_step - self.first_step) * session.batches.batch_size // 2
+        self.clip_count = max(1, num_samples // REPEATS)  # distinct unlabelled clips; each is used about REPEATS times
+        self.order = self._create_generator(_ORDER_KEY, 0).permutation(len(session.data.unlabelled))
         self.unlabelled = {case.case_id for case in session.data.unlabelled}
         self.fully_labelled = {case.case_id for case in session.data.splits["train"] if not case.unknown_classes}
         self.harmonised: dict[int, Case] = {}
 
-    def _create_generator(self, purpose: int, number: int) -> np.random.Generator:
-        return np.random.default_rng(np.random.SeedSequence([self.session.config.seed, number], spawn_key=(purpose,)))
+    def _create_generator(self, spawn_key: int, index: int) -> np.random.Generator:
+        return np.random.default_rng(np.random.SeedSequence([self.session.config.seed, index], spawn_key=(spawn_key,)))
 
     def choose_clips(self, step: int) -> Mapping[int, ChosenClip]:
         """Return unlabelled clips for every other position. If a batch has an odd size, the steps take turns."""
         if step < self.first_step:
             return {}
-        size, random = self.session.batches.batch_size, self._create_generator(_STEP, step)
+        size = self.session.batches.batch_size
+        rng = self._create_generator(_STEP_KEY, step)
         positions = range((step * size + 1) % 2, size, 2)
-        return {position: self._cut_clip(int(random.integers(self.clip_count))) for position in positions}
+        return {position: self._cut_clip(int(rng.integers(self.clip_count))) for position in positions}
 
-    def _cut_clip(self, number: int) -> ChosenClip:
+    def _cut_clip(self, clip_index: int) -> ChosenClip:
         """Return one of the run's unlabelled clips. The videos take turns, so that as many as possible are seen."""
-        session, video = self.session, int(self.order[number % len(self.order)])
-        if video not in self.harmonised:
-            (self.harmonised[video],) = harmonise_all(session.info, [session.data.unlabelled[video]])
-        case, clip = self.harmonised[video], session.config.clip
+        session = self.session
+        video_index = int(self.order[clip_index % len(self.order)])
+        if video_index not in self.harmonised:
+            (self.harmonised[video_index],) = harmonise_all(session.info, [session.data.unlabelled[video_index]])
+        case = self.harmonised[video_index]
+        clip = session.config.clip
         span = clip.stride * (clip.frames - 1) + 1
-        start = int(self._create_generator(_CLIP, number).integers(max(0, case.frames - span) + 1))
+        start = int(self._create_generator(_CLIP_KEY, clip_index).integers(max(0, case.frames - span) + 1))
         return ChosenClip(case, tuple(range(start, start + span, clip.stride)), is_augmented=False)
 
     def change_batch(self, batch: Batch, step: int) -> Batch:
-        """Give the unlabelled clips the teacher's masks, augment them, and paste boxes into some."""
+        """Give the unlabelled clips the teacher's pseudo-labels, augment them, and paste labelled boxes into some."""
         if step < self.first_step:
             return batch
-        readable = {place: name for place, name in enumerate(batch["case_id"]) if not batch["problem"][place]}
-        places = [place for place, name in readable.items() if name in self.unlabelled]
-        if not places:
-            if self.session.config.train.shard:  # each process holds a part of the teacher, so all must call it
+        readable = {
+            position: case_id for position, case_id in enumerate(batch["case_id"]) if not batch["problem"][position]
+        }
+        positions = [position for position, case_id in readable.items() if case_id in self.unlabelled]
+        if not positions:
+            if self.session.config.train.shard:  # each process holds a shard of the teacher, so all must call it
                 self._run_teacher(select_clips(batch, [0]))
             return batch
-        unlabelled = select_clips(batch, places)
+        unlabelled = select_clips(batch, positions)
         video, masks = self._augment(unlabelled["video"], draw_masks(self._run_teacher(unlabelled)))
-        if labelled := [place for place, name in readable.items() if name in self.fully_labelled]:
-            sources = [labelled[number] for number in torch.randint(len(labelled), [len(places)]).tolist()]
+        if labelled := [position for position, case_id in readable.items() if case_id in self.fully_labelled]:
+            sources = [labelled[index] for index in torch.randint(len(labelled), [len(positions)]).tolist()]
             video, masks = _paste_boxes(video, masks, select_clips(batch, sources))
         masks = masks.masked_fill(~unlabelled["frame_real"][..., None, None], UNLABELLED)
         changed = {"video": video, "mask": masks, "mask_labelled": unlabelled["frame_real"]}
-        index, entries = send(places, video.device), cast(Mapping[str, Tensor], batch)
-        return cast(Batch, {**batch, **{key: entries[key].index_put([index], new) for key, new in changed.items()}})
+        indices = send(positions, video.device)
+        entries = cast(Mapping[str, Tensor], batch)
+        updated = {key: entries[key].index_put([indices], values) for key, values in changed.items()}
+        return cast(Batch, {**batch, **updated})
 
     @torch.no_grad()
     def _run_teacher(self, batch: Batch) -> Tensor:
-        """Return the teacher's logits, [B,T,K,H,W]. Without a moving average, the network teaches."""
+        """Return the teacher's logits, [B,T,K,H,W]. Without a moving average, the network is its own teacher."""
         teacher = self.session.scored_network
         with set_to_evaluation(teacher), self.session.accelerator.autocast():
             logits: Tensor = teacher(batch)[self.output].float()
@@ -111,9 +121,11 @@ class MeanTeacher(TrainingMethod):
         return logits
 
     def _augment(self, video: Tensor, masks: Tensor) -> tuple[Tensor, Tensor]:
-        """Change normalised clips [N,T,C,H,W] and their masks [N,T,H,W] at random."""
-        spec, config = self.session.clips.spec, self.session.config.augment
-        mean, std = (send(values, video.device).view(-1, 1, 1) for values in (spec.mean, spec.std))
+        """Augment normalised clips [N,T,C,H,W] and their masks [N,T,H,W]."""
+        spec = self.session.clips.spec
+        config = self.session.config.augment
+        mean = send(spec.mean, video.device).view(-1, 1, 1)
+        std = send(spec.std, video.device).view(-1, 1, 1)
         pixels, masks = move_clips(video * std + mean, masks, config)
         return (change_tone(pixels, config) - mean) / std, masks
 

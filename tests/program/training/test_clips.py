@@ -93,7 +93,7 @@ def test_a_target_that_a_case_lacks_is_collated_as_in_training():
     points = {"apex": {0: ((3.0, 4.0),)}}
     samples.cases[0] = replace(samples.cases[0], visit_time="86400", points=points, **known)
     dataset = Clips(made.info, "train", samples)
-    keys = [ClipKey(0, position, int(item)) for position, item in enumerate(dataset._items_of(0))]
+    keys = [ClipKey(0, position, int(item)) for position, item in enumerate(dataset._get_epoch_items(0))]
     ours, theirs = default_collate(list(dataset)), collate([samples.load(key) for key in keys])
     assert ours["targets_present"]["ef"].sum() == 1
     for key in ("targets", "targets_present", "frame_targets", "frame_targets_present", "history"):

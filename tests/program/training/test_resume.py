@@ -161,7 +161,7 @@ def test_a_loading_process_that_dies_during_the_handover_counts_as_killed(tmp_pa
 
     with pytest.raises(RuntimeError) as caught:
         feeder._take(dying(), 2)
-    assert "A process that loads clips was killed" in outcome._mishap(caught.value, tmp_path)
+    assert "A process that loads clips was killed" in outcome._explain_system_error(caught.value, tmp_path)
 
 
 @pytest.mark.slow

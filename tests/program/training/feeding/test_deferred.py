@@ -80,7 +80,7 @@ def test_a_changed_file_is_noticed_once_the_kept_clips_have_expired(case, cached
 
 def test_nothing_is_kept_beyond_the_budget_or_without_a_cache_of_frames(case, cached_plan, tmp_path, monkeypatch):
     uncached = DeferredClips(build(case))
-    monkeypatch.setattr(deferred, "BUDGET", 0)
+    monkeypatch.setattr(deferred, "MEMORY_CACHE_BYTES", 0)
     full = DeferredClips(build(case, cached_plan))
     assert uncached[KEY]["video"].max() == full[KEY]["video"].max() == 10
     write_case(tmp_path / "a.png", 200)

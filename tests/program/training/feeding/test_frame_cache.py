@@ -239,7 +239,7 @@ def test_a_plugins_reader_may_scale_a_clip_as_a_whole(cases, tmp_path):
     [("read_plain", 0, 12, 6), ("read_scaled", 0, 12, 8), ("read_scaled", 2, 12, 12), ("read_plain", 0, 11, 12)],
 )
 def test_what_is_kept_of_a_plugins_reader(cases, tmp_path, decoded, monkeypatch, reader, draws, files, count):
-    monkeypatch.setattr("medvid.training.feeding.cache._MOST_FILES", files)
+    monkeypatch.setattr("medvid.training.feeding.cache._MAX_SOURCE_FILES", files)
     cache = cache_in(tmp_path, draws=draws)
     for start in (0, 2, 2):
         read(cache, read_by(cases[0], reader), start)
@@ -300,7 +300,7 @@ def test_threads_may_write_the_same_frames(cases, tmp_path):
 def opened(place, cases, said, **train):
     config = SimpleNamespace(cache=str(place), clip=CLIP, train=TrainConfig(**train))
     display = SimpleNamespace(say=lambda line, kind="message": said.append(line) if kind == "message" else None)
-    return folder.frame_caches(config, cases, cases[:1], 5, None, display)
+    return folder.open_frame_caches(config, cases, cases[:1], 5, None, display)
 
 
 def test_the_folder_is_private_and_goes_with_what_killed_runs_left(cases, tmp_path):
@@ -329,7 +329,7 @@ from medvid.training.feeding import folder
 folder.RESERVE = 0
 cases = [Case(case_id="a", group_id="a", frames=1, streams={"video": Source(reader="video", paths=("a",))})]
 config = SimpleNamespace(cache=sys.argv[1], clip=ClipConfig(), train=TrainConfig())
-with folder.frame_caches(config, cases, (), 5, None, folder.Display()) as caches:
+with folder.open_frame_caches(config, cases, (), 5, None, folder.Display()) as caches:
     (caches[0].budget.folder / "picture").touch()
     os._exit(9)
 """
@@ -368,9 +368,9 @@ def test_a_temporary_folder_in_memory_is_not_used(tmp_path, monkeypatch):
     monkeypatch.setattr(folder.tempfile, "gettempdir", lambda: str(tmp_path))
     monkeypatch.setattr(folder.psutil, "disk_partitions", lambda **_: mounts)
     with pytest.raises(OSError, match="in memory"):
-        folder._temporary_disk()
+        folder._find_temporary_disk()
     mounts[0].fstype = "ext4"
-    assert folder._temporary_disk() == tmp_path.resolve()
+    assert folder._find_temporary_disk() == tmp_path.resolve()
 
 
 @pytest.mark.slow

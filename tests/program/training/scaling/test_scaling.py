@@ -70,7 +70,7 @@ def after_a_step(session):
 def test_checkpointing_saves_memory_and_changes_no_weight(session, model, settings):
     """Vivim has dropout in its blocks, and CNN-Mamba batch normalisation, which must count each batch once."""
     plain, saving = session(model, *settings), session(model, *settings, "train.checkpointing=true")
-    needed = [batch_size.step_bytes(each, one_clip(each), 4) for each in (plain, saving)]
+    needed = [batch_size.measure_step_bytes(each, one_clip(each), 4) for each in (plain, saving)]
     assert needed[1] < 0.95 * needed[0]
     torch.testing.assert_close(after_a_step(saving), after_a_step(plain), rtol=0, atol=0)
 
@@ -110,10 +110,10 @@ def test_auto_takes_the_largest_batch_that_fits(session, monkeypatch):
     roomy = session("unet", *MANY)
     assert roomy.batches.batch_size == 16
     assert any("chose 16: twice as much would leave fewer than 8 steps" in note for note in roomy.run.record["notes"])
-    for_four, tried = batch_size.step_bytes(roomy, one_clip(roomy), 4), []
-    monkeypatch.setattr(batch_size, "usable_bytes", lambda device: 1.5 * for_four)
-    real = batch_size.step_bytes
-    monkeypatch.setattr(batch_size, "step_bytes", lambda *given: tried.append(given[2]) or real(*given))
+    for_four, tried = batch_size.measure_step_bytes(roomy, one_clip(roomy), 4), []
+    monkeypatch.setattr(batch_size, "get_usable_bytes", lambda device: 1.5 * for_four)
+    real = batch_size.measure_step_bytes
+    monkeypatch.setattr(batch_size, "measure_step_bytes", lambda *given: tried.append(given[2]) or real(*given))
     tight = session("unet", *MANY, "train.accumulate=2")
     assert tight.batches.batch_size == 8
     assert tried == [2, 4]  # eight clips at once were never tried
@@ -144,7 +144,7 @@ def test_a_resumed_run_keeps_its_batch_size(medvid, tmp_path, monkeypatch):
     with monkeypatch.context() as patch, pytest.raises(SystemExit):  # noqa: PT012
         patch.setattr(loop, "train_step", lambda *given, real=loop.train_step: (real(*given)[0], True))
         medvid("--model", "unet", *MANY, "train.max_steps=2", "--out", run)
-    monkeypatch.setattr(batch_size, "usable_bytes", lambda device: 0)
+    monkeypatch.setattr(batch_size, "get_usable_bytes", lambda device: 0)
     medvid("train", "--resume", run)
     record = json.loads((run / "run.json").read_text("utf-8"))
     assert (record["status"], record["batch_size"]) == ("done", 16)
@@ -220,8 +220,8 @@ def test_a_launcher_that_joins_no_processes_is_pointed_out(monkeypatch, capsys, 
 
 
 def test_hosts_with_other_versions_are_refused():
-    alder, birch = (hosts.Member(name, {"torch": "2.15.0", "command": "train"}) for name in ("alder", "birch"))
-    hosts._require_same([alder, birch])
+    alder, birch = (hosts.ProcessInfo(name, {"torch": "2.15.0", "command": "train"}) for name in ("alder", "birch"))
+    hosts._require_matching_hosts([alder, birch])
     birch.must_match["medvid-vivim"] = "0.2"
     with pytest.raises(ConfigError, match=r"differ in medvid-vivim: absent on alder, 0\.2 on birch"):
-        hosts._require_same([alder, birch])
+        hosts._require_matching_hosts([alder, birch])

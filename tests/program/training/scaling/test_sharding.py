@@ -43,7 +43,7 @@ def step(session, batches, lr, stop, real=loop.train_step):
     (session.run.directory / f"held-{os.environ['RANK']}.json").write_text(json.dumps(found))
     return values, stop or (session.run.directory.name == "stopped" and session.state.step == 1)
 
-def initial_network(start, info, real=setup.initial_network):
+def build_initial_network(start, info, real=setup.build_initial_network):
     network, *others = real(start, info)
     if not start.composed.config.train.shard:  # laid out as shards are, so that both runs round alike
         network.to(memory_format=torch.contiguous_format)
@@ -52,7 +52,7 @@ def initial_network(start, info, real=setup.initial_network):
 if os.environ["RANK"] == "1":  # this clock calls for a checkpoint after every step, the other never
     loop.time = types.SimpleNamespace(perf_counter=itertools.count(0.0, 3600.0).__next__)
 loop.train_step = step
-setup.initial_network = initial_network
+setup.build_initial_network = build_initial_network
 for line in sys.argv[1:]:
     try:
         main(line.split())
