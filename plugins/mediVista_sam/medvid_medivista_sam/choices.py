@@ -1,4 +1,4 @@
-"""What MediViSTA-SAM chooses from the data; see `Candidate.inspect`."""
+"""Data-dependent settings of MediViSTA-SAM, chosen during planning; see `Candidate.inspect`."""
 
 from collections.abc import Iterator
 
@@ -7,7 +7,7 @@ from medvid_core.plan import Choice
 
 
 def choose_settings(outline: Outline) -> Iterator[Choice]:
-    """Choose between grey and colour, how a few patients are learnt from, and whether a temporal stage follows."""
+    """Choose grey or RGB input, the sampling for very small data sets, and whether to add temporal refinement."""
     settings = outline.settings
     # The tint of an ultrasound sector is a setting of the scanner.
     if outline.data.has_colour and not outline.data.shows_sectors and settings["model.wiring"] == "sam":
@@ -15,7 +15,7 @@ def choose_settings(outline: Outline) -> Iterator[Choice]:
     if outline.patients < HANDFUL and settings["augment.skip_encoder"]:
         reason = "steps take single frames, and no variants are cached: the branch learns more from fresh changes"
         yield Choice("patients", reason, {"augment.variants": 0, "clip.frames": 1})
-    # The stage learns from masks that are too coarse to show thin structures.
+    # The temporal refinement stage works on downsampled masks, which are too coarse to show thin structures.
     is_too_fine = settings["model.full_resolution"] and not settings["model.temporal_stage"]
     if settings["model.wiring"] == "sam" and settings["model.temporal"] and not is_too_fine:
         yield from choose_temporal_stage(outline)

@@ -1,4 +1,8 @@
-"""MediViSTA-SAM's settings. Nothing here imports torch."""
+"""Settings of MediViSTA-SAM, and the sizes of SAM's encoders. This module does not import torch.
+
+The "wiring" selects the architecture, that is, how SAM's modules are connected to the added ones. The "first version"
+is MediViSTA-SAM (arXiv 2309.13539), and the "second version" is MediViSTA (IEEE JBHI 2025).
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -15,7 +19,7 @@ STARTS = ("published", "quick")
 PRESETS = ("tiny", "small", "full")
 """The named presets, all of which have ``wiring=paper``."""
 
-PATCH = 16
+PATCH_SIZE = 16
 """Side of a token's patch in pixels; height and width of frames are multiples of it."""
 
 
@@ -29,7 +33,7 @@ class Variant:
         heads: attention heads.
         global_blocks: blocks whose attention spans the frame; the others attend within windows.
         window: side of a window, in tokens.
-        grid: side of the table of positions, in tokens; other grids are interpolated from it.
+        grid: side of the position embedding, in tokens; other grids are interpolated from it.
         decoder_mlp: hidden width of the mask decoder's feed-forward layers.
     """
 
@@ -56,10 +60,10 @@ VARIANTS: Mapping[str, Variant] = MappingProxyType(
 
 @dataclass
 class MediViSTAConfig:
-    """MediViSTA-SAM: SAM's encoder and decoder, extended to look across the frames of a clip.
+    """MediViSTA-SAM: SAM's encoder and decoder, extended with attention across the frames of a clip.
 
     Attributes:
-        wiring: how SAM's parts are connected with the new parts. ``sam`` keeps SAM intact; commands choose it if you
+        wiring: how SAM's modules are connected to the new ones. ``sam`` keeps SAM intact; commands choose it if you
             give SAM's weights and no preset. ``paper`` follows the abstract and figure of the first version of
             MediViSTA-SAM. ``released`` follows that version's published code exactly, in which only the last encoder
             block has an effect and the order of frames is unknown to the network. Both lose what SAM has learned.
@@ -75,13 +79,13 @@ class MediViSTAConfig:
             (``paper`` only).
         sam_positions: keep SAM's patch embedding, positions and windows in addition to the convolutional stem
             (``paper`` only).
-        up_path: how tokens are upsampled to pixels: ``mhca`` (attention that brings in the stem's features) or ``sam``
+        up_path: how tokens are upsampled to pixels: ``mhca`` (cross-attention with the stem's features) or ``sam``
             (transposed convolutions). Only the wiring ``paper`` has this choice; ``released`` always uses ``mhca``, and
             the other wirings use ``sam``.
         cross_branch: a convolutional branch on the pixels. With ``fusion`` it sees the frame's wavelet detail, and the
             global blocks attend to it; with ``sam`` it is light, and adds to SAM's embedding and upscaling.
         low_rank: rank of the factors added to queries and values; 0: none (``fusion`` and ``sam``).
-        prompt_rate: share of training clips that get a random prompt, so that the network learns to follow prompts. The
+        prompt_rate: fraction of training clips that get a random prompt, so that the network learns to follow them. The
             prompt is a point inside one class, or a box around it, in one labelled frame.
         checkpointing: recompute activations in the backward pass rather than keep them. Training takes a third longer,
             but needs only a fraction of the memory.
@@ -94,13 +98,13 @@ class MediViSTAConfig:
         pixel_attention: in the path of ``full_resolution``, each pixel attends to the same pixel in all frames of the
             clip. This suits structures that stand still. It has no effect without ``temporal``.
         colour: read RGB frames instead of grey ones (``sam`` only).
-        temporal_stage: SAM reads each frame alone, and the attention over frames lies in a small stage that follows all
-            frames of the video. It steadies the masks, and carries them through brief disturbances. It is trained last,
-            for ``train.temporal_steps``, and takes no part if there are prompts (``sam`` only).
-        start: the initial weights of the parts that SAM lacks: ``published``, at random; or ``quick``, from which a
+        temporal_stage: SAM segments each frame independently, and a small temporal refinement stage then attends over
+            the frames of the whole video. It stabilises the masks, and propagates them through brief disturbances. It
+            is trained last, for ``train.temporal_steps``, and is skipped if there are prompts (``sam`` only).
+        start: the initialisation of the modules that SAM lacks: ``published``, at random; or ``quick``, from which a
             short run learns much faster. With ``paper``, the adapters then pass an eighth of the channels on, so that
-            the picture does not fade from block to block, and one channel of the head acts as a bias. With ``fusion``,
-            the new upscaling layers repeat each pixel.
+            the image signal does not vanish from block to block, and one channel of the head acts as a bias. With
+            ``fusion``, the new upscaling layers repeat each pixel.
     """
 
     wiring: str = "paper"
@@ -145,8 +149,8 @@ class MediViSTAConfig:
         self._check_switches()
 
     def _check_switches(self) -> None:
-        """Refuse a switch that the wiring does not have, unless it is left at its default."""
-        for name, wirings in SWITCHES.items():
+        """Reject an ablation switch that does not apply to the wiring, unless it has its default value."""
+        for name, wirings in WIRINGS_BY_SWITCH.items():
             if self.wiring not in wirings and getattr(self, name) != getattr(MediViSTAConfig, name):
                 raise ConfigError(
                     f"model.{name}={getattr(self, name)!r} has no effect with model.wiring={self.wiring}: "
@@ -159,12 +163,12 @@ class MediViSTAConfig:
         return VARIANTS[self.variant]
 
     @property
-    def stored_grid(self) -> int:
-        """Side of the table of positions, in tokens."""
+    def position_grid_size(self) -> int:
+        """Side of the stored position embedding, in tokens."""
         return self.shape.grid if self.grid is None else self.grid
 
 
-SWITCHES: Mapping[str, tuple[str, ...]] = MappingProxyType(
+WIRINGS_BY_SWITCH: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {
         "temporal": ("paper", "fusion", "sam"),
         "cross_frame": ("paper",),
@@ -190,7 +194,7 @@ SAM_SOURCES = ("meta", "hf", "timm")
 
 
 def describe_variant(config: Settings) -> str:
-    """Say how a network differs from the published MediViSTA-SAM; see `ModelSpec.variant`."""
+    """Describe how a network differs from the published MediViSTA-SAM; see `ModelSpec.variant`."""
     if config.get("variant") in ("tiny", "small"):
         difference = "a small network of SAM's design"
     elif config.get("wiring") == "sam":
@@ -206,10 +210,14 @@ def count_channels(config: MediViSTAConfig) -> int:
 
 
 def implies(settings: Settings) -> Settings:
-    """Keep SAM intact in a run that is planned or starts from its weights, unless it asks for another wiring."""
-    intact = settings.get("source") in SAM_SOURCES or settings.get("preset") == "auto"
-    if not intact or settings.get("preset") in PRESETS or "model.wiring" in settings:
+    """Return the defaults implied by the user's settings; see `ModelSpec.implies`.
+
+    A run that is planned automatically or starts from SAM's weights defaults to ``wiring=sam``, unless a preset or a
+    setting selects another wiring.
+    """
+    prefers_intact_sam = settings.get("source") in SAM_SOURCES or settings.get("preset") == "auto"
+    if not prefers_intact_sam or settings.get("preset") in PRESETS or "model.wiring" in settings:
         return {}
-    if any(f"model.{name}" in settings for name, wirings in SWITCHES.items() if "sam" not in wirings):
+    if any(f"model.{name}" in settings for name, wirings in WIRINGS_BY_SWITCH.items() if "sam" not in wirings):
         return {}
     return {"model.wiring": "sam", "train.trainable": "adapters", "optimizer.lr": 3e-4}

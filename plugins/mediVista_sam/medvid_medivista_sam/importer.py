@@ -1,7 +1,8 @@
-"""Weights of SAM, as Meta, timm and transformers store them, and of both versions of MediViSTA-SAM.
+"""Checkpoint conversion for SAM (in the layouts of Meta, timm and transformers) and both versions of MediViSTA-SAM.
 
-Parameters here have Meta's and timm's names. Tables of positions for another grid are resized, as SAM itself does for
-other frame sizes. Every key of a file is either loaded or dropped with a reason; otherwise the file is refused.
+Our parameters use Meta's and timm's names; other layouts are renamed with regular expressions. Position embeddings of
+another grid size are interpolated, as SAM itself does for other frame sizes. Loading is strict: every key of a file is
+either loaded or dropped with a stated reason, and otherwise the file is rejected.
 """
 
 import fnmatch
@@ -17,27 +18,27 @@ from medvid_core.errors import CheckpointError
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_medivista_sam.config import VARIANTS
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD
-from medvid_medivista_sam.network.layers import resized_positions
+from medvid_medivista_sam.network.layers import resize_positions
 from medvid_medivista_sam.network.model import MediViSTA
 
-ENCODER = "image_encoder."
+ENCODER_PREFIX = "image_encoder."
 
 Shape = tuple[int, ...]
-Rename = tuple[str, str | Callable[[re.Match[str]], str]]
+RenameRule = tuple[str, str | Callable[[re.Match[str]], str]]
 
-_MLP: Rename = (r"^(image_encoder\.blocks\.\d+\.mlp)\.lin", r"\1.fc")
+_MLP_RULE: RenameRule = (r"^(image_encoder\.blocks\.\d+\.mlp)\.lin", r"\1.fc")
 
-OWN_MASKS: Mapping[str, str] = {
+SAM_MASK_HEAD_KEYS: Mapping[str, str] = {
     "mask_decoder.mask_tokens.*": "belongs to SAM's own masks, which are not the classes here",
     "mask_decoder.output_hypernetworks_mlps.*": "belongs to SAM's own masks, which are not the classes here",
 }
 """Keys of SAM that are never loaded, although the model has some with the same names."""
 
-QUALITY: Mapping[str, str] = {
+IOU_HEAD_KEYS: Mapping[str, str] = {
     "mask_decoder.iou_prediction_head.*": "estimates the quality of a mask, which nothing reads",
 }
 
-WITHOUT_HOME: Mapping[str, str] = {
+WIRING_DEPENDENT_KEYS: Mapping[str, str] = {
     "image_encoder.blocks.*.attn.rel_pos_?": "the blocks have no relative positions",
     "image_encoder.head.*": "timm's classifier",
     "image_encoder.pos_embed": "the encoder has sinusoidal positions instead",
@@ -45,12 +46,12 @@ WITHOUT_HOME: Mapping[str, str] = {
     "image_encoder.neck.*": "the encoder ends in a convolution of its own",
     "mask_decoder.output_upscaling.*": "the way up to pixels is another",
 }
-"""Keys of SAM for which the model may have no place, depending on its wiring."""
+"""Keys of SAM that may have no counterpart in the model, depending on its wiring, with the reason."""
 
-ALTERNATIVES: Mapping[str, str] = {
+MULTIMASK_KEYS: Mapping[str, str] = {
     "mask_decoder.output_hypernetworks_mlps.[123].*": "gives SAM's three alternatives to its single mask",
 }
-"""All that ``wiring=sam`` leaves out of `OWN_MASKS`."""
+"""The only keys of `SAM_MASK_HEAD_KEYS` that ``wiring=sam`` drops: the heads of SAM's multi-mask output."""
 
 ADDED_TO_SAM = (
     "image_encoder.factors.*",
@@ -64,7 +65,7 @@ ADDED_TO_SAM = (
 )
 """Entries of ``wiring=sam`` that a SAM file does not contain."""
 
-EFFECTS: Mapping[str, str] = {
+WIRING_WARNINGS: Mapping[str, str] = {
     "paper": (
         "drops SAM's neck and mask head and, unless model.mlp_residual is set, a skip connection of every block: "
         "without model.start=quick, next to nothing of the image gets through, and prompts must be learned anew"
@@ -75,9 +76,9 @@ EFFECTS: Mapping[str, str] = {
     ),
     "fusion": "keeps SAM's encoder but drops its mask head: prompts must be learned anew",
 }
-"""What the published wirings do to SAM."""
+"""For each published wiring, which of SAM's pretrained abilities are lost."""
 
-EARLIER_BLOCKS = "the published code, and so model.wiring=released, keeps the last block's result alone"
+UNUSED_BLOCK_REASON = "the published code, and so model.wiring=released, keeps the last block's result alone"
 
 NOT_IN_SAM = (
     "image_encoder.stem.*",
@@ -102,30 +103,35 @@ class SamReport(ImportReport):
 
     Attributes:
         resized: entries resized to fit the model, with the shapes in the file and in the model.
-        caveat: what the model's wiring does to SAM, if it does not keep it intact.
+        caveat: a warning if the model's wiring does not keep SAM intact.
     """
 
     resized: tuple[tuple[str, Shape, Shape], ...] = ()
     caveat: str = ""
 
     def text(self) -> str:
-        """The whole report, as readable text."""
-        head, *lines = super().text().splitlines()
-        fitted = [f"  resized, {name}: {theirs} in the file, {ours} here" for name, theirs, ours in self.resized]
-        return "\n".join([head, *fitted, *lines, *([f"Note: {self.caveat}"] if self.caveat else [])])
+        """Format the report for the user."""
+        heading, *details = super().text().splitlines()
+        lines = [heading]
+        for name, file_shape, model_shape in self.resized:
+            lines.append(f"  resized, {name}: {file_shape} in the file, {model_shape} here")
+        lines.extend(details)
+        if self.caveat:
+            lines.append(f"Note: {self.caveat}")
+        return "\n".join(lines)
 
 
 def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     """Load SAM from Meta's files (``sam_vit_b_01ec64.pth``, and those of vit_l and vit_h).
 
-    The parts that MediViSTA adds stay as initialised. Only ``wiring=sam`` takes SAM's mask head.
+    The modules that MediViSTA adds keep their initial weights. Only ``wiring=sam`` loads SAM's mask head.
 
     Raises:
         CheckpointError: the file is of another variant, or keys are missing, unexpected or of another shape; the model
             is unchanged.
     """
     hint = "Is it a file of SAM as Meta publishes it? model.variant must name its size."
-    return _load_sam(state, model, "Meta SAM", [_MLP], hint)
+    return _load_sam(state, model, "Meta SAM", [_MLP_RULE], hint)
 
 
 def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
@@ -137,11 +143,13 @@ def import_timm(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
         CheckpointError: as `import_meta`.
     """
     hint = "Is it timm's samvit_base_patch16, samvit_large_patch16 or samvit_huge_patch16? model.variant must fit."
-    inside = {ENCODER + key: value for key, value in state.items()}
-    return _load_sam(inside, model, "timm SAM", [], hint, lacks=("prompt_encoder.*", "mask_decoder.*"))
+    prefixed_state = {ENCODER_PREFIX + key: value for key, value in state.items()}
+    return _load_sam(
+        prefixed_state, model, "timm SAM", [], hint, missing_modules=("prompt_encoder.*", "mask_decoder.*")
+    )
 
 
-TRANSFORMERS: Sequence[Rename] = (
+TRANSFORMERS_RULES: Sequence[RenameRule] = (
     (r"^vision_encoder\.layers\.(\d+)\.layer_norm", r"image_encoder.blocks.\1.norm"),
     (r"^vision_encoder\.layers\.", "image_encoder.blocks."),
     (r"^vision_encoder\.patch_embed\.projection\.", "image_encoder.patch_embed.proj."),
@@ -150,7 +158,7 @@ TRANSFORMERS: Sequence[Rename] = (
     (r"^vision_encoder\.neck\.conv2\.", "image_encoder.neck.2."),
     (r"^vision_encoder\.neck\.layer_norm2\.", "image_encoder.neck.3."),
     (r"^vision_encoder\.pos_embed$", "image_encoder.pos_embed"),
-    _MLP,
+    _MLP_RULE,
     (r"^prompt_encoder\.mask_embed\.conv1\.", "prompt_encoder.mask_downscaling.0."),
     (r"^prompt_encoder\.mask_embed\.layer_norm1\.", "prompt_encoder.mask_downscaling.1."),
     (r"^prompt_encoder\.mask_embed\.conv2\.", "prompt_encoder.mask_downscaling.3."),
@@ -178,15 +186,15 @@ def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
         CheckpointError: as `import_meta`.
     """
     hint = "Is it the model.safetensors of transformers' SamModel? model.variant must name its size."
-    ours = {rename_key(key, TRANSFORMERS): value for key, value in state.items()}
-    return _load_sam(ours, model, "transformers SAM", [], hint)
+    renamed_state = {rename_key(key, TRANSFORMERS_RULES): value for key, value in state.items()}
+    return _load_sam(renamed_state, model, "transformers SAM", [], hint)
 
 
 _UP = r"^mask_decoder\.up(\d)\."
 _LEVEL = r"mask_decoder.up_path.levels.\1."
 
-FIRST_VERSION: Sequence[Rename] = (
-    _MLP,
+FIRST_VERSION_RULES: Sequence[RenameRule] = (
+    _MLP_RULE,
     (r"^image_encoder\.inc\.double_conv\.", "image_encoder.stem.levels.0."),
     (r"^image_encoder\.down(\d)\.maxpool_conv\.1\.double_conv\.", r"image_encoder.stem.levels.\1."),
     (r"^(image_encoder\.blocks\.\d+)\.temporal_norm1\.", r"\1.temporal_norm."),
@@ -195,7 +203,7 @@ FIRST_VERSION: Sequence[Rename] = (
     (_UP + r"MHCA\.(query|key|value)\.weight$", _LEVEL + r"attention.\2"),
     (_UP + r"MHCA\.Yconv\.", _LEVEL + "attention.deep_in."),
     (_UP + r"MHCA\.conv\.", _LEVEL + "attention.gate."),
-    # these follow a pooling or resizing layer, which has no number here
+    # Upstream, these follow a pooling or resizing layer in a Sequential, so our indices are lower by one.
     (_UP + r"MHCA\.Sconv\.(\d)\.", lambda m: f"mask_decoder.up_path.levels.{m[1]}.attention.fine_in.{int(m[2]) - 1}."),
     (
         _UP + r"MHCA\.Yconv2\.(\d)\.",
@@ -206,7 +214,7 @@ FIRST_VERSION: Sequence[Rename] = (
     (r"^mask_decoder\.ch_adjust1\.", "mask_decoder.up_path.final."),
 )
 
-FIRST_VERSION_DEAD: Mapping[str, str] = {
+FIRST_VERSION_UNUSED: Mapping[str, str] = {
     "image_encoder.pos_embed": "never used by the published code",
     "image_encoder.patch_embed.*": "never used by the published code",
     "image_encoder.neck.*": "never used by the published code",
@@ -230,19 +238,21 @@ def import_v1(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
         CheckpointError: the model is of another wiring, the file of another variant or number of classes, or keys are
             missing, unexpected or of another shape; the model is unchanged.
     """
-    config = _medivista(model).config
+    config = _require_medivista(model).config
     if config.wiring not in ("released", "paper"):
         raise CheckpointError("Weights of the first version need model.wiring=released or model.wiring=paper.")
-    fresh = ["image_encoder.blocks.*.cross_norm.*", "image_encoder.blocks.*.attn.rel_pos_?"]
+    missing_patterns = ["image_encoder.blocks.*.cross_norm.*", "image_encoder.blocks.*.attn.rel_pos_?"]
     if config.up_path == "sam":
-        fresh.append("mask_decoder.output_upscaling.*")
+        missing_patterns.append("mask_decoder.output_upscaling.*")
     hint = "The output must have as many classes as the file (mask_tokens), and model.variant its size."
     name = "MediViSTA-SAM, first version"
-    return _load(state, model, name, FIRST_VERSION, QUALITY, FIRST_VERSION_DEAD, fresh, hint)
+    return _load_state(
+        state, model, name, FIRST_VERSION_RULES, IOU_HEAD_KEYS, FIRST_VERSION_UNUSED, missing_patterns, hint
+    )
 
 
-SECOND_VERSION: Sequence[Rename] = (
-    _MLP,
+SECOND_VERSION_RULES: Sequence[RenameRule] = (
+    _MLP_RULE,
     (r"^image_encoder\.Conv\.conv\.", "image_encoder.branch.conv."),
     (r"^image_encoder\.msag\.pointwiseConv\.", "image_encoder.branch.gate.point."),
     (r"^image_encoder\.msag\.ordinaryConv\.", "image_encoder.branch.gate.plain."),
@@ -254,7 +264,7 @@ SECOND_VERSION: Sequence[Rename] = (
     (r"^(image_encoder\.blocks\.\d+)\.Temporal_Adapter\.", r"\1.temporal."),
 )
 
-SECOND_VERSION_DEAD: Mapping[str, str] = {
+SECOND_VERSION_UNUSED: Mapping[str, str] = {
     "image_encoder.blocks.*.Space_Adapter.*": "used in global blocks alone, with model.cross_branch",
     "image_encoder.blocks.*.refine_Adapter.*": "used between global blocks alone, with model.cross_branch",
     "image_encoder.blocks.*.Temporal_Adapter.*": "model.temporal is off",
@@ -272,41 +282,62 @@ def import_v2(state: Mapping[str, Tensor], model: nn.Module) -> SamReport:
     Raises:
         CheckpointError: as `import_v1`.
     """
-    if _medivista(model).config.wiring != "fusion":
+    if _require_medivista(model).config.wiring != "fusion":
         raise CheckpointError("Weights of the second version need model.wiring=fusion.")
-    fresh = ("image_encoder.branch.detail.*", "image_encoder.factors.*", "image_encoder.blocks.*.cores.*")
+    missing_patterns = ("image_encoder.branch.detail.*", "image_encoder.factors.*", "image_encoder.blocks.*.cores.*")
     hint = "The output must have as many classes as the file (mask_tokens), and model.variant its size."
-    return _load(state, model, "MediViSTA, second version", SECOND_VERSION, QUALITY, SECOND_VERSION_DEAD, fresh, hint)
+    return _load_state(
+        state,
+        model,
+        "MediViSTA, second version",
+        SECOND_VERSION_RULES,
+        IOU_HEAD_KEYS,
+        SECOND_VERSION_UNUSED,
+        missing_patterns,
+        hint,
+    )
 
 
 def _load_sam(
     state: Mapping[str, Tensor],
     model: nn.Module,
     source: str,
-    rules: Sequence[Rename],
+    rules: Sequence[RenameRule],
     hint: str,
-    lacks: Sequence[str] = (),
+    missing_modules: Sequence[str] = (),
 ) -> SamReport:
-    """Load a file of SAM itself, which `lacks` some of its parts; the other arguments are those of `_load`."""
-    wiring = _medivista(model).config.wiring
-    dropped, fresh = (ALTERNATIVES, ADDED_TO_SAM) if wiring == "sam" else (OWN_MASKS, NOT_IN_SAM)
-    report = _load(state, model, source, rules, {**dropped, **QUALITY}, WITHOUT_HOME, (*fresh, *lacks), hint)
+    """Load a checkpoint of SAM itself, which may lack `missing_modules`; see `_load_state` for the rest."""
+    wiring = _require_medivista(model).config.wiring
+    dropped = MULTIMASK_KEYS if wiring == "sam" else SAM_MASK_HEAD_KEYS
+    missing_patterns = ADDED_TO_SAM if wiring == "sam" else NOT_IN_SAM
+    report = _load_state(
+        state,
+        model,
+        source,
+        rules,
+        {**dropped, **IOU_HEAD_KEYS},
+        WIRING_DEPENDENT_KEYS,
+        (*missing_patterns, *missing_modules),
+        hint,
+    )
     if wiring == "sam":
         return report
-    return replace(report, caveat=f"model.wiring={wiring} {EFFECTS[wiring]}. model.wiring=sam keeps SAM intact.")
+    return replace(
+        report, caveat=f"model.wiring={wiring} {WIRING_WARNINGS[wiring]}. model.wiring=sam keeps SAM intact."
+    )
 
 
-def _load(
+def _load_state(
     state: Mapping[str, Tensor],
     model: nn.Module,
     source: str,
-    rules: Sequence[Rename],
+    rules: Sequence[RenameRule],
     dropped: Mapping[str, str],
-    without_home: Mapping[str, str],
-    fresh: Sequence[str],
+    dropped_if_unmatched: Mapping[str, str],
+    missing_patterns: Sequence[str],
     hint: str,
 ) -> SamReport:
-    """Load any kind of file.
+    """Rename, filter and resize the entries of a state dict, and load them strictly.
 
     Args:
         state: the file's state dict.
@@ -314,42 +345,51 @@ def _load(
         source: readable name for the kind of file.
         rules: translation of the file's names into the model's.
         dropped: patterns of keys that are always dropped, with the reason.
-        without_home: patterns of keys that are dropped only if the model has no place for them, with the reason.
-        fresh: patterns of model entries that such files do not contain.
-        hint: what to do if it does not fit.
+        dropped_if_unmatched: patterns of keys that are dropped only if the model has no such entry, with the reason.
+        missing_patterns: patterns of model entries that such files do not contain. They keep their initial values.
+        hint: advice for the error message if the file does not match the model.
     """
-    medivista = _medivista(model)
+    medivista = _require_medivista(model)
     _check_variant(state, medivista, source)
     if medivista.config.wiring == "released":
-        last = medivista.image_encoder.shape.depth - 1
-        dropped = {**dropped, **{f"image_encoder.blocks.{index}.*": EARLIER_BLOCKS for index in range(last)}}
-        rules = [*rules, (rf"^image_encoder\.blocks\.{last}\.", "image_encoder.blocks.0.")]
-    own = model.state_dict()
-    left_out: dict[str, str] = {}
-    kept: dict[str, Tensor] = {}
+        last_block = medivista.image_encoder.shape.depth - 1
+        dropped = {**dropped, **{f"image_encoder.blocks.{index}.*": UNUSED_BLOCK_REASON for index in range(last_block)}}
+        rules = [*rules, (rf"^image_encoder\.blocks\.{last_block}\.", "image_encoder.blocks.0.")]
+    model_state = model.state_dict()
+    drop_reasons: dict[str, str] = {}
+    renamed_state: dict[str, Tensor] = {}
     resized = []
     for key, value in state.items():
-        reason = next((why for pattern, why in dropped.items() if fnmatch.fnmatchcase(key, pattern)), None)
+        reason = next((reason for pattern, reason in dropped.items() if fnmatch.fnmatchcase(key, pattern)), None)
         if reason is not None:
-            left_out[key] = reason
+            drop_reasons[key] = reason
             continue
         name = rename_key(key, rules)
-        name = name if name in own else key  # keys without a place in the model are reported under the file's name
-        kept[name] = value
-        if name in own and own[name].shape != value.shape:
-            kept[name] = _fitted(name, value, own[name].shape)
-            resized.append((name, tuple(value.shape), tuple(own[name].shape)))
-    weight, bias = (f"image_encoder.patch_embed.proj.{part}" for part in ("weight", "bias"))
-    if weight in own and weight in kept and own[weight].shape[1] == 1 and kept[weight].shape[1] == 3 and bias in kept:
-        kept[weight], kept[bias] = grey_patch_embedding(kept[weight], kept[bias])
-    report = load_strictly(model, kept, source=source, dead=without_home, fresh=fresh, hint=hint)
-    values = {field.name: getattr(report, field.name) for field in fields(report)}
-    values["dropped"] = (*left_out.items(), *report.dropped)
-    return SamReport(**values, resized=tuple(resized))
+        if name not in model_state:
+            name = key  # unmatched keys are reported under their name in the file
+        renamed_state[name] = value
+        if name in model_state and model_state[name].shape != value.shape:
+            renamed_state[name] = _resize_position_embedding(name, value, model_state[name].shape)
+            resized.append((name, tuple(value.shape), tuple(model_state[name].shape)))
+    weight_key = "image_encoder.patch_embed.proj.weight"
+    bias_key = "image_encoder.patch_embed.proj.bias"
+    model_is_grey = weight_key in model_state and model_state[weight_key].shape[1] == 1
+    if model_is_grey and weight_key in renamed_state and bias_key in renamed_state:
+        weight = renamed_state[weight_key]
+        if weight.shape[1] == 3:
+            renamed_state[weight_key], renamed_state[bias_key] = convert_patch_embedding_to_grey(
+                weight, renamed_state[bias_key]
+            )
+    report = load_strictly(
+        model, renamed_state, source=source, dead=dropped_if_unmatched, fresh=missing_patterns, hint=hint
+    )
+    report_fields = {field.name: getattr(report, field.name) for field in fields(report)}
+    report_fields["dropped"] = (*drop_reasons.items(), *report.dropped)
+    return SamReport(**report_fields, resized=tuple(resized))
 
 
-def grey_patch_embedding(weight: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
-    """SAM's patch embedding for grey frames in 0..1, exactly equal to its result for the same frame in three channels.
+def convert_patch_embedding_to_grey(weight: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
+    """Convert SAM's RGB patch embedding to one for grey frames in 0..1, with exactly the same result.
 
     SAM sees (255 g - mean) / std in each channel; scale and shift become part of weight [D,1,p,p] and bias [D].
     """
@@ -358,39 +398,40 @@ def grey_patch_embedding(weight: Tensor, bias: Tensor) -> tuple[Tensor, Tensor]:
     return 255 * scaled.sum(1, keepdim=True), bias - (scaled * mean).sum((1, 2, 3))
 
 
-def _fitted(name: str, value: Tensor, shape: torch.Size) -> Tensor:
-    """Resize a table of positions; leave anything else unchanged, to be refused later."""
+def _resize_position_embedding(name: str, value: Tensor, shape: torch.Size) -> Tensor:
+    """Interpolate an absolute or relative position embedding. Other tensors are unchanged, and rejected later."""
     if name == "image_encoder.pos_embed" and value.dim() == 4 and value.shape[3] == shape[3]:
-        return resized_positions(value, (shape[1], shape[2]))
+        return resize_positions(value, (shape[1], shape[2]))
     if ".rel_pos_" in name and value.dim() == 2 and value.shape[1] == shape[1]:
         return F.interpolate(value.T[None], size=shape[0], mode="linear", align_corners=False)[0].T
     return value
 
 
-def rename_key(key: str, rules: Sequence[Rename]) -> str:
+def rename_key(key: str, rules: Sequence[RenameRule]) -> str:
     """Apply the rules to a key, one after the other."""
     for pattern, replacement in rules:
         key = re.sub(pattern, replacement, key)
     return key
 
 
-def _medivista(model: nn.Module) -> MediViSTA:
+def _require_medivista(model: nn.Module) -> MediViSTA:
     if not isinstance(model, MediViSTA):
         raise CheckpointError(f"These weights are for MediViSTA-SAM; the model is {type(model).__name__}.")
     return model
 
 
 def _check_variant(state: Mapping[str, Tensor], model: MediViSTA, source: str) -> None:
-    """Refuse a file of another size in one sentence, rather than key by key."""
-    found = {int(m[1]) for key in state if (m := re.match(r"image_encoder\.blocks\.(\d+)\.", key))}
+    """Reject a checkpoint of another encoder size with one clear message, rather than one error per key."""
+    block_indices = {int(m[1]) for key in state if (m := re.match(r"image_encoder\.blocks\.(\d+)\.", key))}
     norm = state.get("image_encoder.blocks.0.norm1.weight")
-    if not found or norm is None:
+    if not block_indices or norm is None:
         raise CheckpointError(f"The file holds no image encoder of the kind {source}: it has no block 0.")
-    theirs, ours = (len(found), len(norm)), (model.image_encoder.shape.depth, model.image_encoder.shape.dim)
-    if theirs != ours:
+    file_size = (len(block_indices), len(norm))  # depth and width
+    model_size = (model.image_encoder.shape.depth, model.image_encoder.shape.dim)
+    if file_size != model_size:
         names = {(variant.depth, variant.dim): name for name, variant in VARIANTS.items()}
-        remedy = f"Set model.variant={names[theirs]}." if theirs in names else "No model.variant is of that size."
+        remedy = f"Set model.variant={names[file_size]}." if file_size in names else "No model.variant is of that size."
         raise CheckpointError(
-            f"The file ({source}) has {theirs[0]} blocks of width {theirs[1]}, the model {ours[0]} of width {ours[1]}. "
-            f"{remedy}"
+            f"The file ({source}) has {file_size[0]} blocks of width {file_size[1]}, "
+            f"the model {model_size[0]} of width {model_size[1]}. {remedy}"
         )

@@ -1,10 +1,14 @@
-"""How MediViSTA's two papers train their networks. Imports no torch."""
+"""The training protocols of the two MediViSTA papers, selected with ``train.method``.
+
+Each `PublishedMethod` has the paper's settings and network, a cheaper configuration for short runs, and the known
+deviations from the paper. This module does not import torch.
+"""
 
 from dataclasses import replace
 
 from medvid_core.specs import Candidate, PublishedMethod, Settings
 
-_SHARED: Settings = {
+_COMMON_SETTINGS: Settings = {
     "loss": "cross-entropy",
     "metrics": ("dice", "hausdorff", "asd", "temporal-consistency", "auto"),
     "augment.rotation_deg": 15.0,
@@ -14,7 +18,7 @@ _SHARED: Settings = {
     "augment.contrast": 0.3,
 }
 
-_FIRST = Candidate(
+_FIRST_PAPER_NETWORK = Candidate(
     summary="the network of the first paper, on SAM ViT-H",
     weights="sam-vit-huge",
     settings={"model.checkpointing": True},
@@ -23,7 +27,7 @@ _FIRST = Candidate(
     least_steps=2000,
 )
 
-_SECOND = Candidate(
+_SECOND_PAPER_NETWORK = Candidate(
     summary="the network of the second paper, on SAM ViT-B",
     weights="sam-vit-base",
     settings={"model.checkpointing": True},
@@ -32,7 +36,7 @@ _SECOND = Candidate(
     least_steps=2000,
 )
 
-_SHORT_RUN: Settings = {
+_SHORT_RUN_SETTINGS: Settings = {
     "model.start": "quick",
     "loss": "dice-ce",
     "optimizer.name": "muon",
@@ -44,14 +48,14 @@ _SHORT_RUN: Settings = {
     "schedule.warmup_steps": 0,
 }
 
-_FIRST_SHORT = Candidate(
+_FIRST_PAPER_SHORT_RUN = Candidate(
     summary="the network of the first paper, on SAM ViT-B",
     weights="sam-vit-base",
     settings={
-        **_SHORT_RUN,
+        **_SHORT_RUN_SETTINGS,
         "model.variant": "vit_b",
         "optimizer.lr": 1e-2,
-        # This rate is that of the narrow convolutions. The wider a layer is, the less of it does it bear.
+        # This learning rate suits the narrow convolutions. Wider layers need lower ones.
         "optimizer.lr_scale": {
             "image_encoder.blocks": 0.01,
             "image_encoder.stem.levels.4": 0.1,
@@ -68,10 +72,10 @@ _FIRST_SHORT = Candidate(
     output_stride=2,
 )
 
-_SECOND_SHORT = replace(
-    _SECOND,
+_SECOND_PAPER_SHORT_RUN = replace(
+    _SECOND_PAPER_NETWORK,
     settings={
-        **_SHORT_RUN,
+        **_SHORT_RUN_SETTINGS,
         "optimizer.lr": 6e-3,
         "optimizer.lr_scale": {
             "image_encoder": 0.02,
@@ -87,16 +91,20 @@ _SECOND_SHORT = replace(
     least_steps=1000,
 )
 
-_UNREAD = "the paper's text could not be read, so the method is that of its authors' code and configuration"
-_AUGMENTATION = "the augmentation is not published in full, so the method turns, shifts, zooms and brightens clips"
-_MISSES = "how its distances treat a missed structure is not known: here it counts as the picture's diagonal"
+_PAPER_UNAVAILABLE_NOTE = (
+    "the paper's text could not be read, so the method is that of its authors' code and configuration"
+)
+_AUGMENTATION_NOTE = "the augmentation is not published in full, so the method turns, shifts, zooms and brightens clips"
+_MISSED_STRUCTURE_NOTE = (
+    "how its distances treat a missed structure is not known: here it counts as the picture's diagonal"
+)
 
 METHODS = (
     PublishedMethod(
         name="paper",
         source="MediViSTA's first paper",
         settings={
-            **_SHARED,
+            **_COMMON_SETTINGS,
             "model.wiring": "paper",
             "model.variant": "vit_h",
             "clip.frames": 32,
@@ -109,21 +117,21 @@ METHODS = (
             "train.epochs": 1000,
             "train.batch_size": 5,
         },
-        network=_FIRST,
-        short=_FIRST_SHORT,
+        network=_FIRST_PAPER_NETWORK,
+        short=_FIRST_PAPER_SHORT_RUN,
         departures={
-            _UNREAD: {},
+            _PAPER_UNAVAILABLE_NOTE: {},
             "the blocks are stacked as in its figure, whereas its code uses only the last": {"model.wiring": "paper"},
             "the steps of its decay are not published, so the method has a constant learning rate": {},
-            _AUGMENTATION: {},
-            _MISSES: {},
+            _AUGMENTATION_NOTE: {},
+            _MISSED_STRUCTURE_NOTE: {},
         },
     ),
     PublishedMethod(
         name="fusion",
         source="MediViSTA's second paper",
         settings={
-            **_SHARED,
+            **_COMMON_SETTINGS,
             "model.wiring": "fusion",
             "model.variant": "vit_b",
             "model.low_rank": 32,
@@ -141,10 +149,10 @@ METHODS = (
             "train.batch_size": 2,
             "train.precision": "fp16",
         },
-        network=_SECOND,
-        short=_SECOND_SHORT,
+        network=_SECOND_PAPER_NETWORK,
+        short=_SECOND_PAPER_SHORT_RUN,
         departures={
-            _UNREAD: {},
+            _PAPER_UNAVAILABLE_NOTE: {},
             "the block that fuses a frame with its wavelet detail is not published, and is our own design": {
                 "model.wiring": "fusion",
                 "model.cross_branch": True,
@@ -153,8 +161,8 @@ METHODS = (
             "training goes on to the end of the schedule, whereas its code stops after three quarters": {
                 "train.patience": 0
             },
-            _AUGMENTATION: {},
-            _MISSES: {},
+            _AUGMENTATION_NOTE: {},
+            _MISSED_STRUCTURE_NOTE: {},
         },
     ),
 )

@@ -1,4 +1,7 @@
-"""What this distribution offers. Imports no torch."""
+"""Plugin entry point: registers MediViSTA-SAM, SAM 2 and SAM 3 with their recipes, presets and pretrained weights.
+
+Classes and functions are referenced by ``module:name`` strings, so that this module does not import torch.
+"""
 
 from dataclasses import replace
 
@@ -7,12 +10,12 @@ from medvid_core.specs import Card, ClipSpec, ModelSpec, Settings, Weights
 
 MEDVID_PLUGIN_API = (2, 11)
 
-_SAM = "Kirillov et al., Segment Anything, ICCV 2023"
+_SAM_CITATION = "Kirillov et al., Segment Anything, ICCV 2023"
 
 _METRICS = ("dice", "jaccard", "hausdorff", "hd95", "asd", "assd")
 
 _RECIPE: Settings = {
-    # cross-entropy and half a soft Dice; both leave out unannotated pixels and frames
+    # cross-entropy plus 0.5 x soft Dice; both ignore unannotated pixels and frames
     "loss": "dice-ce",
     "loss.dice_weight": 0.5,
     "metrics": _METRICS,
@@ -71,7 +74,7 @@ _TRACKER_PRESETS: dict[str, Settings] = {
     "full": {"train.batch_size": 1},
 }
 
-_ADDED = (
+_ADDED_MODULES = (
     "image_encoder.stem",
     "image_encoder.out_conv",
     "image_encoder.branch",
@@ -88,8 +91,8 @@ _ADDED = (
 )
 
 TRAINABLE = {
-    "adapters": _ADDED,
-    "figure": (*_ADDED, "image_encoder.patch_embed", "image_encoder.pos_embed", "image_encoder.neck"),
+    "adapters": _ADDED_MODULES,
+    "figure": (*_ADDED_MODULES, "image_encoder.patch_embed", "image_encoder.pos_embed", "image_encoder.neck"),
     "branches": (
         "pixel_branch",
         "detail",
@@ -106,23 +109,24 @@ that the first version's figure leaves unfrozen, that is all but norm1, attn, no
 ``branches``: the convolutional branches, the outputs for classes, and SAM's upscaling (meant for ``wiring=sam``).
 """
 
-PROMPT_ONLY = (
+PROMPT_ONLY_PARAMETERS = (
     "prompt_encoder.point_embeddings.*",
     "prompt_encoder.not_a_point_embed.*",
     "prompt_encoder.mask_downscaling.*",
 )
 """Parameters that receive no gradient from a clip without prompts."""
 
-_META = "https://dl.fbaipublicfiles.com"
-_MEDSAM2 = "https://huggingface.co/wanglab/MedSAM2"
+_META_URL = "https://dl.fbaipublicfiles.com"
+_MEDSAM2_URL = "https://huggingface.co/wanglab/MedSAM2"
 
 
-def _sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
+def _describe_meta_sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
+    """Describe one of Meta's SAM checkpoints. Its ``keys`` (patterns and shapes) identify a local file as this one."""
     return Weights(
         name=f"sam-{variant}".replace("_", "-"),
         source="meta",
         file=file,
-        url=f"{_META}/segment_anything/{file}",
+        url=f"{_META_URL}/segment_anything/{file}",
         page="https://github.com/facebookresearch/segment-anything",
         megabytes=megabytes,
         terms="Apache-2.0",
@@ -136,8 +140,8 @@ def _sam(variant: str, file: str, *, width: int, megabytes: int) -> Weights:
     )
 
 
-def _sam_on_hub(variant: str, size: str, *, width: int, megabytes: int, pinned: tuple[str, str]) -> Weights:
-    """SAM as transformers stores it; ``pinned`` holds the commit and the file's checksum."""
+def _describe_hub_sam(variant: str, size: str, *, width: int, megabytes: int, pinned: tuple[str, str]) -> Weights:
+    """Describe a SAM checkpoint in transformers' layout; ``pinned`` holds the commit and the file's checksum."""
     return Weights(
         name=f"sam-vit-{size}",
         source="hf",
@@ -154,8 +158,8 @@ def _sam_on_hub(variant: str, size: str, *, width: int, megabytes: int, pinned: 
     )
 
 
-def _sam_encoder(variant: str, size: str, *, width: int) -> Weights:
-    """SAM's image encoder alone, as timm stores it."""
+def _describe_timm_encoder(variant: str, size: str, *, width: int) -> Weights:
+    """Describe a checkpoint of SAM's image encoder alone, in timm's layout."""
     name = f"samvit_{size}_patch16.sa1b"
     return Weights(
         name=f"sam-encoder-{size}",
@@ -170,13 +174,13 @@ def _sam_encoder(variant: str, size: str, *, width: int) -> Weights:
     )
 
 
-def _sam2(variant: str, *, depth: int, megabytes: int) -> Weights:
+def _describe_sam2(variant: str, *, depth: int, megabytes: int) -> Weights:
     file = f"sam2.1_hiera_{variant}.pt"
     return Weights(
         name=f"sam2.1-{variant}".replace("_", "-"),
         source="meta",
         file=file,
-        url=f"{_META}/segment_anything_2/092824/{file}",
+        url=f"{_META_URL}/segment_anything_2/092824/{file}",
         page="https://github.com/facebookresearch/sam2",
         megabytes=megabytes,
         terms="Apache-2.0",
@@ -190,14 +194,14 @@ def _sam2(variant: str, *, depth: int, megabytes: int) -> Weights:
     )
 
 
-def _medsam2(name: str, file: str, trained_on: str) -> Weights:
-    base = _sam2("tiny", depth=12, megabytes=156)
+def _describe_medsam2(name: str, file: str, trained_on: str) -> Weights:
+    base = _describe_sam2("tiny", depth=12, megabytes=156)
     return replace(
         base,
         name=name,
         file=file,
-        url=f"{_MEDSAM2}/resolve/main/{file}",
-        page=_MEDSAM2,
+        url=f"{_MEDSAM2_URL}/resolve/main/{file}",
+        page=_MEDSAM2_URL,
         terms="research and education only (CC-BY-SA-4.0 on the model card)",
         restricted=True,
         trained_on=trained_on,
@@ -220,15 +224,15 @@ _SAM_HUGE = (
 
 # files without a checksum are those that we could not download to verify them
 _SAM_WEIGHTS = (
-    _sam_on_hub("vit_b", "base", width=768, megabytes=375, pinned=_SAM_BASE),
-    _sam_on_hub("vit_l", "large", width=1024, megabytes=1249, pinned=_SAM_LARGE),
-    _sam_on_hub("vit_h", "huge", width=1280, megabytes=2564, pinned=_SAM_HUGE),
-    _sam("vit_b", "sam_vit_b_01ec64.pth", width=768, megabytes=375),
-    _sam("vit_l", "sam_vit_l_0b3195.pth", width=1024, megabytes=1250),
-    _sam("vit_h", "sam_vit_h_4b8939.pth", width=1280, megabytes=2564),
-    _sam_encoder("vit_b", "base", width=768),
-    _sam_encoder("vit_l", "large", width=1024),
-    _sam_encoder("vit_h", "huge", width=1280),
+    _describe_hub_sam("vit_b", "base", width=768, megabytes=375, pinned=_SAM_BASE),
+    _describe_hub_sam("vit_l", "large", width=1024, megabytes=1249, pinned=_SAM_LARGE),
+    _describe_hub_sam("vit_h", "huge", width=1280, megabytes=2564, pinned=_SAM_HUGE),
+    _describe_meta_sam("vit_b", "sam_vit_b_01ec64.pth", width=768, megabytes=375),
+    _describe_meta_sam("vit_l", "sam_vit_l_0b3195.pth", width=1024, megabytes=1250),
+    _describe_meta_sam("vit_h", "sam_vit_h_4b8939.pth", width=1280, megabytes=2564),
+    _describe_timm_encoder("vit_b", "base", width=768),
+    _describe_timm_encoder("vit_l", "large", width=1024),
+    _describe_timm_encoder("vit_h", "huge", width=1280),
 )
 
 SAM2_WEIGHTS = (
@@ -248,20 +252,20 @@ SAM2_WEIGHTS = (
             r"vision_encoder\.backbone\.blocks\.12\..*": None,
             "occlusion_spatial_embedding_parameter": (1, 64),
         },
-        settings=_sam2("tiny", depth=12, megabytes=156).settings,
+        settings=_describe_sam2("tiny", depth=12, megabytes=156).settings,
     ),
-    _medsam2("medsam2", "MedSAM2_latest.pt", "medical volumes and videos"),
-    _medsam2("medsam2-us-heart", "MedSAM2_US_Heart.pt", "echocardiograms"),
-    _sam2("tiny", depth=12, megabytes=156),
-    _sam2("small", depth=16, megabytes=184),
-    _sam2("base_plus", depth=24, megabytes=323),
-    _sam2("large", depth=48, megabytes=898),
+    _describe_medsam2("medsam2", "MedSAM2_latest.pt", "medical volumes and videos"),
+    _describe_medsam2("medsam2-us-heart", "MedSAM2_US_Heart.pt", "echocardiograms"),
+    _describe_sam2("tiny", depth=12, megabytes=156),
+    _describe_sam2("small", depth=16, megabytes=184),
+    _describe_sam2("base_plus", depth=24, megabytes=323),
+    _describe_sam2("large", depth=48, megabytes=898),
 )
 
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """MediViSTA-SAM, and the video models of SAM 2 and 3 beside it."""
+    """Register MediViSTA-SAM, and the video models of SAM 2 and SAM 3."""
     from medvid_medivista_sam.candidates import CANDIDATES
     from medvid_medivista_sam.methods import METHODS
     from medvid_medivista_sam.tables import TABLES
@@ -291,7 +295,7 @@ def medvid_models() -> list[ModelSpec]:
             },
             trainable=TRAINABLE,
             variant="medvid_medivista_sam.config:describe_variant",
-            unused_parameters=(*PROMPT_ONLY, "temporal_stage.*"),  # the stage is trained last
+            unused_parameters=(*PROMPT_ONLY_PARAMETERS, "temporal_stage.*"),  # the stage is trained last
             shard_units=("SpatioTemporalBlock", "FusionBlock"),
             capturable=True,
             prompts="medvid_standard.prompts.follow",
@@ -302,7 +306,7 @@ def medvid_models() -> list[ModelSpec]:
                 ),
                 paper=(
                     "Kim et al., MediViSTA-SAM, arXiv 2309.13539 (wiring=paper, released); MediViSTA, IEEE JBHI 2025, "
-                    f"doi 10.1109/JBHI.2025.3540306 (wiring=fusion); {_SAM}"
+                    f"doi 10.1109/JBHI.2025.3540306 (wiring=fusion); {_SAM_CITATION}"
                 ),
                 upstream="https://github.com/kimsekeun/MediViSTA-SAM, https://github.com/SekeunKim/MediViSTA",
                 code_license="Apache-2.0",
@@ -342,7 +346,7 @@ def medvid_models() -> list[ModelSpec]:
                 "*.iou_prediction_head.*",
                 "*.pred_obj_score_head.*",
                 "net.no_memory_positional_encoding",
-                # of masks that are given; the recipe points with boxes
+                # used only for mask prompts, and the recipe prompts with boxes
                 "net.mask_downsample.*",
                 "net.prompt_encoder.mask_embed.*",
             ),

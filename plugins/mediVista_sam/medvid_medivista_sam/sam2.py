@@ -23,15 +23,17 @@ from medvid_core.data.cases import UNLABELLED, Batch
 from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import wrapping
-from medvid_medivista_sam.network.prompting import Prompt, check_prompt, check_prompts, objects
-from medvid_medivista_sam.sam2_config import RANDOM, SAM2Config
-from medvid_medivista_sam.sam2_network import network
-from medvid_medivista_sam.sam2_tracking import NEAREST, Followed, Tracker, in_order
-from medvid_medivista_sam.wrapping import ABSENT, Images, Network
+from medvid_medivista_sam.network.prompting import Prompt, check_prompt, check_prompts, list_foreground_classes
+from medvid_medivista_sam.sam2_config import RANDOM_WEIGHTS, SAM2Config
+from medvid_medivista_sam.sam2_network import build_network
+from medvid_medivista_sam.sam2_tracking import MAX_CONDITIONING_FRAMES, TrackedFrame, Tracker, reorder_by_frame
+from medvid_medivista_sam.wrapping import ABSENT_LOGIT, LazyResizedFrames, Network
 
-_MEAN, _STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
+# ImageNet statistics
+_MEAN = (0.485, 0.456, 0.406)
+_STD = (0.229, 0.224, 0.225)
 
-_UNPROMPTED = (
+_NO_PROMPT_MESSAGE = (
     "it has neither a prompt nor an annotated frame, and sam2-video segments only prompted objects. Give it "
     "prompts, or take a model that needs none."
 )
@@ -47,17 +49,17 @@ class SAM2Video(nn.Module):
 
     Without ``prompts`` in the batch, they come from the annotation (``mask`` [B,T,H,W], 255 = unlabelled): one per
     class, on the first annotated frame that shows it, of the kind ``model.prompt_from``. That is the semi-supervised
-    protocol of video object segmentation. The score of that frame flatters the model, which was given part of the
-    answer, or with ``mask`` all of it. A clip with neither is refused.
+    protocol of video object segmentation. The score of that frame is optimistic, because the prompt reveals part of the
+    ground truth, or with ``mask`` all of it. A clip with neither prompts nor annotation is rejected.
 
     **Objects.** Each class is one object, tracked from its first prompted frame to the end of the clip, then from the
     same frame back to the beginning. Objects do not see each other, in SAM 2 as here. Padding frames (see
-    ``frame_real``) are left out.
+    ``frame_real``) are skipped.
 
     **Logits.** K = 1: the logits of the object. K > 1: channel k holds the logits of object k, channel 0 is zero. So
     the class is the object with the highest logit if that is positive, otherwise the background, and the softmax over
     the background and one object is the sigmoid of its logit. A class without a prompt, and a frame that is not real,
-    has `ABSENT`.
+    has `ABSENT_LOGIT`.
 
     **Training.** Meta's recipe is not included. Gradients flow through masks, memory and image encoder, as far as the
     library's inference step provides them, but not through its decisions, so the heads for IoU and object score do not
@@ -74,12 +76,12 @@ class SAM2Video(nn.Module):
 
     def __init__(self, config: SAM2Config, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
-        output = wrapping.one_segmentation(outputs, "SAM 2")
+        output = wrapping.require_single_segmentation(outputs, "SAM 2")
         self.output_name = output.name
         self.classes = len(output.classes)
         self.prompt_from = config.prompt_from
-        self.pretrained = config.weights not in ("", RANDOM)
-        self.net: Network = network(config)
+        self.pretrained = config.weights not in ("", RANDOM_WEIGHTS)
+        self.net: Network = build_network(config)
         self.net.eval()
 
     def train(self, mode: bool = True) -> SAM2Video:
@@ -96,12 +98,12 @@ class SAM2Video(nn.Module):
         """
         video = batch["video"]
         clips = []
-        for number, clip in enumerate(video):
-            frames = wrapping.real_frames(batch, number)
+        for clip_index, clip in enumerate(video):
+            frames = wrapping.list_real_frames(batch, clip_index)
             try:
-                prompts = self._prompts(batch, number, frames)
+                prompts = self._get_prompts(batch, clip_index, frames)
             except DataError as error:
-                name = batch["case_id"][number] if "case_id" in batch else f"{number} of the batch"
+                name = batch["case_id"][clip_index] if "case_id" in batch else f"{clip_index} of the batch"
                 raise DataError(f"Clip {name}: {error}") from error
             clips.append(self._segment(clip, frames, prompts))
         # a clip without objects, or with given masks alone, has constant logits: training must not fail on it
@@ -110,23 +112,23 @@ class SAM2Video(nn.Module):
 
     def follow(
         self, image: Callable[[int], Tensor], frames: Sequence[int], prompts: Sequence[Prompt]
-    ) -> Iterator[Followed]:
-        """Follow prompted objects through a video in one direction, with one memory and without gradients.
+    ) -> Iterator[TrackedFrame]:
+        """Track prompted objects through a video in one direction, with one memory bank and without gradients.
 
         A frame is computed when its result is requested, and is encoded once for all objects. A prompted frame is
         encoded when the first frame attends to it, and again at its visit if an object has no prompt there. Of past
-        frames a fixed number is remembered, and of each prompt less than 1 MB. A frame attends to at most `NEAREST`
-        prompted frames of an object.
+        frames a fixed number is remembered, and of each prompt less than 1 MB. A frame attends to at most
+        `MAX_CONDITIONING_FRAMES` prompted frames of an object.
 
         Args:
-            image: returns the frame of a number, uint8 [H,W,3] in RGB.
-            frames: the frames to visit, rising or falling. SAM 2 takes them as neighbours even if they skip some.
-            prompts: as for a clip, in pixels of ``image``, on any frames of the video. ``class`` is any number that
-                names an object. An empty mask says that the object is absent.
+            image: returns the frame at an index, uint8 [H,W,3] in RGB.
+            frames: the frames to visit, ascending or descending. SAM 2 treats them as adjacent even if they have gaps.
+            prompts: as for a clip, in pixels of ``image``, on any frames of the video. ``class`` is any integer that
+                identifies an object. An empty mask means that the object is absent.
 
         Raises:
-            DataError: there is no prompt or an invalid one, ``frames`` are out of order, or a frame is not such a
-                picture.
+            DataError: there is no prompt or an invalid one, ``frames`` are out of order, or a frame has another type
+                or shape.
         """
         if not prompts:
             raise DataError("SAM 2 follows only prompted objects. Give it a mask, a box or a point.")
@@ -134,106 +136,127 @@ class SAM2Video(nn.Module):
         if any(a == b or (b < a) != reverse for a, b in itertools.pairwise(frames)):
             raise DataError("The frames to follow must rise or fall. Follow each direction in a call of its own.")
         prompted = {prompt["frame"] for prompt in prompts}
-        if (earliest := min([*prompted, *frames])) < 0:
+        earliest = min([*prompted, *frames])
+        if earliest < 0:
             raise DataError(f"The video has no frame {earliest}.")
         if not len(frames):
             return iter(())
-        picture = lru_cache(1)(lambda frame: _picture(image(frame), frame))
-        size = picture(min(prompted, key=lambda frame: abs(frame - frames[0]))).shape[-2:]
-        taken: set[tuple[int, int]] = set()
+        read_frame = lru_cache(1)(lambda frame: _to_channels_first(image(frame), frame))
+        nearest_prompted = min(prompted, key=lambda frame: abs(frame - frames[0]))
+        size = read_frame(nearest_prompted).shape[-2:]
+        prompted_pairs: set[tuple[int, int]] = set()
         for prompt in prompts:
-            check_prompt(prompt, size, taken)
-        _check_masks_alone(prompts)
+            check_prompt(prompt, size, prompted_pairs)
+        _reject_mixed_prompts(prompts)
 
         side = self.net.image_size
-        mean, std = ([255 * value for value in values] for values in (_MEAN, _STD))
-        timeline = _timeline(frames, prompted, self.net.config.max_object_pointers_in_encoder)
+        mean = [255 * value for value in _MEAN]
+        std = [255 * value for value in _STD]
+        timeline = _build_timeline(frames, prompted, self.net.config.max_object_pointers_in_encoder)
 
-        def normalised(frame: int) -> Tensor:
-            image: Tensor = normalize(resize(picture(frame), [side, side]).contiguous().float(), mean, std)
+        def read_normalised(frame: int) -> Tensor:
+            image: Tensor = normalize(resize(read_frame(frame), [side, side]).contiguous().float(), mean, std)
             return image
 
-        images = Images(normalised, timeline, side, self.net.dtype)
-        placed = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
-        tracker = Tracker(self.net, images, placed, size, NEAREST)
+        images = LazyResizedFrames(read_normalised, timeline, side, self.net.dtype)
+        timeline_prompts = [{**prompt, "frame": bisect_left(timeline, prompt["frame"])} for prompt in prompts]
+        tracker = Tracker(self.net, images, timeline_prompts, size, MAX_CONDITIONING_FRAMES)
         step = torch.inference_mode()(tracker.step)
-        return (replace(step(bisect_left(timeline, n), list(tracker.first), reverse), frame=n) for n in frames)
+
+        def track_frame(frame: int) -> TrackedFrame:
+            result = step(bisect_left(timeline, frame), list(tracker.first_prompted_frame), reverse)
+            return replace(result, frame=frame)
+
+        return (track_frame(frame) for frame in frames)
 
     def track_video(
         self, frame: Callable[[int], Tensor], length: int, size: Sequence[int], prompts: Sequence[Prompt] | None
     ) -> Iterator[Tensor]:
         """Yield the logits [K,H,W] of each frame, as if the video were one clip; see the core's `Tracking`.
 
-        Unlike in a clip, a frame attends to at most `NEAREST` prompted frames of an object.
+        Unlike in a clip, a frame attends to at most `MAX_CONDITIONING_FRAMES` prompted frames of an object.
 
         Raises:
             DataError: no prompts are given, or an invalid one.
         """
         if prompts is None:
-            raise DataError(_UNPROMPTED)
+            raise DataError(_NO_PROMPT_MESSAGE)
         if not prompts:
-            return (self._logits({}, size) for _ in range(length))
+            return (self._assemble_logits({}, size) for _ in range(length))
         check_prompts(prompts, self.classes, range(length), size)
-        _check_masks_alone(prompts)
-        images = Images(frame, range(length), self.net.image_size, self.net.dtype)
-        tracker = Tracker(self.net, images, prompts, size, NEAREST)
-        return (self._logits(found, size) for found in in_order(tracker.both_ways(length), len(tracker.first)))
+        _reject_mixed_prompts(prompts)
+        images = LazyResizedFrames(frame, range(length), self.net.image_size, self.net.dtype)
+        tracker = Tracker(self.net, images, prompts, size, MAX_CONDITIONING_FRAMES)
+        return (
+            self._assemble_logits(logits_by_class, size)
+            for logits_by_class in reorder_by_frame(
+                tracker.track_both_directions(length), len(tracker.first_prompted_frame)
+            )
+        )
 
-    def _prompts(self, batch: Batch, number: int, frames: Sequence[int]) -> Sequence[Prompt]:
-        """The prompts of one clip: given, or taken from its annotation."""
-        if "prompts" in batch and batch["prompts"][number]:
-            given: Sequence[Prompt] = batch["prompts"][number]
-            check_prompts(given, self.classes, frames, batch["video"].shape[-2:])
-            _check_masks_alone(given)
-            return given
+    def _get_prompts(self, batch: Batch, clip_index: int, frames: Sequence[int]) -> Sequence[Prompt]:
+        """Return the prompts of one clip: those in the batch, or else prompts derived from its annotation."""
+        if "prompts" in batch and batch["prompts"][clip_index]:
+            prompts: Sequence[Prompt] = batch["prompts"][clip_index]
+            check_prompts(prompts, self.classes, frames, batch["video"].shape[-2:])
+            _reject_mixed_prompts(prompts)
+            return prompts
         if "prompts" not in batch and "mask" in batch:
-            known = batch["mask_labelled"][number].tolist() if "mask_labelled" in batch else None
-            masks = {frame: batch["mask"][number, frame] for frame in frames if known is None or known[frame]}
+            is_labelled = batch["mask_labelled"][clip_index].tolist() if "mask_labelled" in batch else None
+            masks = {
+                frame: batch["mask"][clip_index, frame] for frame in frames if is_labelled is None or is_labelled[frame]
+            }
             masks = {frame: mask for frame, mask in masks.items() if (mask != UNLABELLED).any()}
             if masks:
-                return prompts_from(masks, objects(self.classes), self.prompt_from)
-        raise DataError(f"{_UNPROMPTED} For predict, use --prompts FILE.")
+                return make_prompts_from_masks(masks, list_foreground_classes(self.classes), self.prompt_from)
+        raise DataError(f"{_NO_PROMPT_MESSAGE} For predict, use --prompts FILE.")
 
     def _segment(self, clip: Tensor, frames: Sequence[int], prompts: Sequence[Prompt]) -> Tensor:
         """Logits [T,K,H,W] of one clip."""
         size = clip.shape[-2:]
-        found: list[dict[int, Tensor]] = [{} for _ in clip]
+        frame_logits: list[dict[int, Tensor]] = [{} for _ in clip]
         if prompts:
-            images = Images(clip, frames, self.net.image_size, self.net.dtype)
-            placed = [{**prompt, "frame": frames.index(prompt["frame"])} for prompt in prompts]
-            for each in Tracker(self.net, images, placed, size, len(frames)).both_ways(len(frames)):
-                found[frames[each.frame]].update(zip(each.objects, each.logits, strict=True))
-        return torch.stack([self._logits(small, size) for small in found])
+            images = LazyResizedFrames(clip, frames, self.net.image_size, self.net.dtype)
+            indexed_prompts = [{**prompt, "frame": frames.index(prompt["frame"])} for prompt in prompts]
+            for result in Tracker(self.net, images, indexed_prompts, size, len(frames)).track_both_directions(
+                len(frames)
+            ):
+                frame_logits[frames[result.frame]].update(zip(result.objects, result.logits, strict=True))
+        return torch.stack([self._assemble_logits(logits_by_class, size) for logits_by_class in frame_logits])
 
-    def _logits(self, found: Mapping[int, Tensor], size: Sequence[int]) -> Tensor:
-        """Logits [K,H,W] of a frame from the low-resolution logits of the classes that were followed."""
-        maps = [
-            F.interpolate(found[number][None, None], tuple(size), mode="bilinear", align_corners=False)[0, 0]
-            if number in found
-            else torch.full(tuple(size), ABSENT, device=self.net.device)
-            for number in objects(self.classes)
-        ]
+    def _assemble_logits(self, logits_by_class: Mapping[int, Tensor], size: Sequence[int]) -> Tensor:
+        """Return a frame's logits [K,H,W], upsampled from the low-resolution logits of the tracked classes."""
+        maps = []
+        for class_value in list_foreground_classes(self.classes):
+            if class_value in logits_by_class:
+                coarse = logits_by_class[class_value][None, None]
+                maps.append(F.interpolate(coarse, tuple(size), mode="bilinear", align_corners=False)[0, 0])
+            else:
+                maps.append(torch.full(tuple(size), ABSENT_LOGIT, device=self.net.device))
         return torch.stack(maps if self.classes == 1 else [torch.zeros_like(maps[0]), *maps])
 
 
-def _picture(image: Tensor, frame: int) -> Tensor:
-    """A frame uint8 [H,W,3] as [3,H,W]."""
+def _to_channels_first(image: Tensor, frame: int) -> Tensor:
+    """Check that a frame is uint8 [H,W,3], and return it as [3,H,W]."""
     image = torch.as_tensor(image)
     if image.dtype != torch.uint8 or image.ndim != 3 or image.shape[2] != 3:
         raise DataError(f"Frame {frame} is {image.dtype} {list(image.shape)}; SAM 2 follows uint8 [H, W, 3].")
     return image.permute(2, 0, 1)
 
 
-def _timeline(frames: Sequence[int], prompted: Collection[int], least: int) -> Sequence[int]:
-    """The frames of a video without those that a visit skips; its length is unknown, so ``least`` more follow."""
+def _build_timeline(frames: Sequence[int], prompted: Collection[int], extra_frames: int) -> Sequence[int]:
+    """Return the video's frame indices without those that ``frames`` skips over, in ascending order.
+
+    The length of the video is unknown, so ``extra_frames`` more indices are appended.
+    """
     low, high = sorted((frames[0], frames[-1]))
-    end = max(high, *prompted) + 1 + least
+    end = max(high, *prompted) + 1 + extra_frames
     if high - low + 1 == len(frames):
         return range(end)
     return sorted({*range(low), *frames, *prompted, *range(high, end)})
 
 
-def _check_masks_alone(prompts: Sequence[Prompt]) -> None:
+def _reject_mixed_prompts(prompts: Sequence[Prompt]) -> None:
     for prompt in prompts:
         if prompt.get("mask") is not None and any(prompt.get(key) is not None for key in ("points", "labels", "box")):
             raise DataError(
@@ -242,30 +265,31 @@ def _check_masks_alone(prompts: Sequence[Prompt]) -> None:
             )
 
 
-def prompts_from(masks: Mapping[int, Tensor], objects: Sequence[int], kind: str) -> list[Prompt]:
+def make_prompts_from_masks(masks: Mapping[int, Tensor], classes: Sequence[int], kind: str) -> list[Prompt]:
     """Return a prompt for each object, on the first of the annotated frames that shows it.
 
     Args:
-        masks: frame number, in rising order → class of each pixel [H,W].
-        objects: classes to prompt; those that no frame shows get no prompt.
+        masks: frame index, in ascending order → class of each pixel [H,W].
+        classes: classes to prompt; those that no frame shows get no prompt.
         kind: ``mask``; ``box``, of the outermost pixels; or ``point``, the pixel furthest from the edges of the mask
             and of the frame, like the first click in SAM's evaluation.
     """
     prompts: list[Prompt] = []
-    for number in objects:
-        frame = next((frame for frame, mask in masks.items() if (mask == number).any()), None)
+    for class_value in classes:
+        frame = next((frame for frame, mask in masks.items() if (mask == class_value).any()), None)
         if frame is None:
             continue
-        mask = masks[frame] == number
-        prompt: dict[str, Any] = {"class": number, "frame": frame}
+        mask = masks[frame] == class_value
+        prompt: dict[str, Any] = {"class": class_value, "frame": frame}
         if kind == "mask":
             prompt["mask"] = mask
         elif kind == "box":
-            y, x = mask.any(1).nonzero(), mask.any(0).nonzero()
-            prompt["box"] = [float(edge) for edge in (x[0], y[0], x[-1], y[-1])]
+            rows = mask.any(1).nonzero()
+            columns = mask.any(0).nonzero()
+            prompt["box"] = [float(edge) for edge in (columns[0], rows[0], columns[-1], rows[-1])]
         else:
-            depth = distance_transform_edt(np.pad(mask.cpu().numpy(), 1))[1:-1, 1:-1]
-            row, column = np.unravel_index(depth.argmax(), depth.shape)
+            distance = distance_transform_edt(np.pad(mask.cpu().numpy(), 1))[1:-1, 1:-1]
+            row, column = np.unravel_index(distance.argmax(), distance.shape)
             prompt |= {"points": [[float(column), float(row)]], "labels": [1]}
         prompts.append(prompt)
     return prompts

@@ -6,18 +6,18 @@ from medvid_core.config.settings import require_choice
 from medvid_core.errors import ConfigError
 from medvid_core.specs import Settings
 
-RANDOM = "random"
+RANDOM_WEIGHTS = "random"
 """The value of ``model.weights`` for a tiny untrained network."""
 
-SMALL_SIDE = 512
-"""The side at which a new run with ``preset=small`` computes."""
+SMALL_IMAGE_SIZE = 512
+"""The ``model.image_size`` of a new run with ``preset=small``."""
 
 PROMPTS = ("mask", "box", "point")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Hiera:
-    """An image encoder of SAM 2, in four stages.
+class HieraSize:
+    """The dimensions of Hiera, SAM 2's hierarchical image encoder with four stages.
 
     Attributes:
         width: channels of the first stage; each stage doubles them.
@@ -25,7 +25,7 @@ class Hiera:
         blocks: number of blocks in each stage.
         global_blocks: the blocks that attend to the whole frame.
         windows: side of the attention windows in each stage.
-        positions: side of the stored table of positions.
+        positions: side of the stored position embedding.
     """
 
     width: int
@@ -36,11 +36,11 @@ class Hiera:
     positions: int = 7
 
 
-HIERAS = {
-    "tiny": Hiera(width=96, heads=1, blocks=(1, 2, 7, 2), global_blocks=(5, 7, 9)),
-    "small": Hiera(width=96, heads=1, blocks=(1, 2, 11, 2), global_blocks=(7, 10, 13)),
-    "base_plus": Hiera(width=112, heads=2, blocks=(2, 3, 16, 3), global_blocks=(12, 16, 20), positions=14),
-    "large": Hiera(width=144, heads=2, blocks=(2, 6, 36, 4), global_blocks=(23, 33, 43), windows=(8, 4, 16, 8)),
+HIERA_SIZES = {
+    "tiny": HieraSize(width=96, heads=1, blocks=(1, 2, 7, 2), global_blocks=(5, 7, 9)),
+    "small": HieraSize(width=96, heads=1, blocks=(1, 2, 11, 2), global_blocks=(7, 10, 13)),
+    "base_plus": HieraSize(width=112, heads=2, blocks=(2, 3, 16, 3), global_blocks=(12, 16, 20), positions=14),
+    "large": HieraSize(width=144, heads=2, blocks=(2, 6, 36, 4), global_blocks=(23, 33, 43), windows=(8, 4, 16, 8)),
 }
 
 
@@ -70,7 +70,7 @@ class SAM2Config:
 
     def __post_init__(self) -> None:
         if self.variant:
-            require_choice("model.variant", self.variant, tuple(HIERAS))
+            require_choice("model.variant", self.variant, tuple(HIERA_SIZES))
         if self.image_size < 32 or self.image_size % 32:
             raise ConfigError(f"model.image_size={self.image_size} must be a positive multiple of 32, such as 512.")
         if self.weights and self.variant:
@@ -82,31 +82,32 @@ class SAM2Config:
 
 
 def implies(settings: Settings) -> Settings:
-    """Return the sizes that go with the weights and the preset; frames are read at the size that the network takes.
+    """Return the default sizes implied by the weights and the preset, so that frames are read at the network's size.
 
-    Only a new run of ``train`` computes ``preset=small`` at `SMALL_SIDE`. Stored configurations, studies that may have
-    been begun earlier, and `create_model` keep the size of the weights.
+    Only a new run of ``train`` uses `SMALL_IMAGE_SIZE` for ``preset=small``. Stored configurations, studies that may
+    have been begun earlier, and `create_model` keep the size of the weights.
 
     Raises:
-        ConfigError: ``--weights`` names a file that tells nothing about the network.
+        ConfigError: the network cannot be identified from the file given with ``--weights``.
     """
-    folder, variant = settings.get("model.weights"), settings.get("model.variant")
+    folder = settings.get("model.weights")
+    variant = settings.get("model.variant")
     if settings.get("weights") and not (folder or variant):
         raise ConfigError(
             "The file given with --weights has the keys of no SAM 2.1 for video that medvid knows. Give Meta's "
             "sam2.1_hiera_*.pt, MedSAM2's file, or model.safetensors of transformers' Sam2VideoModel."
         )
     side = settings.get("model.image_size", SAM2Config.image_size)
-    if settings.get("command") == "train" and folder != RANDOM:
+    if settings.get("command") == "train" and folder != RANDOM_WEIGHTS:
         if "model.image_size" in settings:
             return {"clip.size": (side, side)}
-        if _is_small(settings):
-            return {"model.image_size": SMALL_SIDE, "clip.size": (SMALL_SIDE, SMALL_SIDE)}
+        if _uses_small_preset(settings):
+            return {"model.image_size": SMALL_IMAGE_SIZE, "clip.size": (SMALL_IMAGE_SIZE, SMALL_IMAGE_SIZE)}
     return {"clip.size": (1024, 1024)} if variant and settings.get("source") in ("meta", "hf") else {}
 
 
-def _is_small(settings: Settings) -> bool:
-    """Whether ``preset=small`` is named, or applies because no data are."""
+def _uses_small_preset(settings: Settings) -> bool:
+    """Return whether ``preset=small`` was given, or applies by default because the run uses the phantom data."""
     if settings.get("preset"):
         return bool(settings["preset"] == "small")
     return settings.get("dataset.name") == "echo-phantom" and settings.get("clip.size") == (256, 256)

@@ -12,13 +12,13 @@ from medvid_core.errors import CheckpointError
 from medvid_core.specs import Weights
 from medvid_core.weights import ImportReport, load_strictly
 from medvid_medivista_sam import wrapping
-from medvid_medivista_sam.importer import Rename, rename_key
-from medvid_medivista_sam.sam2_config import HIERAS, SAM2Config
+from medvid_medivista_sam.importer import RenameRule, rename_key
+from medvid_medivista_sam.sam2_config import HIERA_SIZES, SAM2Config
 
-_DOWN = r"(?<=mask_downsampler\.)encoder\."
-_HEAD = r"(_head|_mlps\.\d|^object_pointer_proj)\.layers\."
+_DOWNSAMPLER_PREFIX = r"(?<=mask_downsampler\.)encoder\."
+_MLP_HEAD_PREFIX = r"(_head|_mlps\.\d|^object_pointer_proj)\.layers\."
 
-META: Sequence[Rename] = (
+META_RULES: Sequence[RenameRule] = (
     (r"^sam_", ""),
     # image encoder
     (r"^image_encoder\.trunk\.", "vision_encoder.backbone."),
@@ -31,9 +31,9 @@ META: Sequence[Rename] = (
     (r"\.output_upscaling\.([03])\.", lambda m: f".upscale_conv{int(m[1]) // 3 + 1}."),
     (r"\.output_upscaling\.1\.", ".upscale_layer_norm."),
     # memory encoder
-    (_DOWN + r"(0|3|6|9)\.", lambda m: f"layers.{int(m[1]) // 3}.conv."),
-    (_DOWN + r"(1|4|7|10)\.", lambda m: f"layers.{int(m[1]) // 3}.layer_norm."),
-    (_DOWN + r"12\.", "final_conv."),
+    (_DOWNSAMPLER_PREFIX + r"(0|3|6|9)\.", lambda m: f"layers.{int(m[1]) // 3}.conv."),
+    (_DOWNSAMPLER_PREFIX + r"(1|4|7|10)\.", lambda m: f"layers.{int(m[1]) // 3}.layer_norm."),
+    (_DOWNSAMPLER_PREFIX + r"12\.", "final_conv."),
     (r"\.pix_feat_proj\.", ".feature_projection."),
     (r"^memory_encoder\.out_proj\.", "memory_encoder.projection."),
     (r"\.fuser\.", ".memory_fuser."),
@@ -53,15 +53,15 @@ META: Sequence[Rename] = (
     (r"\.out_proj\.", ".o_proj."),
     (r"\.mlp\.layers\.0\.", ".mlp.proj_in."),
     (r"\.mlp\.layers\.1\.", ".mlp.proj_out."),
-    (_HEAD + r"0\.", r"\1.proj_in."),
-    (_HEAD + r"1\.", r"\1.layers.0."),
-    (_HEAD + r"2\.", r"\1.proj_out."),
+    (_MLP_HEAD_PREFIX + r"0\.", r"\1.proj_in."),
+    (_MLP_HEAD_PREFIX + r"1\.", r"\1.layers.0."),
+    (_MLP_HEAD_PREFIX + r"2\.", r"\1.proj_out."),
 )
-"""Applied in this order."""
+"""Rules that rename Meta's keys to those of transformers. They are applied in this order."""
 
-_POSITION_TABLE = "vision_encoder.backbone.pos_embed"
-_POINTS = [f"net.prompt_encoder.point_embeddings.{label}.weight" for label in range(4)]
-_POSITIONS = "net.prompt_encoder.shared_embedding.positional_embedding"
+_BACKBONE_POSITIONS_KEY = "vision_encoder.backbone.pos_embed"
+_POINT_EMBEDDING_KEYS = [f"net.prompt_encoder.point_embeddings.{label}.weight" for label in range(4)]
+_PROMPT_POSITIONS_KEY = "net.prompt_encoder.shared_embedding.positional_embedding"
 
 
 def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -70,13 +70,17 @@ def import_meta(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     Raises:
         CheckpointError: keys are missing, unexpected or of another shape; the model is unchanged.
     """
-    ours = {f"net.{rename_key(key, META)}": value for key, value in state.items()}
-    if all(key in ours and ours[key].shape == (1, 256) for key in _POINTS):  # one table in the library
-        ours["net.prompt_encoder.point_embed.weight"] = torch.cat([ours.pop(key) for key in _POINTS])
-    if _POSITIONS in ours:  # the library holds it twice
-        ours["net.shared_image_embedding.positional_embedding"] = ours[_POSITIONS]
+    renamed_state = {f"net.{rename_key(key, META_RULES)}": value for key, value in state.items()}
+    if all(
+        key in renamed_state and renamed_state[key].shape == (1, 256) for key in _POINT_EMBEDDING_KEYS
+    ):  # one table in the library
+        renamed_state["net.prompt_encoder.point_embed.weight"] = torch.cat(
+            [renamed_state.pop(key) for key in _POINT_EMBEDDING_KEYS]
+        )
+    if _PROMPT_POSITIONS_KEY in renamed_state:  # the library holds it twice
+        renamed_state["net.shared_image_embedding.positional_embedding"] = renamed_state[_PROMPT_POSITIONS_KEY]
     hint = "Is it a file of SAM 2.1 (not 2.0) or MedSAM2? model.variant must name its size."
-    return load_strictly(model, ours, source="SAM 2.1 in Meta's layout", dead={}, hint=hint)
+    return load_strictly(model, renamed_state, source="SAM 2.1 in Meta's layout", dead={}, hint=hint)
 
 
 def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
@@ -85,44 +89,47 @@ def import_hf(state: Mapping[str, Tensor], model: nn.Module) -> ImportReport:
     Raises:
         CheckpointError: as `import_meta`.
     """
-    ours = {f"net.{key}": value for key, value in state.items()}
-    twins = (_POSITIONS, "net.shared_image_embedding.positional_embedding")  # a file may store the table once
-    ours |= {name: ours[twin] for name in twins for twin in twins if name not in ours and twin in ours}
+    renamed_state = {f"net.{key}": value for key, value in state.items()}
+    # These two are tied, so a file may store only one of them.
+    tied_keys = (_PROMPT_POSITIONS_KEY, "net.shared_image_embedding.positional_embedding")
+    for key, tied_key in (tied_keys, tied_keys[::-1]):
+        if key not in renamed_state and tied_key in renamed_state:
+            renamed_state[key] = renamed_state[tied_key]
     hint = "Is it the model.safetensors of transformers' Sam2VideoModel? model.variant must name its size."
-    return load_strictly(model, ours, source="transformers SAM 2.1", dead={}, hint=hint)
+    return load_strictly(model, renamed_state, source="transformers SAM 2.1", dead={}, hint=hint)
 
 
-def recognises(given: Path) -> Weights | None:
-    """Describe a file of transformers' ``Sam2VideoModel`` of any size, by its keys and a ``config.json`` beside it.
+def recognises(path: Path) -> Weights | None:
+    """Identify a ``Sam2VideoModel`` checkpoint by its keys and a ``config.json`` beside it; None for other files.
 
     Raises:
         CheckpointError: that ``config.json`` is damaged.
     """
     try:
-        with safe_open(given, "pt") as file:
+        with safe_open(path, "pt") as file:
             keys = list(file.keys())
-            if "no_object_pointer" not in keys or _POSITION_TABLE not in keys:
+            if "no_object_pointer" not in keys or _BACKBONE_POSITIONS_KEY not in keys:
                 return None
-            width = file.get_slice(_POSITION_TABLE).get_shape()[1]
+            width = file.get_slice(_BACKBONE_POSITIONS_KEY).get_shape()[1]
     except SafetensorError, OSError:
         return None
     depth = len({key.split(".")[3] for key in keys if key.startswith("vision_encoder.backbone.blocks.")})
-    sizes = [name for name, hiera in HIERAS.items() if (hiera.width, sum(hiera.blocks)) == (width, depth)]
-    side = None
-    if given.name == wrapping.FILES[1] and given.with_name(wrapping.FILES[0]).is_file():
-        configuration = wrapping.modeling("sam2_video").Sam2VideoConfig
+    variants = [name for name, hiera in HIERA_SIZES.items() if (hiera.width, sum(hiera.blocks)) == (width, depth)]
+    image_size = None
+    if path.name == wrapping.CHECKPOINT_FILES[1] and path.with_name(wrapping.CHECKPOINT_FILES[0]).is_file():
+        config_class = wrapping.import_modeling("sam2_video").Sam2VideoConfig
         try:
-            side = configuration.from_pretrained(given.parent, local_files_only=True).image_size
+            image_size = config_class.from_pretrained(path.parent, local_files_only=True).image_size
         except Exception as error:  # damaged files fail in many ways
-            raise CheckpointError(f"The config.json beside {given} cannot be read: {error}") from error
+            raise CheckpointError(f"The config.json beside {path} cannot be read: {error}") from error
     settings: dict[str, Any]
-    if sizes and "occlusion_spatial_embedding_parameter" in keys:  # new in 2.1
-        settings = {"model.weights": "", "model.variant": sizes[0]}
-        if side not in (None, SAM2Config.image_size):
-            settings |= {"model.image_size": side, "clip.size": (side, side)}
-    elif side is not None:
-        settings = {"model.weights": str(given.parent.absolute())}
+    if variants and "occlusion_spatial_embedding_parameter" in keys:  # new in 2.1
+        settings = {"model.weights": "", "model.variant": variants[0]}
+        if image_size not in (None, SAM2Config.image_size):
+            settings |= {"model.image_size": image_size, "clip.size": (image_size, image_size)}
+    elif image_size is not None:
+        settings = {"model.weights": str(path.parent.absolute())}
     else:
         return None
     terms = "unknown. Those of Meta's SAM 2 are: Apache-2.0"
-    return Weights(name=f"{given.name}, with the keys of SAM 2", source="hf", file="", terms=terms, settings=settings)
+    return Weights(name=f"{path.name}, with the keys of SAM 2", source="hf", file="", terms=terms, settings=settings)

@@ -1,4 +1,7 @@
-"""SAM 2's memory of the objects in one video, around the step for one frame that transformers provides."""
+"""Object tracking with SAM 2: manages each object's memory bank around transformers' single-frame step.
+
+Conditioning frames, in SAM 2's terms, are the frames on which an object has a prompt.
+"""
 
 import inspect
 import os
@@ -18,10 +21,10 @@ from medvid_medivista_sam import wrapping
 from medvid_medivista_sam.network.prompting import Prompt
 from medvid_medivista_sam.wrapping import Network
 
-NEAREST = 8
-"""The most prompted frames of an object that one frame of a video attends to."""
+MAX_CONDITIONING_FRAMES = 8
+"""The maximum number of an object's prompted frames that one frame of a video attends to."""
 
-_CORNERS = (2, 3)
+_BOX_CORNER_LABELS = (2, 3)
 """SAM's labels of the upper left and the lower right corner of a box; those of points are 1 and 0."""
 
 _Memory = dict[str, Tensor]
@@ -29,12 +32,12 @@ _Memory = dict[str, Tensor]
 
 
 @dataclass(frozen=True)
-class Followed:
-    """What SAM 2 finds in one frame. The tensors are float32, on the network's device.
+class TrackedFrame:
+    """SAM 2's predictions for one frame. The tensors are float32, on the network's device.
 
     Attributes:
-        frame: its number.
-        objects: the ``class`` of each object's prompts, rising.
+        frame: the frame's index.
+        objects: the ``class`` of each object's prompts, in ascending order.
         logits: [N,h,w], positive inside. They cover the whole frame, at a quarter of ``model.image_size``: enlarge them
             bilinearly (``align_corners=False``). An object that is not present has -1024 everywhere.
         present: [N], the object score, a logit: positive if the object is visible. 10 or -10 for a given mask.
@@ -49,27 +52,34 @@ class Followed:
 
 
 class Tracker:
-    """Follows prompted objects from frame to frame. Objects share the encoding of a frame, and nothing else.
+    """Tracks prompted objects from frame to frame. Objects share a frame's image features, but no memory.
 
     Args:
-        net: the library's model.
-        images: the frames as the network takes them, [3,S,S]; neighbours in time have neighbouring numbers.
-        prompts: valid prompts, by the numbers of ``images``.
+        net: the transformers model.
+        images: the network's input frames, [3,S,S]; neighbours in time have neighbouring indices.
+        prompts: validated prompts, whose frames are indices into ``images``.
         size: height and width that the prompts refer to.
-        nearest: the most prompted frames of an object that a frame attends to.
+        max_conditioning_frames: the maximum number of an object's prompted frames that a frame attends to.
 
     Attributes:
-        first: the first prompted frame of each object, by rising object.
-        reach: the number of frames that the memory looks back.
+        first_prompted_frame: the first prompted frame of each object, in ascending order of the objects.
+        memory_span: the number of past frames that memory attention can use.
     """
 
     def __init__(
-        self, net: Network, images: wrapping.Images, prompts: Sequence[Prompt], size: Sequence[int], nearest: int
+        self,
+        net: Network,
+        images: wrapping.LazyResizedFrames,
+        prompts: Sequence[Prompt],
+        size: Sequence[int],
+        max_conditioning_frames: int,
     ) -> None:
-        library = wrapping.modeling("sam2_video")
-        self.net, self.size, self.nearest = net, size, nearest
-        self.reach: int = max(net.config.num_maskmem, net.config.max_object_pointers_in_encoder)
-        self.session = library.Sam2VideoInferenceSession(
+        modeling = wrapping.import_modeling("sam2_video")
+        self.net = net
+        self.size = size
+        self.max_conditioning_frames = max_conditioning_frames
+        self.memory_span: int = max(net.config.num_maskmem, net.config.max_object_pointers_in_encoder)
+        self.session = modeling.Sam2VideoInferenceSession(
             inference_device=net.device, inference_state_device=net.device, dtype=net.dtype
         )
         self.session.processed_frames = images
@@ -77,130 +87,147 @@ class Tracker:
         self.prompts: dict[int, dict[int, Prompt]] = {}
         for prompt in sorted(prompts, key=lambda prompt: (prompt["class"], prompt["frame"])):
             self.prompts.setdefault(prompt["class"], {})[prompt["frame"]] = prompt
-        self.prompted = {number: list(frames) for number, frames in self.prompts.items()}
-        self.first = {number: frames[0] for number, frames in self.prompted.items()}
-        self.given: dict[int, dict[int, _Memory]] = {number: {} for number in self.prompts}
-        self.tracked: dict[int, dict[int, _Memory]] = {number: {} for number in self.prompts}
+        self.prompted_frames = {object_id: list(frames) for object_id, frames in self.prompts.items()}
+        self.first_prompted_frame = {object_id: frames[0] for object_id, frames in self.prompted_frames.items()}
+        self.conditioning_memories: dict[int, dict[int, _Memory]] = {object_id: {} for object_id in self.prompts}
+        self.tracked_memories: dict[int, dict[int, _Memory]] = {object_id: {} for object_id in self.prompts}
 
-    def step(self, frame: int, objects: Sequence[int], reverse: bool) -> Followed:
-        """Find some objects in the next frame; ``reverse``: time runs backwards."""
-        attended = {number: self._attended(number, frame) for number in objects}
-        # this frame comes last, because the session keeps the encoding of one frame
-        for other in sorted({other for frames in attended.values() for other in frames}, key=lambda n: n == frame):
-            self._point_out(other)
-        found = [
-            self.given[number].get(frame) or self._track(number, frame, attended[number], reverse) for number in objects
+    def step(self, frame: int, objects: Sequence[int], reverse: bool) -> TrackedFrame:
+        """Segment ``objects`` in the next frame. With ``reverse``, time runs backwards."""
+        attended = {object_id: self._select_conditioning_frames(object_id, frame) for object_id in objects}
+        conditioning_frames = {other for frames in attended.values() for other in frames}
+        # The current frame comes last, because the session caches the image features of only one frame.
+        for conditioning_frame in sorted(conditioning_frames, key=lambda other: other == frame):
+            self._segment_prompted_frame(conditioning_frame)
+        memories = [
+            self.conditioning_memories[object_id].get(frame)
+            or self._track(object_id, frame, attended[object_id], reverse)
+            for object_id in objects
         ]
-        return Followed(
+        return TrackedFrame(
             frame,
             tuple(objects),
-            torch.stack([memory["pred_masks"][0, 0] for memory in found]).float(),
-            torch.stack([memory["object_score_logits"].reshape(()) for memory in found]).float(),
-            torch.stack([memory["quality"] for memory in found]).float(),
+            torch.stack([memory["pred_masks"][0, 0] for memory in memories]).float(),
+            torch.stack([memory["object_score_logits"].reshape(()) for memory in memories]).float(),
+            torch.stack([memory["quality"] for memory in memories]).float(),
         )
 
-    def both_ways(self, frames: int) -> Iterator[Followed]:
-        """Follow each object from its first prompt to the last frame, and from there back to frame 0.
+    def track_both_directions(self, num_frames: int) -> Iterator[TrackedFrame]:
+        """Track each object from its first prompt forwards to the last frame, and backwards to frame 0.
 
-        The way back remembers the frames after the first prompt, as in the library. It is taken as soon as these are
-        known, so that the beginning of a long video is finished early.
+        Backward tracking uses the memories of the frames after the first prompt, as in transformers. It starts as soon
+        as these exist, so that the beginning of a long video is finished early.
         """
-        latest = max(self.first.values())
-        turn = min(frames - 1, latest + self.reach) if latest else -1
-        for frame in range(min(self.first.values()), frames):
-            yield self.step(frame, [number for number, first in self.first.items() if first <= frame], False)
-            if frame == turn:
-                ahead = {number: dict(tracked) for number, tracked in self.tracked.items()}
-                for back in reversed(range(latest)):
-                    yield self.step(back, [number for number, first in self.first.items() if back < first], True)
-                self.tracked = ahead
+        latest_start = max(self.first_prompted_frame.values())
+        reversal_frame = min(num_frames - 1, latest_start + self.memory_span) if latest_start else -1
+        for frame in range(min(self.first_prompted_frame.values()), num_frames):
+            yield self.step(
+                frame, [object_id for object_id, first in self.first_prompted_frame.items() if first <= frame], False
+            )
+            if frame == reversal_frame:
+                forward_memories = {object_id: dict(tracked) for object_id, tracked in self.tracked_memories.items()}
+                for earlier_frame in reversed(range(latest_start)):
+                    yield self.step(
+                        earlier_frame,
+                        [object_id for object_id, first in self.first_prompted_frame.items() if earlier_frame < first],
+                        True,
+                    )
+                self.tracked_memories = forward_memories
 
-    def _attended(self, number: int, frame: int) -> list[int]:
-        """The prompted frames of an object that a frame attends to, rising: those on either side, then the nearest."""
-        frames = self.prompted[number]
-        if frame in self.prompts[number]:
+    def _select_conditioning_frames(self, object_id: int, frame: int) -> list[int]:
+        """Return the prompted frames that a frame attends to, sorted: one on each side first, then the nearest."""
+        frames = self.prompted_frames[object_id]
+        if frame in self.prompts[object_id]:
             return [frame]
-        place = bisect_left(frames, frame)
-        sides = frames[max(0, place - 1) : place + 1]
-        around = frames[max(0, place - self.nearest) : place + self.nearest]
-        return sorted(sorted(around, key=lambda other: (other not in sides, abs(other - frame)))[: self.nearest])
+        position = bisect_left(frames, frame)
+        adjacent = frames[max(0, position - 1) : position + 1]
+        nearby = frames[max(0, position - self.max_conditioning_frames) : position + self.max_conditioning_frames]
+        by_priority = sorted(nearby, key=lambda other: (other not in adjacent, abs(other - frame)))
+        return sorted(by_priority[: self.max_conditioning_frames])
 
-    def _point_out(self, frame: int) -> None:
-        """Segment and remember the objects that are prompted on a frame, unless that has been done."""
-        for number, prompts in self.prompts.items():
-            if frame not in prompts or frame in self.given[number]:
+    def _segment_prompted_frame(self, frame: int) -> None:
+        """Segment the objects that are prompted on a frame and store their memories, unless that has been done."""
+        for object_id, prompts in self.prompts.items():
+            if frame not in prompts or frame in self.conditioning_memories[object_id]:
                 continue
             if prompts[frame].get("mask") is not None:
-                self.session.add_mask_inputs(0, frame, _mask_input(prompts[frame]["mask"], self.net.image_size))
+                self.session.add_mask_inputs(0, frame, _prepare_mask_input(prompts[frame]["mask"], self.net.image_size))
             else:
-                self.session.add_point_inputs(0, frame, _point_inputs(prompts[frame], self.size, self.net.image_size))
+                self.session.add_point_inputs(
+                    0, frame, _prepare_point_inputs(prompts[frame], self.size, self.net.image_size)
+                )
             self.session.obj_with_new_inputs = [1]
-            memory = self.given[number][frame] = self._compute(frame, {}, {}, False)
+            memory = self.conditioning_memories[object_id][frame] = self._run_step(frame, {}, {}, False)
             if prompts[frame].get("mask") is not None:
                 memory["quality"] = torch.ones_like(memory["quality"])
             self.session.remove_mask_inputs(0, frame)
             self.session.remove_point_inputs(0, frame)
 
-    def _track(self, number: int, frame: int, attended: Sequence[int], reverse: bool) -> _Memory:
-        """Find an object from its memory, and drop what neither the next frames nor the way back will use."""
-        given = self.given[number]
-        memory = self._compute(frame, {other: given[other] for other in attended}, self.tracked[number], reverse)
-        places = (frame,) if reverse else (frame, self.first[number])
-        self.tracked[number] = {
-            other: kept
-            for other, kept in (self.tracked[number] | {frame: memory}).items()
-            if min(abs(other - place) for place in places) <= self.reach
+    def _track(self, object_id: int, frame: int, attended: Sequence[int], reverse: bool) -> _Memory:
+        """Segment an object from its memory bank, and drop the memories that neither direction will use again."""
+        conditioning = self.conditioning_memories[object_id]
+        memory = self._run_step(
+            frame, {other: conditioning[other] for other in attended}, self.tracked_memories[object_id], reverse
+        )
+        anchor_frames = (frame,) if reverse else (frame, self.first_prompted_frame[object_id])
+        self.tracked_memories[object_id] = {
+            other: other_memory
+            for other, other_memory in (self.tracked_memories[object_id] | {frame: memory}).items()
+            if min(abs(other - anchor) for anchor in anchor_frames) <= self.memory_span
         }
         return memory
 
-    def _compute(
-        self, frame: int, given: Mapping[int, _Memory], tracked: Mapping[int, _Memory], reverse: bool
+    def _run_step(
+        self, frame: int, conditioning: Mapping[int, _Memory], tracked: Mapping[int, _Memory], reverse: bool
     ) -> _Memory:
         """Run the library's step for one object with these memories."""
-        outputs = {"cond_frame_outputs": dict(given), "non_cond_frame_outputs": dict(tracked)}
+        outputs = {"cond_frame_outputs": dict(conditioning), "non_cond_frame_outputs": dict(tracked)}
         self.session.output_dict_per_obj[0] = outputs
         self.session.frames_tracked_per_obj[0] = {}
         step = inspect.unwrap(type(self.net).forward)  # without its inference_mode: gradients may be wanted
         qualities: list[Tensor] = []
-        with _watching(self.net.mask_decoder, lambda decoded: qualities.append(decoded[1].detach().max())):
+        with _capture_outputs(self.net.mask_decoder, lambda decoded: qualities.append(decoded[1].detach().max())):
             step(self.net, self.session, frame_idx=frame, reverse=reverse)
-        memory = outputs["non_cond_frame_outputs" if given else "cond_frame_outputs"][frame]
+        memory = outputs["non_cond_frame_outputs" if conditioning else "cond_frame_outputs"][frame]
         memory.pop("high_res_masks", None)  # large, and used only within the step
         return memory | {"quality": qualities[-1]}
 
 
-def in_order(steps: Iterable[Followed], objects: int) -> Iterator[dict[int, Tensor]]:
-    """Yield the logits of all objects frame by frame, from frame 0. Those that come early wait in a temporary file."""
-    waiting: dict[int, dict[int, int]] = {}  # frame → object → place in the file
-    due = 0
+def reorder_by_frame(steps: Iterable[TrackedFrame], num_objects: int) -> Iterator[dict[int, Tensor]]:
+    """Yield the logits of all objects in frame order, from frame 0. Early results are buffered in a temporary file."""
+    offsets: dict[int, dict[int, int]] = {}  # frame → object → byte offset in the file
+    next_frame = 0
     with tempfile.TemporaryFile() as file:
         for step in steps:
-            if step.frame == due and len(step.objects) == objects and not waiting:
+            if step.frame == next_frame and len(step.objects) == num_objects and not offsets:
                 yield dict(zip(step.objects, step.logits, strict=True))
-                due += 1
+                next_frame += 1
                 continue
-            for number, logits in zip(step.objects, step.logits.cpu(), strict=True):
-                waiting.setdefault(step.frame, {})[number] = file.seek(0, os.SEEK_END)
+            for object_id, logits in zip(step.objects, step.logits.cpu(), strict=True):
+                offsets.setdefault(step.frame, {})[object_id] = file.seek(0, os.SEEK_END)
                 file.write(logits.numpy().tobytes())
-            while len(waiting.get(due, ())) == objects:
-                found, like = {}, step.logits[0]
-                for number, place in waiting.pop(due).items():
-                    file.seek(place)
-                    stored = torch.frombuffer(bytearray(file.read(like.nbytes)), dtype=like.dtype)
-                    found[number] = stored.view(like.shape).to(like.device)
-                yield found
-                due += 1
+            while len(offsets.get(next_frame, ())) == num_objects:
+                logits_by_object = {}
+                template = step.logits[0]
+                for object_id, offset in offsets.pop(next_frame).items():
+                    file.seek(offset)
+                    stored = torch.frombuffer(bytearray(file.read(template.nbytes)), dtype=template.dtype)
+                    logits_by_object[object_id] = stored.view(template.shape).to(template.device)
+                yield logits_by_object
+                next_frame += 1
 
 
 @contextmanager
-def _watching(module: Network, see: Callable[[Any], None]) -> Iterator[None]:
-    """Pass on what a module returns in this thread: the library's step drops the decoder's predicted IoU."""
+def _capture_outputs(module: Network, callback: Callable[[Any], None]) -> Iterator[None]:
+    """Call ``callback`` with a module's outputs in this thread. transformers' step discards the predicted IoU."""
     thread = threading.get_ident()
-    with module.register_forward_hook(lambda _, __, output: see(output) if threading.get_ident() == thread else None):
+    with module.register_forward_hook(
+        lambda _, __, output: callback(output) if threading.get_ident() == thread else None
+    ):
         yield
 
 
-def _mask_input(mask: Tensor, side: int) -> Tensor:
+def _prepare_mask_input(mask: Tensor, side: int) -> Tensor:
     """A mask [H,W] as the library's processor makes it: [1,1,S,S], 0 or 1."""
     resized = F.interpolate(
         torch.as_tensor(mask).float()[None, None], (side, side), mode="bilinear", align_corners=False, antialias=True
@@ -208,12 +235,13 @@ def _mask_input(mask: Tensor, side: int) -> Tensor:
     return (resized >= 0.5).float()
 
 
-def _point_inputs(prompt: Prompt, size: Sequence[int], side: int) -> dict[str, Tensor]:
+def _prepare_point_inputs(prompt: Prompt, size: Sequence[int], side: int) -> dict[str, Tensor]:
     """Box and points as the library's processor makes them: [1,1,N,2] in the network's pixels, and labels [1,1,N]."""
-    points, labels = torch.zeros(0, 2), torch.zeros(0, dtype=torch.int32)
+    points = torch.zeros(0, 2)
+    labels = torch.zeros(0, dtype=torch.int32)
     if prompt.get("box") is not None:
         points = torch.as_tensor(prompt["box"]).cpu().float().view(2, 2)
-        labels = torch.tensor(_CORNERS, dtype=torch.int32)
+        labels = torch.tensor(_BOX_CORNER_LABELS, dtype=torch.int32)
     if prompt.get("points") is not None:
         points = torch.cat([points, torch.as_tensor(prompt["points"]).cpu().float()])
         labels = torch.cat([labels, torch.as_tensor(prompt["labels"]).cpu().int()])

@@ -1,7 +1,7 @@
-"""SAM 3 for video (Carion et al., 2025): finds and tracks everything that a few words describe.
+"""SAM 3 for video (Carion et al., 2025): detects and tracks all objects that match a text prompt.
 
-Detector, tracker and the rules that join them come from the transformers library (Apache-2.0), unchanged. We turn
-classes into words, and the objects found into logits.
+Detector, tracker and their association rules come from the transformers library (Apache-2.0), unchanged. This wrapper
+turns each class into a text prompt, and the detected objects into class logits.
 """
 
 import string
@@ -17,11 +17,11 @@ from medvid_core.data.cases import Batch
 from medvid_core.errors import CheckpointError, ConfigError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import wrapping
-from medvid_medivista_sam.sam2_config import RANDOM
+from medvid_medivista_sam.sam2_config import RANDOM_WEIGHTS
 from medvid_medivista_sam.sam3_config import SAM3Config
-from medvid_medivista_sam.wrapping import ABSENT, FILES, Images, Network
+from medvid_medivista_sam.wrapping import ABSENT_LOGIT, CHECKPOINT_FILES, LazyResizedFrames, Network
 
-TOKENS = 32
+MAX_TEXT_TOKENS = 32
 """The length of SAM 3's text prompts."""
 
 _ADVICE = (
@@ -29,15 +29,15 @@ _ADVICE = (
     "name their folder with model.weights=FOLDER."
 )
 
-_TRAINED = ("vision_encoder.neck", "detr_encoder", "detr_decoder", "mask_decoder", "dot_product_scoring")
-"""Parts of the detector that learn. The image backbone does not: the tracker depends on its features."""
+_TRAINABLE_MODULES = ("vision_encoder.neck", "detr_encoder", "detr_decoder", "mask_decoder", "dot_product_scoring")
+"""The detector's trainable modules. The image backbone is frozen, because the tracker depends on its features."""
 
 
 class SAM3Video(nn.Module):
     """SAM 3 over clips: ``video`` [B,T,3,H,W] of any size → logits [B,T,K,H,W].
 
-    A class is the union of the objects that its words find: its logit is the highest of theirs, or `ABSENT` if there
-    are none or the frame is padding. With K > 1, channel 0 (the background) is zero.
+    A class is the union of the objects that match its phrase: its logit is the highest of theirs, or `ABSENT_LOGIT`
+    if there are none or the frame is padding. With K > 1, channel 0 (the background) is zero.
 
     The library's tracking has no gradients. So in training mode the detector works alone, frame by frame, and only it
     learns. This is not Meta's recipe, which needs a mask for each object.
@@ -49,28 +49,30 @@ class SAM3Video(nn.Module):
 
     def __init__(self, config: SAM3Config, outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__()
-        output = wrapping.one_segmentation(outputs, "SAM 3")
+        output = wrapping.require_single_segmentation(outputs, "SAM 3")
         self.output_name = output.name
-        self.background = len(output.classes) > 1
-        self.words = _words(config.words, output.classes[1:] if self.background else output.classes)
-        self.net, tokenizer = _random() if config.weights == RANDOM else _load(config.weights)
-        self.pretrained = config.weights != RANDOM
-        self.processor = _processor(tokenizer, self.words)
+        self.has_background = len(output.classes) > 1
+        self.words = _resolve_phrases(config.words, output.classes[1:] if self.has_background else output.classes)
+        self.net, tokenizer = _build_tiny() if config.weights == RANDOM_WEIGHTS else _load(config.weights)
+        self.pretrained = config.weights != RANDOM_WEIGHTS
+        self.processor = _create_processor(tokenizer, self.words)
         self.net.eval().requires_grad_(False)
-        for part in _TRAINED:
-            self.net.detector_model.get_submodule(part).requires_grad_(True)
+        for module_name in _TRAINABLE_MODULES:
+            self.net.detector_model.get_submodule(module_name).requires_grad_(True)
 
     def forward(self, batch: Batch) -> dict[str, Tensor]:
-        """Segment what the words describe in each clip."""
+        """Segment the objects that match the text prompts in each clip."""
         video = batch["video"]
-        logits = torch.full((*video.shape[:2], len(self.words), *video.shape[-2:]), ABSENT, device=video.device)
+        logits = torch.full((*video.shape[:2], len(self.words), *video.shape[-2:]), ABSENT_LOGIT, device=video.device)
         segment = self._detect if self.training else self._track
-        for number, clip in enumerate(video):
-            frames = wrapping.real_frames(batch, number)
-            for frame, found in zip(frames, segment(self._session(clip, frames, clip.shape[-2:])), strict=True):
-                for channel, masks in enumerate(found):
-                    logits[number, frame, channel] = _union(masks, clip.shape[-2:])
-        if self.background:
+        for clip_index, clip in enumerate(video):
+            frames = wrapping.list_real_frames(batch, clip_index)
+            for frame, masks_by_class in zip(
+                frames, segment(self._create_session(clip, frames, clip.shape[-2:])), strict=True
+            ):
+                for channel, masks in enumerate(masks_by_class):
+                    logits[clip_index, frame, channel] = _merge_masks(masks, clip.shape[-2:])
+        if self.has_background:
             logits = torch.cat([torch.zeros_like(logits[:, :, :1]), logits], 2)
         return {self.output_name: logits}
 
@@ -78,39 +80,48 @@ class SAM3Video(nn.Module):
         self, frame: Callable[[int], Tensor], length: int, size: Sequence[int], prompts: object = None
     ) -> Iterator[Tensor]:
         """Yield the logits [K,H,W] of each frame, as if the video were one clip; see the core's `Tracking`."""
-        for found in self._track(self._session(frame, range(length), size)):
-            logits = torch.zeros(self.background + len(found), *size, device=self.net.device)
-            for channel, masks in enumerate(found, self.background):
-                logits[channel] = _union(masks, size)
+        for masks_by_class in self._track(self._create_session(frame, range(length), size)):
+            first_channel = 1 if self.has_background else 0
+            logits = torch.zeros(first_channel + len(masks_by_class), *size, device=self.net.device)
+            for channel, masks in enumerate(masks_by_class, first_channel):
+                logits[channel] = _merge_masks(masks, size)
             yield logits
 
-    def _session(self, clip: Tensor | Callable[[int], Tensor], frames: Sequence[int], size: Sequence[int]) -> Any:
-        """The library's state for one clip, with its frames and the words."""
+    def _create_session(
+        self, clip: Tensor | Callable[[int], Tensor], frames: Sequence[int], size: Sequence[int]
+    ) -> Any:
+        """Create transformers' inference session for one clip, with its frames and the text prompts."""
         session = self.processor.init_video_session(inference_device=self.net.device, dtype=self.net.dtype)
-        session.processed_frames = Images(clip, frames, self.net.config.image_size, self.net.dtype)
+        session.processed_frames = LazyResizedFrames(clip, frames, self.net.config.image_size, self.net.dtype)
         session.video_height, session.video_width = size
         return self.processor.add_text_prompt(session, self.words)
 
     def _track(self, session: Any) -> Iterator[list[list[Tensor]]]:
-        """For each frame and class, the logits [1,h,w] of the objects that the library shows."""
+        """Yield for each frame, per class, the logits [1,h,w] of the objects that remain after postprocessing."""
         for output in self.net.propagate_in_video_iterator(session):
-            shown = self.processor.postprocess_outputs(session, output)["prompt_to_obj_ids"]
-            yield [[output.obj_id_to_mask[number] for number in shown.get(words, [])] for words in self.words]
-            self._forget(session, output.frame_idx)
+            objects_by_phrase = self.processor.postprocess_outputs(session, output)["prompt_to_obj_ids"]
+            yield [
+                [output.obj_id_to_mask[object_id] for object_id in objects_by_phrase.get(phrase, [])]
+                for phrase in self.words
+            ]
+            self._prune_memory(session, output.frame_idx)
 
-    def _forget(self, session: Any, frame: int) -> None:
+    def _prune_memory(self, session: Any, frame: int) -> None:
         """Drop the maps of frames before this one that no later step attends to; their small object pointers stay."""
         config = self.net.tracker_model.config
-        old = frame - max(config.num_maskmem, config.max_object_pointers_in_encoder)
-        for number, outputs in session.output_dict_per_obj.items():
-            given, masks = outputs["cond_frame_outputs"], session.mask_inputs_per_obj[number]
-            for kept in (outputs["non_cond_frame_outputs"], masks):
-                for other in [other for other in kept if other < old]:
-                    del kept[other]
+        oldest_needed = frame - max(config.num_maskmem, config.max_object_pointers_in_encoder)
+        for object_index, outputs in session.output_dict_per_obj.items():
+            conditioning = outputs["cond_frame_outputs"]
+            mask_inputs = session.mask_inputs_per_obj[object_index]
+            for by_frame in (outputs["non_cond_frame_outputs"], mask_inputs):
+                for other in [other for other in by_frame if other < oldest_needed]:
+                    del by_frame[other]
             if config.max_cond_frame_num > 0:
-                for other in sorted(other for other in given if other < old)[: -config.max_cond_frame_num]:
-                    given[other] = {"object_pointer": given[other]["object_pointer"]}
-        for other in [other for other in session.obj_id_to_tracker_score_frame_wise if other < old]:
+                for other in sorted(other for other in conditioning if other < oldest_needed)[
+                    : -config.max_cond_frame_num
+                ]:
+                    conditioning[other] = {"object_pointer": conditioning[other]["object_pointer"]}
+        for other in [other for other in session.obj_id_to_tracker_score_frame_wise if other < oldest_needed]:
             del session.obj_id_to_tracker_score_frame_wise[other]  # the library copies all of them in every frame
 
     def _detect(self, session: Any) -> Iterator[list[list[Tensor]]]:
@@ -124,61 +135,64 @@ class SAM3Video(nn.Module):
         ]
         for position in range(session.num_frames):
             features = detector.get_vision_features(session.get_frame(position)[None])
-            yield [[_likeliest(detector(vision_embeds=features, **text))] for text in texts]
+            yield [[_compute_best_detection_logits(detector(vision_embeds=features, **text))] for text in texts]
 
 
-def _likeliest(found: Any) -> Tensor:
+def _compute_best_detection_logits(detections: Any) -> Tensor:
     """Logits [1,h,w] of each pixel's likeliest detection: P(class present) x P(detection right) x P(pixel inside)."""
-    score = F.logsigmoid(found.presence_logits.float()) + F.logsigmoid(found.pred_logits.float())
-    log_p = (score[..., None, None] + F.logsigmoid(found.pred_masks.float())).amax(1).clamp(max=-1e-7)
+    score = F.logsigmoid(detections.presence_logits.float()) + F.logsigmoid(detections.pred_logits.float())
+    log_p = (score[..., None, None] + F.logsigmoid(detections.pred_masks.float())).amax(1).clamp(max=-1e-7)
     return log_p - torch.log(-torch.expm1(log_p))
 
 
-def _union(masks: list[Tensor], size: Sequence[int]) -> Tensor | float:
-    """The highest of several logits [1,h,w], at the clip's size."""
+def _merge_masks(masks: list[Tensor], size: Sequence[int]) -> Tensor | float:
+    """Return the pixelwise maximum of several objects' logits [1,h,w], resized to the clip's size."""
     if not masks:
-        return ABSENT
+        return ABSENT_LOGIT
     return F.interpolate(torch.stack(masks).float(), tuple(size), mode="bilinear", align_corners=False).amax((0, 1))
 
 
-def _words(given: Sequence[str], classes: Sequence[str]) -> list[str]:
-    """A phrase for each class."""
+def _resolve_phrases(configured_phrases: Sequence[str], classes: Sequence[str]) -> list[str]:
+    """Return a distinct text prompt for each class: the configured phrases, or else the class names."""
     names = [name.replace("_", " ") for name in classes]
-    words = [phrase.strip().lower() for phrase in given or names]
-    if len(words) != len(classes) or len(set(words) - {""}) != len(words):
+    phrases = [phrase.strip().lower() for phrase in configured_phrases or names]
+    if len(phrases) != len(classes) or len(set(phrases) - {""}) != len(phrases):
         raise ConfigError(
             f"model.words needs a different phrase for each of these classes, in this order: {', '.join(classes)}. "
             f"For example: {quoted_setting('model.words', names)}"
         )
-    return words
+    return phrases
 
 
-def _processor(tokenizer: Any, words: Sequence[str]) -> Any:
-    """The library's processor, for words and results; medvid prepares the frames."""
-    for phrase in words:
-        if len(tokenizer(phrase).input_ids) > TOKENS:
-            raise ConfigError(f"SAM 3 reads {TOKENS} tokens, and {phrase!r} has more. Give shorter model.words.")
-    library = _library()
+def _create_processor(tokenizer: Any, phrases: Sequence[str]) -> Any:
+    """Create transformers' processor, for text prompts and postprocessing only; medvid prepares the frames."""
+    for phrase in phrases:
+        if len(tokenizer(phrase).input_ids) > MAX_TEXT_TOKENS:
+            raise ConfigError(
+                f"SAM 3 reads {MAX_TEXT_TOKENS} tokens, and {phrase!r} has more. Give shorter model.words."
+            )
+    library = _import_transformers()
     return library.Sam3VideoProcessor(library.Sam3ImageProcessor(), library.Sam2VideoVideoProcessor(), tokenizer)
 
 
 def _load(weights: str) -> tuple[Network, Any]:
     """Network and tokenizer from a local folder."""
-    folder = wrapping.folder_with((*FILES, "tokenizer.json"), weights, _ADVICE)
-    library = _library()
+    folder = wrapping.require_weights_folder((*CHECKPOINT_FILES, "tokenizer.json"), weights, _ADVICE)
+    library = _import_transformers()
     try:
         tokenizer = library.CLIPTokenizer.from_pretrained(folder, local_files_only=True)
     except Exception as error:  # damaged files fail in many ways
         raise CheckpointError(f"The tokenizer in {folder} cannot be read: {error}. {_ADVICE}") from error
-    return wrapping.pretrained(library.Sam3VideoModel, folder, "SAM 3 for video", _ADVICE), tokenizer
+    return wrapping.load_pretrained(library.Sam3VideoModel, folder, "SAM 3 for video", _ADVICE), tokenizer
 
 
-def _random() -> tuple[Network, Any]:
-    """A tiny untrained network, and a tokenizer that spells."""
-    library = _library()
+def _build_tiny() -> tuple[Network, Any]:
+    """Build a tiny untrained network and a character-level tokenizer."""
+    library = _import_transformers()
     letters = [letter + end for letter in string.ascii_lowercase + string.digits for end in ("", "</w>")]
-    vocabulary = {token: number for number, token in enumerate(["<|startoftext|>", "<|endoftext|>", *letters])}
-    side, width = 56, 128
+    vocabulary = {token: token_id for token_id, token in enumerate(["<|startoftext|>", "<|endoftext|>", *letters])}
+    side = 56
+    width = 128
     encoder = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1, "num_attention_heads": 2}
     layers = {"hidden_size": width, "intermediate_size": 32, "num_layers": 1, "num_attention_heads": 2}
     backbone = {**encoder, "image_size": side, "pretrain_image_size": side, "global_attn_indexes": [0]}
@@ -192,7 +206,7 @@ def _random() -> tuple[Network, Any]:
     }
     config = library.Sam3VideoConfig(
         detector_config=detector,
-        tracker_config={"vision_config": {"fpn_hidden_size": width}, **wrapping.tiny_tracker(side, width)},
+        tracker_config={"vision_config": {"fpn_hidden_size": width}, **wrapping.make_tiny_tracker_config(side, width)},
         low_res_mask_size=4 * side // 14,
         # untrained, it scores about 0.25, and would find nothing
         score_threshold_detection=0.1,
@@ -203,9 +217,9 @@ def _random() -> tuple[Network, Any]:
     return net, library.CLIPTokenizer(vocab=vocabulary)
 
 
-def _library() -> Any:
-    """The transformers library, once its SAM 3 has been imported."""
-    wrapping.modeling("sam3_video")
+def _import_transformers() -> Any:
+    """Import transformers, after checking that it provides SAM 3."""
+    wrapping.import_modeling("sam3_video")
     import transformers
 
     return transformers

@@ -1,4 +1,4 @@
-"""The table of MediViSTA's second paper. Imports no torch."""
+"""The comparison table of the second MediViSTA paper, one row per trained model. Does not import torch."""
 
 from medvid_core.specs import Row, Table
 

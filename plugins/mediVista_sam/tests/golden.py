@@ -17,17 +17,24 @@ from torch import Tensor, nn
 from medvid.testing.parity import Fixtures, Row, compare, part, print_table, read_tensors, read_values, relative
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam.config import MediViSTAConfig, Variant
-from medvid_medivista_sam.importer import FIRST_VERSION, SECOND_VERSION, _fitted, import_meta, import_v1, rename_key
+from medvid_medivista_sam.importer import (
+    FIRST_VERSION_RULES,
+    SECOND_VERSION_RULES,
+    _resize_position_embedding,
+    import_meta,
+    import_v1,
+    rename_key,
+)
 from medvid_medivista_sam.network import MediViSTA, build
-from medvid_medivista_sam.network.attention import Clip, TemporalFusionAttention, by_head, temporal_kernel
+from medvid_medivista_sam.network.attention import Clip, TemporalFusionAttention, compute_temporal_kernel, split_heads
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD, SamEncoder
 from medvid_medivista_sam.network.fusion import FusionBlock, WaveletBranch
-from medvid_medivista_sam.network.layers import MLP, resized_positions, sinusoidal
-from medvid_medivista_sam.network.model import min_max
+from medvid_medivista_sam.network.layers import MLP, compute_sinusoidal_positions, resize_positions
+from medvid_medivista_sam.network.model import normalise_clips
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
-from medvid_medivista_sam.network.up_path import UpLevel, transposed_convs
+from medvid_medivista_sam.network.up_path import UpLevel, make_transposed_convs
 
 GRADIENT = 1e-4
 """Largest error of a parameter's gradient, of the L2 norm of the tensor."""
@@ -79,7 +86,7 @@ def frames_of_batch() -> Tensor:
 
 def over_batch(video: Tensor) -> Tensor:
     """Stretch a batch as the original does: as if it were one clip."""
-    return min_max(video.flatten(0, 1)[None])[0].view_as(video)
+    return normalise_clips(video.flatten(0, 1)[None])[0].view_as(video)
 
 
 def segment(model: MediViSTA, video: Tensor) -> Tensor:
@@ -117,7 +124,7 @@ def full_rows() -> Iterator[Row]:
 
 def ours(name: str) -> str:
     """A name of the tiny released network under ours; only the last of its two blocks is kept."""
-    return rename_key(name, FIRST_VERSION).replace("image_encoder.blocks.1.", "image_encoder.blocks.0.")
+    return rename_key(name, FIRST_VERSION_RULES).replace("image_encoder.blocks.1.", "image_encoder.blocks.0.")
 
 
 def train_rows() -> Iterator[Row]:
@@ -170,14 +177,14 @@ def intermediate_rows() -> Iterator[Row]:
     yield read("medivista_tiny_full").row("eval.x4", seen["x4"])
     for name in ("x1", "x2", "x3", "x5_prepe", "dec_hs", "dec_src", "ch_adjust", "up0", "up1", "up2", "upscaled"):
         yield data.row(f"eval.{name}", seen[name])
-    yield data.row("eval.pe", sinusoidal(seen["x5_prepe"]).expand(6, -1, -1, -1))
+    yield data.row("eval.pe", compute_sinusoidal_positions(seen["x5_prepe"]).expand(6, -1, -1, -1))
     for name in ("block0_in", "block1_in"):  # the same, as the blocks do not follow one another
         yield data.row(f"eval.{name}", seen["block in"])
     first = medivista(wiring="paper", cross_frame=False, sam_positions=False).image_encoder.blocks[0]
     yield data.row("eval.block0_out", first(seen["block in"], Clip(2, 3)))  # thrown away by the original
     yield read("medivista_tiny_full").row("eval.block1_out", seen["block"])
-    yield data.row("eval.dense_prompt", model.prompt_encoder.dense((4, 4)))
-    yield data.row("eval.dense_pe", model.prompt_encoder.positions(4, 4))
+    yield data.row("eval.dense_prompt", model.prompt_encoder.embed_dense((4, 4)))
+    yield data.row("eval.dense_pe", model.prompt_encoder.embed_grid(4, 4))
 
 
 class ReleasedCrossFrame(nn.Module):
@@ -196,7 +203,7 @@ class ReleasedCrossFrame(nn.Module):
     def forward(self, x: Tensor, previous: Tensor) -> Tensor:
         frames = len(x) // self.clips
         parts = (
-            by_head(part, self.heads).reshape(self.clips, self.heads, frames, x.shape[1], -1)
+            split_heads(part, self.heads).reshape(self.clips, self.heads, frames, x.shape[1], -1)
             for part in self.qkv(x).chunk(3, -1)
         )
         q, k, v = parts  # [b,heads,f,HW,c], though the rows are those of (b,f,heads)
@@ -210,7 +217,7 @@ def block_rows() -> Iterator[Row]:
     """The block by itself, with layer norms that small inputs tell apart, and the intended cross-frame attention."""
     data = read("medivista_block_4x4")
     block = SpatioTemporalBlock(MediViSTAConfig(variant="tiny"), 0)
-    weights = part(renamed(data.weights, FIRST_VERSION, "image_encoder.blocks.0."), "image_encoder.blocks.0.")
+    weights = part(renamed(data.weights, FIRST_VERSION_RULES, "image_encoder.blocks.0."), "image_encoder.blocks.0.")
     missing, unexpected = block.load_state_dict(weights, strict=False)
     assert (missing, unexpected) == (["cross_norm.weight", "cross_norm.bias"], [])
     cross, block.cross_frame = block.cross_attn, False
@@ -278,11 +285,13 @@ def up_rows() -> Iterator[Row]:
     """A level of the way up, on a grid that is not square."""
     data = read("medivista_transformer_up")
     level = UpLevel(16)
-    renamed_weights = part(renamed(data.weights, FIRST_VERSION, "mask_decoder.up0."), "mask_decoder.up_path.levels.0.")
+    renamed_weights = part(
+        renamed(data.weights, FIRST_VERSION_RULES, "mask_decoder.up0."), "mask_decoder.up_path.levels.0."
+    )
     level.load_state_dict({key: value for key, value in renamed_weights.items() if "inv_freq" not in key})
     y, s = data.inputs["Y"], data.inputs["S"]
-    yield data.row("ype", sinusoidal(y).expand_as(y))
-    yield data.row("spe", sinusoidal(s).expand_as(s))
+    yield data.row("ype", compute_sinusoidal_positions(y).expand_as(y))
+    yield data.row("spe", compute_sinusoidal_positions(s).expand_as(s))
     level.eval()
     yield data.row("mhca", level.attention(y, s))
     yield data.row("y", level(y, s))
@@ -310,7 +319,7 @@ def new_sam() -> MediViSTA:
         FOUR[0],
         SamEncoder(SAM, grid=8, patch=8, embedding=32),
         PromptEncoder(32),
-        MaskDecoder(4, 32, SAM.decoder_mlp, transposed_convs(32, stages=2), 4, heads=4),
+        MaskDecoder(4, 32, SAM.decoder_mlp, make_transposed_convs(32, num_steps=2), 4, heads=4),
     )
 
 
@@ -344,21 +353,24 @@ def sam_rows() -> Iterator[Row]:
     seen: list[Tensor] = []
     hooks = [b.register_forward_hook(lambda _, inputs, y: seen.append(y[0])) for b in model.image_encoder.blocks]
     with torch.no_grad():
-        embeddings = model.image_encoder.levels(images, Clip(2, 1))[1]
+        embeddings = model.image_encoder.compute_levels(images, Clip(2, 1))[1]
     for hook in hooks:
         hook.remove()
     for index, got in enumerate(seen):
         yield data.row(f"enc_block{index}", got)
     yield data.row("image_embeddings", embeddings)
-    places = prompts.positions(8, 8)
+    places = prompts.embed_grid(8, 8)
     yield data.row("dense_pe", places)
     mask = inputs["mask_input"]
     size, grid = (64, 64), (8, 8)
     given = {
-        "points": (prompts.sparse(size, inputs["points"], inputs["labels"]), prompts.dense(grid)),
-        "boxes": (prompts.sparse(size, boxes=inputs["boxes"]), prompts.dense(grid)),
-        "point_mask": (prompts.sparse(size, inputs["points2"], inputs["labels2"]), prompts.dense(grid, mask)),
-        "none": (prompts.sparse(size), prompts.dense(grid)),
+        "points": (prompts.embed_sparse(size, inputs["points"], inputs["labels"]), prompts.embed_dense(grid)),
+        "boxes": (prompts.embed_sparse(size, boxes=inputs["boxes"]), prompts.embed_dense(grid)),
+        "point_mask": (
+            prompts.embed_sparse(size, inputs["points2"], inputs["labels2"]),
+            prompts.embed_dense(grid, mask),
+        ),
+        "none": (prompts.embed_sparse(size), prompts.embed_dense(grid)),
     }
     head = quality(part(data.weights, "mask_decoder."), 32)
 
@@ -375,7 +387,7 @@ def sam_rows() -> Iterator[Row]:
         yield data.row(f"{name}.low_res_single", masks[:, :1])
         yield data.row(f"{name}.iou_multi", iou[:, 1:])
         yield data.row(f"{name}.iou_single", iou[:, :1])
-    whole = (given["points"], (prompts.sparse(size, boxes=inputs["boxes"][:1]), prompts.dense(grid, mask)))
+    whole = (given["points"], (prompts.embed_sparse(size, boxes=inputs["boxes"][:1]), prompts.embed_dense(grid, mask)))
     for index, (sparse, dense) in enumerate(whole):
         masks, iou = decoded(embeddings[index : index + 1], sparse, dense)
         yield data.row(f"forward.{index}.low_res_logits", masks[:, 1:])
@@ -394,8 +406,10 @@ def interpolation_rows() -> Iterator[Row]:
     yield data.row("get_rel_pos_q8_k8", get_rel_pos(8, 8, data.inputs["rel_pos_9x8"]))
     yield data.row("get_rel_pos_q4_k8", get_rel_pos(4, 8, data.outputs["rel_pos_for_q4_k8"]))
     name = "image_encoder.blocks.2.attn.rel_pos_h"
-    yield data.row("load_from_pos_embed_8to4", resized_positions(data.inputs["pos_embed_1x8x8x6"], (4, 4)))
-    yield data.row("load_from_rel_pos_15to7", _fitted(name, data.inputs["rel_pos_15x4"], torch.Size([7, 4])))
+    yield data.row("load_from_pos_embed_8to4", resize_positions(data.inputs["pos_embed_1x8x8x6"], (4, 4)))
+    yield data.row(
+        "load_from_rel_pos_15to7", _resize_position_embedding(name, data.inputs["rel_pos_15x4"], torch.Size([7, 4]))
+    )
 
 
 # the second version ------------------------------------------------------------------------------------------------
@@ -407,7 +421,7 @@ def temporal_fusion_rows() -> Iterator[Row]:
     attention = TemporalFusionAttention(32)
     attention.load_state_dict(data.weights)
     x = data.inputs["x"]
-    kernel = temporal_kernel(Clip(2, 5), x, normalised=False)
+    kernel = compute_temporal_kernel(Clip(2, 5), x, normalised=False)
     yield data.row("y", attention.fuse(x.flatten(1, 2), kernel, scale=8**0.5).view_as(x))
 
 
@@ -415,7 +429,7 @@ def branch_block_rows() -> Iterator[Row]:
     """The global block with the convolutional branch; its layer norms have PyTorch's eps here, not the encoder's."""
     data = read("v2_parablock_global")
     block = FusionBlock(32, 4, window=0, grid=6, temporal=True, cross=True)
-    weights = renamed(data.weights, SECOND_VERSION, "image_encoder.blocks.0.")
+    weights = renamed(data.weights, SECOND_VERSION_RULES, "image_encoder.blocks.0.")
     block.load_state_dict(part(weights, "image_encoder.blocks.0."))
     block.temporal = None  # the fixture's pass does not call it
     block.norm1.eps = block.norm2.eps = 1e-5
@@ -429,7 +443,7 @@ def branch_rows() -> Iterator[Row]:
     """The convolutional branch, from an image on."""
     data = read("v2_cnn_branch")
     branch = WaveletBranch(32)
-    weights = part(renamed(data.weights, SECOND_VERSION, "image_encoder."), "image_encoder.branch.")
+    weights = part(renamed(data.weights, SECOND_VERSION_RULES, "image_encoder."), "image_encoder.branch.")
     missing, unexpected = branch.load_state_dict(weights, strict=False)
     assert (sorted(missing), unexpected) == (["detail.gate.bias", "detail.gate.weight"], [])
     branch.eval()
@@ -444,7 +458,7 @@ def second_decoder_rows() -> Iterator[Row]:
     """The mask decoder with four transposed convolutions, and a token for every class."""
     data = read("v2_mask_decoder")
     weights = {key: x for key, x in data.weights.items() if not key.startswith("iou_prediction_head")}
-    decoder = MaskDecoder(4, 64, 64, transposed_convs(64, stages=4), 2, heads=4)
+    decoder = MaskDecoder(4, 64, 64, make_transposed_convs(64, num_steps=4), 2, heads=4)
     decoder.load_state_dict(weights)
     head = quality(data.weights, 64)
     inputs = (data.inputs["emb"], data.inputs["pe"], torch.zeros(1, 0, 64), data.inputs["dense"])

@@ -13,7 +13,7 @@ from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SamEncoder
 from medvid_medivista_sam.network.layers import MLP
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
-from medvid_medivista_sam.network.up_path import transposed_convs
+from medvid_medivista_sam.network.up_path import make_transposed_convs
 
 
 def plain_sam(variant="tiny", grid=None):
@@ -24,7 +24,7 @@ def plain_sam(variant="tiny", grid=None):
         OutputSpec(name="mask", task="segmentation", classes=tuple("abcd")),
         SamEncoder(shape, grid or shape.grid),
         PromptEncoder(256),
-        MaskDecoder(4, 256, shape.decoder_mlp, transposed_convs(256, 2), 32),
+        MaskDecoder(4, 256, shape.decoder_mlp, make_transposed_convs(256, 2), 32),
     )
 
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from medvid_core.errors import ConfigError
-from medvid_medivista_sam.config import SWITCHES, VARIANTS, WIRINGS, MediViSTAConfig
+from medvid_medivista_sam.config import VARIANTS, WIRINGS, WIRINGS_BY_SWITCH, MediViSTAConfig
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_refused(settings, text):
 @pytest.mark.parametrize("wiring", WIRINGS)
 def test_every_wiring_takes_its_own_switches(wiring):
     changed = {"low_rank": 4, "up_path": "sam", "mlp_residual": True, "start": "quick"}
-    own = {name: changed.get(name, False) for name, wirings in SWITCHES.items() if wiring in wirings}
+    own = {name: changed.get(name, False) for name, wirings in WIRINGS_BY_SWITCH.items() if wiring in wirings}
     config = MediViSTAConfig(wiring=wiring, **own)
     assert {name: getattr(config, name) for name in own} == own
 
@@ -47,8 +47,8 @@ def test_sizes_that_work(variant):
 
 
 def test_the_grid_is_the_variants_unless_given():
-    assert MediViSTAConfig().stored_grid == 64
-    assert MediViSTAConfig(grid=16).stored_grid == 16
+    assert MediViSTAConfig().position_grid_size == 64
+    assert MediViSTAConfig(grid=16).position_grid_size == 16
 
 
 def test_torch_is_not_imported():

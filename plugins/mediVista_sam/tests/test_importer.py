@@ -16,11 +16,11 @@ from torch import nn
 from medvid_core.errors import CheckpointError
 from medvid_core.specs import OutputSpec
 from medvid_core.weights import read_state
-from medvid_medivista_sam.config import PATCH, MediViSTAConfig
+from medvid_medivista_sam.config import PATCH_SIZE, MediViSTAConfig
 from medvid_medivista_sam.importer import (
-    EARLIER_BLOCKS,
-    FIRST_VERSION,
-    grey_patch_embedding,
+    FIRST_VERSION_RULES,
+    UNUSED_BLOCK_REASON,
+    convert_patch_embedding_to_grey,
     import_hf,
     import_meta,
     import_timm,
@@ -31,8 +31,8 @@ from medvid_medivista_sam.importer import (
 from medvid_medivista_sam.network import build
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.encoder import SAM_MEAN, SAM_STD
-from medvid_medivista_sam.network.layers import resized_positions
-from medvid_medivista_sam.plugin import PROMPT_ONLY, TRAINABLE
+from medvid_medivista_sam.network.layers import resize_positions
+from medvid_medivista_sam.plugin import PROMPT_ONLY_PARAMETERS, TRAINABLE
 
 _SPEC = importlib.util.spec_from_file_location("medivista_layouts", Path(__file__).with_name("layouts.py"))
 assert _SPEC is not None
@@ -121,7 +121,7 @@ def test_every_key_of_the_first_version(wiring):
     assert len(report.loaded) + len(dropped) == 728
     assert report.resized == ()
     dead = {row["key"] for row in rows if row["gets_gradient_in_released_forward"] == "DEAD"}
-    prompts = {key for key in dead if any(fnmatch.fnmatch(key, pattern) for pattern in PROMPT_ONLY)}
+    prompts = {key for key in dead if any(fnmatch.fnmatch(key, pattern) for pattern in PROMPT_ONLY_PARAMETERS)}
     if wiring == "released":
         parameters = {row["key"] for row in rows if row["kind"] == "param"}
         assert {key for key in dropped if key in parameters} == dead - prompts
@@ -142,7 +142,7 @@ def test_the_figures_choice_of_what_is_trained():
     own = set(on_meta("paper", variant="vit_b").state_dict())
     compared = 0
     for row in rows:
-        name = rename_key(row["key"], FIRST_VERSION)
+        name = rename_key(row["key"], FIRST_VERSION_RULES)
         if name in own and row["figure_rule"] != "-":
             patterns = TRAINABLE["figure"]
             trained = any(f"{name}.".startswith(f"{p}.") or fnmatch.fnmatchcase(name, p) for p in patterns)
@@ -203,11 +203,11 @@ def test_grey_frames_are_embedded_as_sam_does():
     weight, bias = (state[f"image_encoder.patch_embed.proj.{part}"] for part in ("weight", "bias"))
     frames = torch.rand(2, 1, 32, 32)
     mean, std = (torch.tensor(x).view(3, 1, 1) for x in (SAM_MEAN, SAM_STD))
-    wanted = F.conv2d((255 * frames.double() - mean) / std, weight.double(), bias.double(), stride=PATCH)
+    wanted = F.conv2d((255 * frames.double() - mean) / std, weight.double(), bias.double(), stride=PATCH_SIZE)
     got = model.image_encoder.patch_embed(frames).permute(0, 3, 1, 2)
     torch.testing.assert_close(got.double(), wanted, rtol=1e-4, atol=1e-3)
     assert report.resized == (("image_encoder.patch_embed.proj.weight", (32, 3, 16, 16), (32, 1, 16, 16)),)
-    assert grey_patch_embedding(weight, bias)[0].shape == (32, 1, 16, 16)
+    assert convert_patch_embedding_to_grey(weight, bias)[0].shape == (32, 1, 16, 16)
 
 
 @WIRING
@@ -220,7 +220,7 @@ def test_tables_of_another_grid_are_resized(wiring):
         return
     tables = {f"image_encoder.blocks.1.attn.rel_pos_{axis}" for axis in "hw"}  # of the global block
     assert names == tables | {"image_encoder.pos_embed"}
-    wanted = resized_positions(state["image_encoder.pos_embed"], (8, 8))
+    wanted = resize_positions(state["image_encoder.pos_embed"], (8, 8))
     torch.testing.assert_close(model.image_encoder.pos_embed.detach(), wanted)
     assert "  resized, image_encoder.pos_embed: (1, 12, 12, 32) in the file, (1, 8, 8, 32) here" in report.text()
     same = medivista(wiring, grid=12)
@@ -267,9 +267,9 @@ def test_transformers_gives_all_of_sam(left_out):
     plain = plain_sam().eval()
     import_hf(state, plain)
     image = torch.randn(1, 3, 128, 128)
-    embedding = plain.image_encoder.levels(image, Clip(1, 1))[1]
+    embedding = plain.image_encoder.compute_levels(image, Clip(1, 1))[1]
     torch.testing.assert_close(embedding, net.get_image_embeddings(image), rtol=1e-4, atol=1e-4)
-    torch.testing.assert_close(plain.prompt_encoder.positions(8, 8), net.get_image_wide_positional_embeddings())
+    torch.testing.assert_close(plain.prompt_encoder.embed_grid(8, 8), net.get_image_wide_positional_embeddings())
     model = medivista("fusion")
     report = import_hf(state, model)
     assert len(report.dropped) == 1 + 24 + 6
@@ -294,7 +294,10 @@ def test_transformers_decodes_the_same():
     points, labels = torch.tensor([[[30.0, 40.0], [100.0, 7.0]]]), torch.tensor([[1, 0]])
     prompts = plain.prompt_encoder
     masks = decoder(
-        embedding, prompts.positions(8, 8), prompts.sparse((128, 128), points, labels), prompts.dense((8, 8))
+        embedding,
+        prompts.embed_grid(8, 8),
+        prompts.embed_sparse((128, 128), points, labels),
+        prompts.embed_dense((8, 8)),
     )
     wanted = net(image_embeddings=embedding, input_points=points[None], input_labels=labels[None]).pred_masks[0]
     torch.testing.assert_close(masks[:, 1:], wanted, rtol=1e-3, atol=1e-3)
@@ -384,7 +387,7 @@ def first_version_file(classes=4):
     own = model.state_dict()
     found = {}
     for key in state:
-        name = rename_key(key, FIRST_VERSION).replace("image_encoder.blocks.11.", "image_encoder.blocks.0.")
+        name = rename_key(key, FIRST_VERSION_RULES).replace("image_encoder.blocks.11.", "image_encoder.blocks.0.")
         if name in own and "image_encoder.blocks.0." not in key:
             found[key.replace("blocks.11.", "blocks.1.")] = torch.randn(own[name].shape)
     earlier = {k.replace("blocks.1.", "blocks.0."): x for k, x in found.items() if "image_encoder.blocks.1." in k}
@@ -404,5 +407,5 @@ def test_first_version_needs_as_many_classes():
 def test_first_version_names_what_it_drops():
     report = import_v1(first_version_file(), medivista("released"))
     text = report.text()
-    assert f"  dropped, {EARLIER_BLOCKS}: image_encoder.blocks.*" in text
+    assert f"  dropped, {UNUSED_BLOCK_REASON}: image_encoder.blocks.*" in text
     assert "  dropped, never used by the published code: image_encoder.pos_embed" in text

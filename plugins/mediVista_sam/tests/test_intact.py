@@ -175,7 +175,7 @@ def test_jitter_moves_frames_and_features_alike_and_logits_back():
     torch.manual_seed(0)
     y, x = torch.meshgrid(torch.linspace(0, 1, 64), torch.linspace(0, 1, 96), indexing="ij")
     ramps = torch.stack([x, y]).expand(4, -1, -1, -1)
-    jitter = Jitter.draw(torch.tensor([1.0, 0.0]), 2, 96 / 64)
+    jitter = Jitter.sample(torch.tensor([1.0, 0.0]), 2, 96 / 64)
     frames = jitter.frames(ramps[:, :1]) ** (1 / jitter.gamma)
     assert torch.equal(frames[0], frames[1])
     assert (frames[0] - x).abs().max() > 0.05
@@ -184,14 +184,16 @@ def test_jitter_moves_frames_and_features_alike_and_logits_back():
     middle = (..., slice(6, -6), slice(6, -6))
     torch.testing.assert_close(features[middle], F.avg_pool2d(frames, 4)[middle], rtol=0, atol=1e-4)
     middle = (..., slice(24, -24), slice(32, -32))
-    torch.testing.assert_close(jitter.undone(frames, x.shape)[middle], ramps[:, :1][middle], rtol=0, atol=1e-4)
+    torch.testing.assert_close(jitter.invert(frames, x.shape)[middle], ramps[:, :1][middle], rtol=0, atol=1e-4)
 
 
 @pytest.mark.slow
 def test_the_frozen_encoder_sees_each_frame_once(tmp_path, monkeypatch):
     torch.save(layouts.meta_file(), tmp_path / "sam.pth")
-    seen, levels = [], SamEncoder.levels
-    monkeypatch.setattr(SamEncoder, "levels", lambda own, x, *more: seen.append(len(x)) or levels(own, x, *more))
+    seen, levels = [], SamEncoder.compute_levels
+    monkeypatch.setattr(
+        SamEncoder, "compute_levels", lambda own, x, *more: seen.append(len(x)) or levels(own, x, *more)
+    )
     frozen = next(candidate for candidate in SPEC.candidates if candidate.encoder_cost)
     words = [f"{key}={json.dumps(value)}" for key, value in frozen.settings.items()]
     words += ["preset=tiny", "augment.preset=none", "dataset.cases=5", "dataset.frames=4", "evaluate.overlays=0"]

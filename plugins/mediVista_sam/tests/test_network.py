@@ -20,13 +20,13 @@ from medvid_medivista_sam.network.attention import (
     CrossFrameAttention,
     FrameAttention,
     TemporalFusionAttention,
-    temporal_kernel,
+    compute_temporal_kernel,
 )
 from medvid_medivista_sam.network.encoder import SamEncoder
-from medvid_medivista_sam.network.fusion import DetailGate, stretched, wavelet_detail
-from medvid_medivista_sam.network.layers import resized_positions
-from medvid_medivista_sam.network.model import min_max
-from medvid_medivista_sam.plugin import PROMPT_ONLY, TRAINABLE
+from medvid_medivista_sam.network.fusion import DetailGate, compute_wavelet_detail, normalise_min_max
+from medvid_medivista_sam.network.layers import resize_positions
+from medvid_medivista_sam.network.model import normalise_clips
+from medvid_medivista_sam.plugin import PROMPT_ONLY_PARAMETERS, TRAINABLE
 
 WIRING = pytest.mark.parametrize("wiring", WIRINGS)
 
@@ -88,7 +88,9 @@ def test_released_holds_what_reaches_the_output(variant):
         model = build(MediViSTAConfig(wiring="released", variant=variant), output(4))
     held = sum(x.numel() for x in model.parameters())
     without_prompts = sum(
-        x.numel() for name, x in model.named_parameters() if any(fnmatch.fnmatch(name, p) for p in PROMPT_ONLY)
+        x.numel()
+        for name, x in model.named_parameters()
+        if any(fnmatch.fnmatch(name, p) for p in PROMPT_ONLY_PARAMETERS)
     )
     total, dead = COUNTS[variant]
     assert held - without_prompts == total - dead
@@ -112,7 +114,7 @@ def test_every_parameter_gets_a_gradient(wiring):
     model = medivista(wiring).train()
     model({"video": clips()})["mask"].square().sum().backward()
     for name, x in model.named_parameters():
-        assert (x.grad is None) == any(fnmatch.fnmatch(name, pattern) for pattern in PROMPT_ONLY), name
+        assert (x.grad is None) == any(fnmatch.fnmatch(name, pattern) for pattern in PROMPT_ONLY_PARAMETERS), name
         # shifting all keys shifts all scores of a query alike; so does what the norm after a convolution takes away
         if x.grad is not None and not name.endswith("bias"):
             assert x.grad.abs().sum() > 0, name
@@ -205,8 +207,8 @@ def test_through_cross_frame_attention_alone_nothing_looks_ahead():
 
 def test_the_frame_before():
     real = torch.tensor([[True, True, True, True], [False, True, False, True], [False, False, False, False]])
-    assert Clip(3, 4, real).previous(real.device).tolist() == [[0, 0, 1, 2], [0, 1, 1, 1], [0, 1, 2, 3]]
-    assert Clip(1, 3).previous(real.device).tolist() == [[0, 0, 1]]
+    assert Clip(3, 4, real).find_previous_frames(real.device).tolist() == [[0, 0, 1, 2], [0, 1, 1, 1], [0, 1, 2, 3]]
+    assert Clip(1, 3).find_previous_frames(real.device).tolist() == [[0, 0, 1]]
 
 
 def test_cross_frame_attention_of_each_frame_by_itself():
@@ -225,24 +227,24 @@ def test_cross_frame_attention_of_each_frame_by_itself():
 
 def test_weights_of_frames_in_frames():
     clip = Clip(2, 3, torch.tensor([[True, True, True], [True, True, False]]))
-    kernel = temporal_kernel(clip, torch.zeros(()))
+    kernel = compute_temporal_kernel(clip, torch.zeros(()))
     torch.testing.assert_close(kernel.sum(2), torch.ones(2, 3))
     assert (kernel[1, :, 2] == 0).all()
     e = torch.tensor([0.0, -1 / 3, -2 / 3]).exp()
     torch.testing.assert_close(kernel[0, 0], e / e.sum())
-    torch.testing.assert_close(temporal_kernel(Clip(1, 3), e, normalised=False)[0, 0], e)
+    torch.testing.assert_close(compute_temporal_kernel(Clip(1, 3), e, normalised=False)[0, 0], e)
 
 
 @pytest.mark.parametrize("real", [None, torch.tensor([[True, True], [True, False]])])
 def test_stretching(real):
     video = torch.tensor([[1.0, 3.0], [0.5, 9.0]]).view(2, 2, 1, 1, 1).repeat(1, 1, 1, 2, 2)
     video[:, 0, 0, 0, 0] = 0.25
-    got = min_max(video, real)
+    got = normalise_clips(video, real)
     for clip in range(2):
         frames = 2 if real is None else int(real[clip].sum())
         assert got[clip, :frames].min() == 0
         assert got[clip, :frames].max() == 1
-    alone = min_max(video[:1], None if real is None else real[:1])
+    alone = normalise_clips(video[:1], None if real is None else real[:1])
     torch.testing.assert_close(got[:1], alone)
 
 
@@ -329,7 +331,7 @@ def test_encoder_is_that_of_timm():
     ours = sam_like()
     theirs.load_state_dict(ours.state_dict())
     frames = torch.rand(2, 3, 128, 128)
-    _, embedding = ours.levels(frames, Clip(1, 2))
+    _, embedding = ours.compute_levels(frames, Clip(1, 2))
     torch.testing.assert_close(embedding, theirs.forward_features(frames), rtol=1e-4, atol=1e-5)
 
 
@@ -344,24 +346,26 @@ def test_the_second_version_starts_as_sam():
 
 def test_positions_of_another_grid_keep_their_corners_mean():
     table = torch.arange(16.0).view(1, 4, 4, 1).expand(1, 4, 4, 2)
-    assert resized_positions(table, (4, 4)) is table
-    half = resized_positions(table, (2, 2))[0, ..., 0]
+    assert resize_positions(table, (4, 4)) is table
+    half = resize_positions(table, (2, 2))[0, ..., 0]
     torch.testing.assert_close(half, torch.tensor([[2.5, 4.5], [10.5, 12.5]]))
 
 
 def test_wavelet_detail():
     frames = torch.zeros(2, 1, 8, 12)
-    assert (wavelet_detail(frames) == 0).all()
+    assert (compute_wavelet_detail(frames) == 0).all()
     frames[0, 0, 3, 5] = 1  # one bright pixel: detail there, none elsewhere
     frames[1] = torch.rand(1, 8, 12)
-    detail = wavelet_detail(frames)
+    detail = compute_wavelet_detail(frames)
     assert detail.shape == frames.shape
     assert (detail.amin((1, 2, 3)) == 0).all()
     assert (detail.amax((1, 2, 3)) == 1).all()
     darkest = detail[0].flatten().mode().values
     assert (detail[0] - darkest).abs().flatten().argmax() // 12 in (2, 3)
-    torch.testing.assert_close(wavelet_detail(0.1 + 0.5 * frames), detail)  # brightness and contrast do not matter
-    assert stretched(torch.full((1, 1, 2, 2), 3.0)).tolist() == [[[[0, 0], [0, 0]]]]
+    torch.testing.assert_close(
+        compute_wavelet_detail(0.1 + 0.5 * frames), detail
+    )  # brightness and contrast do not matter
+    assert normalise_min_max(torch.full((1, 1, 2, 2), 3.0)).tolist() == [[[[0, 0], [0, 0]]]]
 
 
 def test_detail_passes_a_gate():
@@ -493,7 +497,7 @@ def test_windows_equal_those_of_padded_tokens(grid):
 def test_temporal_fusion_of_many_tokens_equals_its_definition(normalised, scale, real):
     attention = TemporalFusionAttention(8).double()
     x = torch.randn(6, 5, 8, dtype=torch.float64, requires_grad=True)
-    kernel = temporal_kernel(Clip(2, 3, real), x, normalised)
+    kernel = compute_temporal_kernel(Clip(2, 3, real), x, normalised)
     k, v = (
         torch.einsum("bts,bsnd->btnd", kernel.expand(2, 3, 3), layer(x).view(2, 3, 5, 8)).flatten(0, 1)
         for layer in (attention.k, attention.v)

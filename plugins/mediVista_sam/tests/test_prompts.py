@@ -11,14 +11,14 @@ from medvid_medivista_sam.network import build
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.prompting import (
-    CERTAIN,
-    carried_order,
-    carried_prompt,
+    MAX_MASK_LOGIT,
     check_prompts,
-    drawn_prompts,
+    compute_log_odds,
+    compute_mask_logits,
     find_box,
-    log_odds,
-    mask_odds,
+    make_propagated_prompt,
+    plan_propagation,
+    sample_prompts,
 )
 
 POINT = {"points": [[9.0, 5.0]], "labels": [1]}
@@ -89,7 +89,7 @@ def test_of_two_classes_the_one_object_is_1():
     ],
 )
 def test_carried_outwards_from_the_nearest_prompt(prompted, frames, order):
-    found = list(carried_order(prompted, list(frames)))
+    found = list(plan_propagation(prompted, list(frames)))
     assert sorted(found) == sorted(order)
     known = set(prompted)
     for frame, source in found:
@@ -99,19 +99,19 @@ def test_carried_outwards_from_the_nearest_prompt(prompted, frames, order):
 
 def test_log_odds_are_those_of_the_probability():
     scores = torch.randn(4, 3, 5)
-    torch.testing.assert_close(log_odds(scores, 2).sigmoid(), scores.softmax(0)[2])
-    assert torch.equal(log_odds(scores[:1], 0), scores[0])
+    torch.testing.assert_close(compute_log_odds(scores, 2).sigmoid(), scores.softmax(0)[2])
+    assert torch.equal(compute_log_odds(scores[:1], 0), scores[0])
 
 
 def test_carried_prompt():
     odds = torch.full((6, 8), -100.0)
     odds[2:4, 5:7] = 3.0
-    prompt = carried_prompt(odds)
+    prompt = make_propagated_prompt(odds)
     assert prompt["box"].tolist() == [5, 2, 6, 3]
-    assert prompt["odds"].min() == -CERTAIN
+    assert prompt["odds"].min() == -MAX_MASK_LOGIT
     assert prompt["odds"].max() == 3
     assert prompt["boxed"]
-    assert not carried_prompt(-odds.abs())["boxed"]
+    assert not make_propagated_prompt(-odds.abs())["boxed"]
     assert torch.equal(find_box(odds > 0), prompt["box"])
     assert find_box(odds.isnan()) is None
 
@@ -119,9 +119,9 @@ def test_carried_prompt():
 def test_a_mask_says_for_certain():
     mask = torch.zeros(16, 16, dtype=torch.bool)
     mask[:8] = True
-    odds = mask_odds({"mask": mask.numpy()}, (4, 4), torch.device("cpu"))
-    torch.testing.assert_close(odds[0, 0, [0, 3]], torch.tensor([[CERTAIN], [-CERTAIN]]).expand(2, 4))
-    assert mask_odds(POINT, (4, 4), torch.device("cpu")) is None
+    odds = compute_mask_logits({"mask": mask.numpy()}, (4, 4), torch.device("cpu"))
+    torch.testing.assert_close(odds[0, 0, [0, 3]], torch.tensor([[MAX_MASK_LOGIT], [-MAX_MASK_LOGIT]]).expand(2, 4))
+    assert compute_mask_logits(POINT, (4, 4), torch.device("cpu")) is None
 
 
 def target():
@@ -138,7 +138,7 @@ def test_drawn_prompts_lie_in_their_class_and_frame():
     usable = torch.tensor([[True, False, True, True], [True, True, True, True], [False, False, False, True]])
     for seed in range(30):
         torch.manual_seed(seed)
-        *some, none = drawn_prompts(mask, usable, 3, 1.0)
+        *some, none = sample_prompts(mask, usable, 3, 1.0)
         assert none == []
         for clip, prompts in enumerate(some):
             (prompt,) = prompts
@@ -160,7 +160,7 @@ def test_drawing_follows_the_seed_and_the_rate():
 
     def drawn(seed, rate):
         torch.manual_seed(seed)
-        return [[{k: str(v) for k, v in p.items()} for p in ps] for ps in drawn_prompts(target(), usable, 3, rate)]
+        return [[{k: str(v) for k, v in p.items()} for p in ps] for ps in sample_prompts(target(), usable, 3, rate)]
 
     assert drawn(5, 0.5) == drawn(5, 0.5)
     assert drawn(5, 0.0) == [[], [], []]
@@ -192,19 +192,19 @@ def test_prompts_are_followed_frame_by_frame():
         wanted = model.decode(features).clone()
 
         def decoded(frame, sparse, dense):
-            return model.decode(features.frame(frame), sparse, dense)[0, 2]
+            return model.decode(features.select_frame(frame), sparse, dense)[0, 2]
 
         points = (prompt["points"][None], prompt["labels"][None])
-        wanted[1, 2] = decoded(1, encoder.sparse(size, *points), encoder.dense(grid))
+        wanted[1, 2] = decoded(1, encoder.embed_sparse(size, *points), encoder.embed_dense(grid))
         for frame, source in ((0, 1), (2, 1), (3, 2)):
-            odds = log_odds(wanted[source], 2)
+            odds = compute_log_odds(wanted[source], 2)
             rows, columns = (odds > 0).nonzero(as_tuple=True)
             box = torch.stack([columns.min(), rows.min(), columns.max(), rows.max()]).float() if len(rows) else None
             low = nn.functional.interpolate(
                 odds.clamp(-10, 10)[None, None], (8, 12), mode="bilinear", align_corners=False, antialias=True
             )
-            sparse = encoder.sparse(size, boxes=None if box is None else box[None])
-            wanted[frame, 2] = decoded(frame, sparse, encoder.dense(grid, low))
+            sparse = encoder.embed_sparse(size, boxes=None if box is None else box[None])
+            wanted[frame, 2] = decoded(frame, sparse, encoder.embed_dense(grid, low))
     torch.testing.assert_close(got, wanted)
 
 
@@ -312,4 +312,4 @@ def test_tokens_that_are_not_given_are_as_none(given):
     image, places, dense = torch.randn(3, 1, 32, 3, 4)
     sparse = torch.randn(1, 2, 32)
     expected = decoder(image, places, sparse if given else sparse[:, :0], dense)
-    torch.testing.assert_close(decoder(image, places, sparse, dense, given=torch.tensor(given)), expected)
+    torch.testing.assert_close(decoder(image, places, sparse, dense, use_sparse=torch.tensor(given)), expected)

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from medvid_core.errors import CheckpointError, ConfigError, DataError
 from medvid_core.specs import OutputSpec
 from medvid_medivista_sam import sam2_tracking, wrapping
-from medvid_medivista_sam.sam2 import ABSENT, SAM2Video, prompts_from
+from medvid_medivista_sam.sam2 import ABSENT_LOGIT, SAM2Video, make_prompts_from_masks
 from medvid_medivista_sam.sam2_config import SAM2Config
 
 pytest.importorskip("transformers")
@@ -77,7 +77,7 @@ def run(model, clip, *prompts, **more):
 
 
 def library():
-    return wrapping.modeling("sam2_video")
+    return wrapping.import_modeling("sam2_video")
 
 
 def processor():
@@ -178,17 +178,19 @@ def test_equals_the_library_on_a_clip_longer_than_its_memory(one):
 def test_memory_does_not_grow_with_the_clip(one, monkeypatch):
     """Of a hundred frames the pictures are made one by one, and a fixed number is remembered."""
     kept, asked = [], []
-    step, picture = sam2_tracking.Tracker.step, wrapping.Images.__getitem__
+    step, picture = sam2_tracking.Tracker.step, wrapping.LazyResizedFrames.__getitem__
 
     def watched(tracker, *arguments):
         found = step(tracker, *arguments)
-        memories = [*tracker.given[1].values(), *tracker.tracked[1].values()]
+        memories = [*tracker.conditioning_memories[1].values(), *tracker.tracked_memories[1].values()]
         kept.append(len(memories))
         assert not any("high_res_masks" in memory for memory in memories)
         return found
 
     monkeypatch.setattr(sam2_tracking.Tracker, "step", watched)
-    monkeypatch.setattr(wrapping.Images, "__getitem__", lambda images, n: asked.append(n) or picture(images, n))
+    monkeypatch.setattr(
+        wrapping.LazyResizedFrames, "__getitem__", lambda images, n: asked.append(n) or picture(images, n)
+    )
     run(one, video(frames=100, height=16, width=16), {"class": 1, "frame": 20, "box": [2, 2, 9, 9]})
     assert len(kept) == 100
     assert max(kept) == 1 + 16 + 17  # the prompted one, those after it, those up to the present one
@@ -222,7 +224,7 @@ def test_follow_equals_the_library_from_its_own_pictures(one, frames):
 
 
 def test_follow_encodes_a_frame_once_and_attends_to_the_nearest_prompts(one, monkeypatch):
-    monkeypatch.setattr("medvid_medivista_sam.sam2.NEAREST", 2)
+    monkeypatch.setattr("medvid_medivista_sam.sam2.MAX_CONDITIONING_FRAMES", 2)
     film, asked = pictures(30), []
     prompts = [{"class": k, "frame": n, "mask": square(left=n + k)} for n in range(0, 30, 3) for k in (7, 2)]
     found = list(one.follow(lambda n: asked.append(n) or film[n], [12, 13, 14], prompts))
@@ -314,8 +316,8 @@ def test_memory_carries_an_object_in_both_directions(one, prompted, changed):
 
 def test_a_class_without_a_prompt_is_absent(three):
     found = run(three, video(), {"class": 2, "frame": 0, "mask": square()})
-    assert (found[:, 1] == ABSENT).all()
-    assert (found[:, 2] > ABSENT).any()
+    assert (found[:, 1] == ABSENT_LOGIT).all()
+    assert (found[:, 2] > ABSENT_LOGIT).any()
     assert torch.equal(found[0].argmax(0) == 2, found[0, 2] > 0)
     torch.testing.assert_close(found.softmax(1)[:, 2], found[:, 2].sigmoid())
 
@@ -336,7 +338,7 @@ def test_padding_is_left_out(one):
     found = run(one, clip, {"class": 1, "frame": 2, **prompt}, frame_real=real)
     alone = run(one, clip[:, 1:5], {"class": 1, "frame": 1, **prompt})
     torch.testing.assert_close(found[1:5], alone, rtol=0, atol=0)
-    assert (found[[0, 5]] == ABSENT).all()
+    assert (found[[0, 5]] == ABSENT_LOGIT).all()
 
 
 @pytest.mark.parametrize(("height", "width"), [(17, 90), (64, 64), (130, 70)])
@@ -382,12 +384,12 @@ def test_point_lies_deepest_in_the_mask():
     ring = torch.zeros(21, 21, dtype=torch.long)
     ring[2:19, 2:19] = 1
     ring[6:15, 5:18] = 0  # the left side is three pixels thick, those above and below four
-    (prompt,) = prompts_from({0: ring}, range(1, 2), "point")
+    (prompt,) = make_prompts_from_masks({0: ring}, range(1, 2), "point")
     x, y = prompt["points"][0]
     assert ring[int(y), int(x)] == 1
     half = torch.zeros(9, 9, dtype=torch.long)
     half[:, :5] = 1
-    (prompt,) = prompts_from({0: half}, range(1, 2), "point")
+    (prompt,) = make_prompts_from_masks({0: half}, range(1, 2), "point")
     assert prompt["points"] == [[2.0, 2.0]]
 
 
@@ -400,7 +402,7 @@ def test_annotation_that_is_not_there_is_no_prompt(one):
 
 def test_annotation_that_shows_nothing_finds_nothing(one):
     found = one({"video": video(), "mask": torch.zeros(1, 6, 40, 56)})["mask"]
-    assert (found == ABSENT).all()
+    assert (found == ABSENT_LOGIT).all()
     found.sum().backward()  # training survives such a clip
 
 
@@ -506,7 +508,7 @@ def test_tiny_network_sees_its_objects(output):
     torch.manual_seed(0)
     model = SAM2Video(SAM2Config(weights="random"), (output,)).eval()
     found = run(model, video(), {"class": 1, "frame": 0, "mask": square()})
-    assert (found[:, -1 if output is ONE else 1] > ABSENT / 2).all()
+    assert (found[:, -1 if output is ONE else 1] > ABSENT_LOGIT / 2).all()
 
 
 def test_weights_are_those_of_the_folder(folder, one):

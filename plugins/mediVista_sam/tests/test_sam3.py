@@ -9,7 +9,7 @@ import torch
 from medvid.cli.main import main
 from medvid_core import CheckpointError, ConfigError, OutputSpec, create_model, load_model
 from medvid_core.models.build import model_spec
-from medvid_medivista_sam.wrapping import ABSENT
+from medvid_medivista_sam.wrapping import ABSENT_LOGIT
 
 transformers = pytest.importorskip("transformers")
 
@@ -100,12 +100,12 @@ def test_words_replace_class_names(model, folder):
 def test_padding_is_left_out(model):
     found = run(model, pixels(), frame_real=torch.tensor([[False, True, True, False]]))
     assert torch.equal(found[1:3], run(model, pixels()[1:3]))
-    assert (found[[0, 3], 1:] == ABSENT).all()
+    assert (found[[0, 3], 1:] == ABSENT_LOGIT).all()
 
 
 def test_nothing_found_is_absent(model, monkeypatch):
     monkeypatch.setattr(model.net, "score_threshold_detection", 1.0)
-    assert (run(model, pixels(2))[:, 1:] == ABSENT).all()
+    assert (run(model, pixels(2))[:, 1:] == ABSENT_LOGIT).all()
 
 
 @pytest.mark.slow

@@ -6,7 +6,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from medvid_medivista_sam.network import up_path
 from medvid_medivista_sam.network.stem import Skips
-from medvid_medivista_sam.network.up_path import UpPath, query_softmax, transposed_convs
+from medvid_medivista_sam.network.up_path import UpPath, make_transposed_convs, query_softmax
 
 
 def plain(q, k, v):
@@ -32,7 +32,7 @@ CHUNKS = pytest.mark.parametrize("chunk", [1, 40, 100, 2**19], ids=lambda chunk:
 @CHUNKS
 @pytest.mark.parametrize("shape", [(1, 1, 4), (3, 7, 8), (2, 35, 32), (5, 12, 16)], ids=str)
 def test_equal_to_the_whole_matrix(monkeypatch, chunk, shape):
-    monkeypatch.setitem(up_path.CHUNK, "cpu", chunk)
+    monkeypatch.setitem(up_path.MAX_WEIGHTS_PER_BLOCK, "cpu", chunk)
     tensors = parts(*shape, dtype=torch.float64)
     for got, wanted in zip(with_gradients(query_softmax, *tensors), with_gradients(plain, *tensors), strict=True):
         torch.testing.assert_close(got, wanted, rtol=1e-10, atol=1e-10)
@@ -40,7 +40,7 @@ def test_equal_to_the_whole_matrix(monkeypatch, chunk, shape):
 
 @CHUNKS
 def test_gradients(monkeypatch, chunk):
-    monkeypatch.setitem(up_path.CHUNK, "cpu", chunk)
+    monkeypatch.setitem(up_path.MAX_WEIGHTS_PER_BLOCK, "cpu", chunk)
     inputs = [x.requires_grad_() for x in parts(2, 9, 3, torch.float64)[:3]]
     assert torch.autograd.gradcheck(query_softmax, inputs)
 
@@ -66,7 +66,7 @@ class Largest(TorchDispatchMode):
 
 @pytest.mark.slow
 def test_no_matrix_of_all_tokens_exists(monkeypatch):
-    monkeypatch.setitem(up_path.CHUNK, "cpu", 2**12)
+    monkeypatch.setitem(up_path.MAX_WEIGHTS_PER_BLOCK, "cpu", 2**12)
     tensors = parts(2, 1024, 8)
     with Largest() as lean:
         with_gradients(query_softmax, *tensors)
@@ -96,6 +96,6 @@ def test_way_up_to_every_pixel(grid):
 
 @pytest.mark.parametrize(("stages", "channels"), [(2, 8), (4, 2)])
 def test_transposed_convolutions(stages, channels):
-    y = transposed_convs(64, stages)(torch.rand(1, 64, 3, 2))
+    y = make_transposed_convs(64, stages)(torch.rand(1, 64, 3, 2))
     assert y.shape == (1, channels, 3 * 2**stages, 2 * 2**stages)
     assert channels == 64 >> (stages + 1)

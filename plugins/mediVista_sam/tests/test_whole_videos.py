@@ -82,16 +82,16 @@ def test_sam2_knows_no_windows(clip):
 def test_sam3_knows_no_windows_and_forgets_nothing_that_it_needs(monkeypatch):
     model, kept = build("sam3-video"), []
     model.net.recondition_every_nth_frame, model.net.hotstart_delay = 3, 2
-    forget = model._forget
+    forget = model._prune_memory
 
     def watched(session, frame):
         forget(session, frame)
         for outputs in session.output_dict_per_obj.values():
             kept.append(sum("maskmem_features" in memory for each in outputs.values() for memory in each.values()))
 
-    monkeypatch.setattr(model, "_forget", watched)
+    monkeypatch.setattr(model, "_prune_memory", watched)
     found = segmented(model, case(30), None, frames=4)
-    monkeypatch.setattr(model, "_forget", lambda *_: None)
+    monkeypatch.setattr(model, "_prune_memory", lambda *_: None)
     torch.testing.assert_close(found, as_one_clip(model, case(30)), rtol=0, atol=1e-6)
     assert 16 < max(kept) <= 16 + 2 + 4
 

@@ -1,4 +1,4 @@
-"""Encoder blocks: SAM's parts, and the block that the first version makes of them."""
+"""Transformer blocks of the image encoder: SAM's layers, and the spatio-temporal block of the first MediViSTA paper."""
 
 from typing import ClassVar, cast
 
@@ -13,12 +13,14 @@ from medvid_standard.layers import AliasedModule
 MLP_RATIO = 4
 ADAPTER_SCALE = 0.5
 ADAPTER_RATIO = 4
-RELEASED_EPS, SAM_EPS = 1e-5, 1e-6
-"""The first version's code has PyTorch's default in its layer norms, SAM a smaller one."""
+RELEASED_EPS = 1e-5
+"""Epsilon of the layer norms in the first version's code (PyTorch's default)."""
+SAM_EPS = 1e-6
+"""Epsilon of SAM's layer norms."""
 
 
 class SamBlock(nn.Module):
-    """A block of SAM's encoder, made of timm's parts with timm's parameter names.
+    """The layers of a SAM encoder block, with timm's parameter names. Subclasses define the forward pass.
 
     Args:
         dim: channels D.
@@ -40,17 +42,17 @@ class SamBlock(nn.Module):
 
 
 class SpatioTemporalBlock(SamBlock, AliasedModule):
-    """The first version's block: across frames, then within them, then a feed-forward layer with an adapter beside it.
+    """The first version's block: temporal attention, spatial attention, then an MLP with a parallel adapter.
 
-    ``x += across(x)``; ``x += attention(norm1(x))``; out = ``mlp(norm2(x)) + 0.5 adapter(x)``, where the adapter sees x
-    without a norm. The last step has no skip connection, neither in the figure nor in the code.
+    ``x += temporal(x)``; ``x += attention(norm1(x))``; out = ``mlp(norm2(x)) + 0.5 adapter(x)``, where the adapter's
+    input is not normalised. The last step has no skip connection, neither in the paper's figure nor in its code.
 
-    ``across`` is a norm of x, temporal attention and a linear layer; in the figure, another norm and cross-frame
+    ``temporal`` is a layer norm, temporal attention and a linear layer; in the figure, another norm and cross-frame
     attention follow.
 
     Args:
-        config: its sizes, and which of the parts it has.
-        index: its place in SAM's encoder; with ``sam_positions``, that decides whether it attends within windows.
+        config: the block's sizes, and which optional layers it has.
+        index: its index in SAM's encoder; with ``sam_positions``, that decides whether it attends within windows.
     """
 
     ALIASES: ClassVar = {"temporal": "temporal_attn"}
@@ -60,7 +62,7 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
         heads = config.shape.heads
         if config.sam_positions:
             window = 0 if index in config.shape.global_blocks else config.shape.window
-            super().__init__(dim, heads, window, config.stored_grid)
+            super().__init__(dim, heads, window, config.position_grid_size)
         else:
             super().__init__(dim, heads, eps=RELEASED_EPS)
         self.cross_frame = config.cross_frame and config.wiring != "released"
@@ -76,8 +78,8 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
         self.adapter = Mlp(dim, dim // ADAPTER_RATIO) if config.adapter else None
 
     @torch.no_grad()
-    def start_as_identity(self) -> None:
-        """Let the adapter stand in for the missing skip connection, and silence the attention across frames.
+    def init_as_identity(self) -> None:
+        """Initialise the adapter to act as the missing skip connection, and the temporal attention to output zero.
 
         Since GELU(x) - GELU(-x) = x, two hidden units of the adapter carry one channel through it unchanged.
         """
@@ -96,18 +98,18 @@ class SpatioTemporalBlock(SamBlock, AliasedModule):
             self.adapter.fc1.bias.zero_()
             self.adapter.fc2.bias.zero_()
 
-    def across(self, x: Tensor, clip: Clip) -> Tensor:
-        """Exchange between frames: tokens [M,N,D] -> [M,N,D]."""
+    def attend_across_frames(self, x: Tensor, clip: Clip) -> Tensor:
+        """Apply temporal and cross-frame attention: tokens [M,N,D] -> [M,N,D]."""
         if self.temporal_attn is not None:
             x = self.temporal_fc(self.temporal_attn(self.temporal_norm(x), clip))
         if self.cross_frame:
-            x = self.cross_attn(self.cross_norm(x), clip.previous(x.device))
+            x = self.cross_attn(self.cross_norm(x), clip.find_previous_frames(x.device))
         return x
 
     def forward(self, x: Tensor, clip: Clip) -> Tensor:
         """[M,h,w,D] -> [M,h,w,D]."""
         if self.temporal_attn is not None or self.cross_frame:
-            x = x + self.across(x.flatten(1, 2), clip).view_as(x)
+            x = x + self.attend_across_frames(x.flatten(1, 2), clip).view_as(x)
         x = x + self.attn(self.norm1(x), None, self.window)
         y = self.mlp(self.norm2(x))
         if self.adapter is not None:

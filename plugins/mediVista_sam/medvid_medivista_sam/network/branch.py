@@ -1,4 +1,4 @@
-"""A light convolutional branch on the pixels, and the layers that join it to SAM's decoder without effect at first."""
+"""A light convolutional branch on the input frames, joined to SAM's decoder by zero-initialised layers."""
 
 from typing import cast
 
@@ -13,31 +13,36 @@ from medvid_standard.layers import resized
 WIDTHS = (16, 32, 64, 128)
 """Channels at half, quarter, eighth and sixteenth resolution; the middle two are those of SAM's upscaling."""
 
-GROUPS = 8
+NORM_GROUPS = 8
 HEADS = 4
 
 
-def conv_block(source: int, target: int, stride: int = 1) -> list[nn.Module]:
+def make_conv_block(in_channels: int, out_channels: int, stride: int = 1) -> list[nn.Module]:
     """3x3 convolution, group norm, ReLU."""
-    return [nn.Conv2d(source, target, 3, stride, 1, bias=False), nn.GroupNorm(GROUPS, target), nn.ReLU(inplace=True)]
+    return [
+        nn.Conv2d(in_channels, out_channels, 3, stride, 1, bias=False),
+        nn.GroupNorm(NORM_GROUPS, out_channels),
+        nn.ReLU(inplace=True),
+    ]
 
 
-def silent(source: int, target: int) -> nn.Conv2d:
-    """A 1x1 convolution that gives 0 until it is trained."""
-    layer = nn.Conv2d(source, target, 1, bias=False)
+def make_zero_conv(in_channels: int, out_channels: int) -> nn.Conv2d:
+    """Return a zero-initialised 1x1 convolution, which has no effect until it is trained."""
+    layer = nn.Conv2d(in_channels, out_channels, 1, bias=False)
     nn.init.zeros_(layer.weight)
     return layer
 
 
 class PixelBranch(nn.Module):
-    """Features finer than SAM's patches, and a term for its embedding.
+    """A small CNN that computes features finer than SAM's patches, and a residual for SAM's image embedding.
 
-    The coarsest level also reads SAM's tokens from halfway through its encoder, which hold more than the embedding.
+    The coarsest level also reads the tokens from halfway through SAM's encoder, which retain more information than the
+    final embedding.
 
     Args:
         dim: channels of SAM's tokens.
         embedding: channels of SAM's embedding.
-        temporal: whether each place of the coarsest level attends to itself in the clip's other frames.
+        temporal: whether each position of the coarsest level attends to itself in the clip's other frames.
         channels: channels C of a frame.
     """
 
@@ -47,20 +52,20 @@ class PixelBranch(nn.Module):
         self.width = deepest
         self.levels = nn.ModuleList(
             [
-                nn.Sequential(*conv_block(channels, half, 2)),
-                nn.Sequential(*conv_block(half, quarter, 2)),
-                nn.Sequential(*conv_block(quarter, eighth, 2), *conv_block(eighth, eighth)),
-                nn.Sequential(*conv_block(eighth, deepest, 2)),
+                nn.Sequential(*make_conv_block(channels, half, 2)),
+                nn.Sequential(*make_conv_block(half, quarter, 2)),
+                nn.Sequential(*make_conv_block(quarter, eighth, 2), *make_conv_block(eighth, eighth)),
+                nn.Sequential(*make_conv_block(eighth, deepest, 2)),
             ]
         )
-        self.tokens = nn.Sequential(nn.Conv2d(dim, deepest, 1, bias=False), nn.GroupNorm(GROUPS, deepest))
-        self.merge = nn.Sequential(*conv_block(deepest, deepest))
+        self.tokens = nn.Sequential(nn.Conv2d(dim, deepest, 1, bias=False), nn.GroupNorm(NORM_GROUPS, deepest))
+        self.merge = nn.Sequential(*make_conv_block(deepest, deepest))
         self.temporal = TemporalAttention(deepest, HEADS) if temporal else None
-        self.out = silent(deepest, embedding)
+        self.out = make_zero_conv(deepest, embedding)
         self.up = nn.Conv2d(deepest, eighth, 1, bias=False)
 
     def forward(self, frames: Tensor, tokens: Tensor, clip: Clip) -> tuple[Tensor, Skips]:
-        """Frames [M,C,H,W] and tokens [M,dim,h,w] -> the term [M,embedding,h,w] and the finer features."""
+        """Frames [M,C,H,W] and tokens [M,dim,h,w] -> the residual [M,embedding,h,w] and the skip features."""
         x = F.group_norm(frames, frames.shape[1])
         levels = []
         for level in self.levels:
@@ -74,13 +79,15 @@ class PixelBranch(nn.Module):
 
 
 class Refinement(nn.Module):
-    """Corrects a stage of SAM's upscaling with the branch's features of the same shape."""
+    """A residual block that corrects one level of SAM's upscaling with the branch's features of the same shape."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
-        self.norm = nn.GroupNorm(GROUPS, width)
-        self.layers = nn.Sequential(*conv_block(width, width), *conv_block(width, width), silent(width, width))
+        self.norm = nn.GroupNorm(NORM_GROUPS, width)
+        self.layers = nn.Sequential(
+            *make_conv_block(width, width), *make_conv_block(width, width), make_zero_conv(width, width)
+        )
 
     def forward(self, x: Tensor, fine: Tensor) -> Tensor:
-        """Twice [M,C,h,w] -> [M,C,h,w]."""
+        """Upscaled features and the branch's features, both [M,C,h,w] -> [M,C,h,w]."""
         return x + cast(Tensor, self.layers(self.norm(x) + fine))

@@ -7,8 +7,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from medvid_medivista_sam.network.attention import by_head, joined
-from medvid_medivista_sam.network.layers import MLP, run
+from medvid_medivista_sam.network.attention import merge_heads, split_heads
+from medvid_medivista_sam.network.layers import MLP, run_module
 from medvid_medivista_sam.network.stem import Skips
 from medvid_medivista_sam.network.up_path import UpPath
 
@@ -17,7 +17,7 @@ DEPTH = 2
 
 
 class TokenAttention(nn.Module):
-    """Attention in an inner width D/reduction."""
+    """Multi-head attention whose inner width is D/reduction."""
 
     def __init__(self, dim: int, heads: int, reduction: int = 1) -> None:
         super().__init__()
@@ -25,87 +25,102 @@ class TokenAttention(nn.Module):
         self.q_proj, self.k_proj, self.v_proj = (nn.Linear(dim, dim // reduction) for _ in range(3))
         self.out_proj = nn.Linear(dim // reduction, dim)
 
-    def forward(self, q: Tensor, k: Tensor, v: Tensor, present: Tensor | None = None) -> Tensor:
-        """[M,N,D], [M,L,D] and [M,L,D] -> [M,N,D]; only the keys that are `present` [1,L] count."""
-        q, k, v = (by_head(part, self.heads) for part in (self.q_proj(q), self.k_proj(k), self.v_proj(v)))
-        return cast(Tensor, self.out_proj(joined(F.scaled_dot_product_attention(q, k, v, present))))
+    def forward(self, q: Tensor, k: Tensor, v: Tensor, key_mask: Tensor | None = None) -> Tensor:
+        """[M,N,D], [M,L,D] and [M,L,D] -> [M,N,D]. Keys are ignored where `key_mask` [1,L] is False."""
+        q, k, v = (
+            split_heads(projection, self.heads) for projection in (self.q_proj(q), self.k_proj(k), self.v_proj(v))
+        )
+        return cast(Tensor, self.out_proj(merge_heads(F.scaled_dot_product_attention(q, k, v, key_mask))))
 
 
 class TwoWayLayer(nn.Module):
     """Tokens attend to themselves and to the image, then the image to the tokens."""
 
-    def __init__(self, dim: int, heads: int, mlp: int, first: bool) -> None:
+    def __init__(self, dim: int, heads: int, mlp_dim: int, is_first: bool) -> None:
         super().__init__()
-        self.first = first
+        self.is_first = is_first
         self.self_attn = TokenAttention(dim, heads)
         self.norm1 = nn.LayerNorm(dim)
         self.cross_attn_token_to_image = TokenAttention(dim, heads, reduction=2)
         self.norm2 = nn.LayerNorm(dim)
-        self.mlp = nn.Sequential(OrderedDict(lin1=nn.Linear(dim, mlp), relu=nn.ReLU(), lin2=nn.Linear(mlp, dim)))
+        self.mlp = nn.Sequential(
+            OrderedDict(lin1=nn.Linear(dim, mlp_dim), relu=nn.ReLU(), lin2=nn.Linear(mlp_dim, dim))
+        )
         self.norm3 = nn.LayerNorm(dim)
         self.norm4 = nn.LayerNorm(dim)
         self.cross_attn_image_to_token = TokenAttention(dim, heads, reduction=2)
 
     def forward(
-        self, tokens: Tensor, image: Tensor, token_places: Tensor, places: Tensor, present: Tensor | None = None
+        self,
+        tokens: Tensor,
+        image: Tensor,
+        token_positions: Tensor,
+        image_positions: Tensor,
+        key_mask: Tensor | None = None,
     ) -> tuple[Tensor, Tensor]:
-        """[M,N,D] and [M,L,D], with the positions of both -> both."""
-        if self.first:  # the tokens are their own positions
-            tokens = self.self_attn(tokens, tokens, tokens, present)
+        """Update the tokens [M,N,D] and the image tokens [M,L,D], given the position embeddings of both."""
+        if self.is_first:  # in the first layer, the tokens equal their position embeddings
+            tokens = self.self_attn(tokens, tokens, tokens, key_mask)
         else:
-            placed = tokens + token_places
-            tokens = tokens + self.self_attn(placed, placed, tokens, present)
+            tokens_with_positions = tokens + token_positions
+            tokens = tokens + self.self_attn(tokens_with_positions, tokens_with_positions, tokens, key_mask)
         tokens = self.norm1(tokens)
-        tokens = self.norm2(tokens + self.cross_attn_token_to_image(tokens + token_places, image + places, image))
+        tokens = self.norm2(
+            tokens + self.cross_attn_token_to_image(tokens + token_positions, image + image_positions, image)
+        )
         tokens = self.norm3(tokens + self.mlp(tokens))
-        told = self.cross_attn_image_to_token(image + places, tokens + token_places, tokens, present)
-        return tokens, self.norm4(image + told)
+        image_update = self.cross_attn_image_to_token(
+            image + image_positions, tokens + token_positions, tokens, key_mask
+        )
+        return tokens, self.norm4(image + image_update)
 
 
 class TwoWayTransformer(nn.Module):
-    """Tokens and image embedding inform one another."""
+    """SAM's two-way transformer: cross-attention in both directions between prompt tokens and the image embedding."""
 
-    def __init__(self, dim: int, mlp: int, heads: int) -> None:
+    def __init__(self, dim: int, mlp_dim: int, heads: int) -> None:
         super().__init__()
-        self.layers = nn.ModuleList(TwoWayLayer(dim, heads, mlp, index == 0) for index in range(DEPTH))
+        self.layers = nn.ModuleList(TwoWayLayer(dim, heads, mlp_dim, index == 0) for index in range(DEPTH))
         self.final_attn_token_to_image = TokenAttention(dim, heads, reduction=2)
         self.norm_final_attn = nn.LayerNorm(dim)
 
     def forward(
-        self, tokens: Tensor, image: Tensor, places: Tensor, present: Tensor | None = None
+        self, tokens: Tensor, image: Tensor, image_positions: Tensor, key_mask: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
         """Tokens [M,N,D], image and its positions [M or 1,L,D] -> tokens and image."""
         y = tokens
         for layer in self.layers:
-            y, image = layer(y, image, tokens, places, present)
-        return self.norm_final_attn(y + self.final_attn_token_to_image(y + tokens, image + places, image)), image
+            y, image = layer(y, image, tokens, image_positions, key_mask)
+        y = y + self.final_attn_token_to_image(y + tokens, image + image_positions, image)
+        return self.norm_final_attn(y), image
 
 
 class MaskDecoder(nn.Module):
-    """Class tokens and prompt tokens go through the transformer; each class token then gives a filter on the pixels.
+    """SAM's mask decoder. A hypernetwork turns each class token into a linear filter on the upsampled embedding.
 
-    Of SAM's outputs, the estimated quality of a mask is left out, since nothing reads it; its token stays, as the
-    others attend to it.
+    SAM's IoU prediction head is omitted, since nothing uses it. The IoU token stays, as the other tokens attend to it.
 
     Args:
-        masks: number of class tokens K.
+        num_masks: number of class tokens K.
         dim: channels D of the image embedding.
-        mlp: hidden width of the feed-forward layers.
-        up: the way to pixels: `UpPath`, or SAM's transposed convolutions.
-        channels: output channels of `up`.
+        mlp_dim: hidden width of the feed-forward layers.
+        upsampler: upsamples the embedding to pixels: `UpPath`, or SAM's transposed convolutions.
+        channels: output channels of `upsampler`.
         heads: attention heads.
     """
 
-    def __init__(self, masks: int, dim: int, mlp: int, up: nn.Module, channels: int, heads: int = HEADS) -> None:
+    def __init__(
+        self, num_masks: int, dim: int, mlp_dim: int, upsampler: nn.Module, channels: int, heads: int = HEADS
+    ) -> None:
         super().__init__()
-        self.transformer = TwoWayTransformer(dim, mlp, heads)
+        self.transformer = TwoWayTransformer(dim, mlp_dim, heads)
         self.iou_token = nn.Embedding(1, dim)
-        self.mask_tokens = nn.Embedding(masks, dim)
-        self.up_path = up if isinstance(up, UpPath) else None
-        self.output_upscaling = None if isinstance(up, UpPath) else up
-        self.output_hypernetworks_mlps = nn.ModuleList(MLP(dim, dim, channels, 3) for _ in range(masks))
+        self.mask_tokens = nn.Embedding(num_masks, dim)
+        self.up_path = upsampler if isinstance(upsampler, UpPath) else None
+        self.output_upscaling = None if isinstance(upsampler, UpPath) else upsampler
+        self.output_hypernetworks_mlps = nn.ModuleList(MLP(dim, dim, channels, 3) for _ in range(num_masks))
 
-    def start_with_bias(self) -> None:
+    def init_logit_bias(self) -> None:
         """Make one of `UpPath`'s channels constant, and let it give every logit a negative bias.
 
         The other channels are never negative. Without a bias, the background would turn a whole filter negative, and
@@ -120,45 +135,49 @@ class MaskDecoder(nn.Module):
             nn.init.constant_(last.bias[:1], -1.0)
 
     def attend(
-        self, image: Tensor, places: Tensor, sparse: Tensor, dense: Tensor, given: Tensor | None = None
+        self, image: Tensor, image_positions: Tensor, sparse: Tensor, dense: Tensor, use_sparse: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
         """Run the transformer.
 
         Args:
             image: embedding [M,D,h,w].
-            places: positions of its cells [1,D,h,w].
-            sparse: tokens of a prompt [M or 1,n,D].
-            dense: map of a prompt [M or 1,D,h,w].
-            given: bool []; if false, the result is as without `sparse`. The host need not know which it is.
+            image_positions: its position embedding [1,D,h,w].
+            sparse: sparse prompt embedding (points and boxes) [M or 1,n,D].
+            dense: dense prompt embedding (a mask) [M or 1,D,h,w].
+            use_sparse: a bool scalar; if false, `sparse` is masked out. It is a tensor to avoid a GPU synchronisation.
 
         Returns:
             Tokens [M,1+K+n,D], the first of which is unused here; and the embedding [M,D,h,w].
         """
-        frames, grid = image.shape[0], image.shape[2:]
-        own = torch.cat([self.iou_token.weight, self.mask_tokens.weight]).to(sparse.dtype)
-        tokens = torch.cat([own.expand(frames, -1, -1), sparse.expand(frames, -1, -1)], 1)
-        flat = (image + dense).flatten(2).transpose(1, 2)
-        present = (
-            None if given is None else (torch.arange(tokens.shape[1], device=given.device) < len(own))[None] | given
+        frames = image.shape[0]
+        grid = image.shape[2:]
+        output_tokens = torch.cat([self.iou_token.weight, self.mask_tokens.weight]).to(sparse.dtype)
+        tokens = torch.cat([output_tokens.expand(frames, -1, -1), sparse.expand(frames, -1, -1)], 1)
+        image_tokens = (image + dense).flatten(2).transpose(1, 2)
+        key_mask = None
+        if use_sparse is not None:
+            is_output_token = torch.arange(tokens.shape[1], device=use_sparse.device) < len(output_tokens)
+            key_mask = is_output_token[None] | use_sparse
+        tokens, image_tokens = self.transformer(
+            tokens, image_tokens, image_positions.flatten(2).transpose(1, 2), key_mask
         )
-        tokens, flat = self.transformer(tokens, flat, places.flatten(2).transpose(1, 2), present)
-        return tokens, torch.unflatten(flat.transpose(1, 2), 2, grid)
+        return tokens, torch.unflatten(image_tokens.transpose(1, 2), 2, grid)
 
     def forward(
         self,
         image: Tensor,
-        places: Tensor,
+        image_positions: Tensor,
         sparse: Tensor,
         dense: Tensor,
         skips: Skips | None = None,
         checkpointing: bool = False,
-        given: Tensor | None = None,
+        use_sparse: Tensor | None = None,
     ) -> Tensor:
-        """Logits [M,K,H,W] of the image and prompt of `attend`; `skips` are for `UpPath`."""
-        tokens, image = self.attend(image, places, sparse, dense, given)
+        """Return mask logits [M,K,H,W]. `skips` go to `UpPath`; `attend` describes the image and prompt arguments."""
+        tokens, image = self.attend(image, image_positions, sparse, dense, use_sparse)
         if self.up_path is not None:
             features = self.up_path(image, skips, checkpointing)
         else:
-            features = run(cast(nn.Module, self.output_upscaling), checkpointing, image)
+            features = run_module(cast(nn.Module, self.output_upscaling), checkpointing, image)
         filters = torch.stack([mlp(tokens[:, 1 + k]) for k, mlp in enumerate(self.output_hypernetworks_mlps)], 1)
         return torch.einsum("mkc,mchw->mkhw", filters, features)

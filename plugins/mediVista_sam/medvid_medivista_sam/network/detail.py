@@ -1,27 +1,27 @@
-"""A path at full resolution beside SAM's decoder, whose masks are four times coarser than the frames."""
+"""A full-resolution refinement path for SAM's masks, which are four times coarser than the frames."""
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
 from medvid_medivista_sam.network.attention import Clip
-from medvid_medivista_sam.network.branch import conv_block, silent
+from medvid_medivista_sam.network.branch import make_conv_block, make_zero_conv
 from medvid_standard.layers import resized
 
-FULL, HALF = 16, 32
-"""The channels at full and at half resolution."""
+FULL_RES_CHANNELS = 16
+HALF_RES_CHANNELS = 32
 
-NEIGHBOURHOOD = 16
-"""The side, in pixels, of the surroundings whose mean is taken out of the frames."""
+LOCAL_MEAN_SIZE = 16
+"""Side, in pixels, of the window whose mean is subtracted from the frames (a high-pass filter)."""
 
 SHARPNESS = 4.0
-"""The attention starts nearly as a maximum over the frames."""
+"""Scale of the attention logits. It is high enough that the attention starts close to a maximum over the frames."""
 
 
 class PixelAttention(nn.Module):
     """Each pixel attends to itself in all frames of the clip, with a head for each channel.
 
-    A frame counts the more, the stronger its feature is. All frames share the query, so the cost grows only linearly
+    Frames with stronger features get more weight. All frames share the query, so the cost grows only linearly
     with the clip's length. It suits structures that stand still.
     """
 
@@ -34,14 +34,15 @@ class PixelAttention(nn.Module):
         """[B*T,C,H,W] -> [B*T,C,H,W]."""
         frames = torch.unflatten(x, 0, (clip.clips, clip.frames))
         scores = frames * (SHARPNESS * self.query)
-        if (seen := clip.seen()) is not None:
-            scores = scores.masked_fill(~seen[..., None, None, None], -torch.inf)
-        gathered: Tensor = self.out((scores.softmax(1) * frames).sum(1))
-        return (frames + gathered[:, None]).flatten(0, 1)
+        is_visible = clip.compute_attention_mask()
+        if is_visible is not None:
+            scores = scores.masked_fill(~is_visible[..., None, None, None], -torch.inf)
+        pooled: Tensor = self.out((scores.softmax(1) * frames).sum(1))
+        return (frames + pooled[:, None]).flatten(0, 1)
 
 
 class DetailPath(nn.Module):
-    """Corrects the enlarged logits of SAM's decoder from the frames' own pixels. It has no effect until it is trained.
+    """A small CNN that predicts a residual for SAM's upsampled logits from the frames. The residual starts at zero.
 
     Args:
         classes: K.
@@ -51,20 +52,30 @@ class DetailPath(nn.Module):
 
     def __init__(self, classes: int, across_frames: bool, channels: int = 1) -> None:
         super().__init__()
-        self.full = nn.Sequential(*conv_block(channels, FULL))
-        self.half_size = nn.Sequential(*conv_block(FULL, HALF, 2), *conv_block(HALF, HALF))
-        self.context = nn.Conv2d(classes, HALF, 1)
-        self.attention = nn.ModuleList([PixelAttention(FULL), PixelAttention(HALF)]) if across_frames else None
-        self.up = nn.Sequential(*conv_block(HALF, FULL))
-        self.merge = nn.Sequential(*conv_block(FULL, FULL), silent(FULL, classes))
+        self.full = nn.Sequential(*make_conv_block(channels, FULL_RES_CHANNELS))
+        self.half_size = nn.Sequential(
+            *make_conv_block(FULL_RES_CHANNELS, HALF_RES_CHANNELS, 2),
+            *make_conv_block(HALF_RES_CHANNELS, HALF_RES_CHANNELS),
+        )
+        self.context = nn.Conv2d(classes, HALF_RES_CHANNELS, 1)
+        self.attention = (
+            nn.ModuleList([PixelAttention(FULL_RES_CHANNELS), PixelAttention(HALF_RES_CHANNELS)])
+            if across_frames
+            else None
+        )
+        self.up = nn.Sequential(*make_conv_block(HALF_RES_CHANNELS, FULL_RES_CHANNELS))
+        self.merge = nn.Sequential(
+            *make_conv_block(FULL_RES_CHANNELS, FULL_RES_CHANNELS), make_zero_conv(FULL_RES_CHANNELS, classes)
+        )
 
     def forward(self, frames: Tensor, logits: Tensor, clip: Clip) -> Tensor:
         """Frames [M,C,H,W] and logits [M,K,H,W] -> logits [M,K,H,W]."""
-        surroundings = resized(F.avg_pool2d(frames, NEIGHBOURHOOD), frames)
-        full = self.full(frames - surroundings).contiguous(memory_format=torch.channels_last)
+        local_mean = resized(F.avg_pool2d(frames, LOCAL_MEAN_SIZE), frames)
+        full = self.full(frames - local_mean).contiguous(memory_format=torch.channels_last)
         half = self.half_size(full)
         if self.attention is not None:
-            full, half = (attend(x, clip) for attend, x in zip(self.attention, (full, half), strict=True))
+            full = self.attention[0](full, clip)
+            half = self.attention[1](half, clip)
         half = self.up(half + self.context(resized(logits, half).tanh()))
         correction: Tensor = self.merge(full + resized(half, full))
         return logits + correction

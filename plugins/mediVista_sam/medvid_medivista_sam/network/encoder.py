@@ -1,4 +1,4 @@
-"""The two image encoders: the first version's (a stem and blocks), and SAM's complete one."""
+"""The image encoders: a convolutional stem with transformer blocks (first MediViSTA paper), and SAM's ViT."""
 
 from functools import partial
 from typing import cast
@@ -7,15 +7,15 @@ import torch
 from timm.layers import Format, LayerNorm2d, PatchEmbed
 from torch import Tensor, nn
 
-from medvid_medivista_sam.config import PATCH, MediViSTAConfig, Variant
+from medvid_medivista_sam.config import PATCH_SIZE, MediViSTAConfig, Variant
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.blocks import SpatioTemporalBlock
 from medvid_medivista_sam.network.fusion import Factors, FusionBlock, WaveletBranch
-from medvid_medivista_sam.network.layers import conv_relu, resized_positions, run, sinusoidal
+from medvid_medivista_sam.network.layers import compute_sinusoidal_positions, conv_relu, resize_positions, run_module
 from medvid_medivista_sam.network.stem import Skips, Stem
 from medvid_standard.layers import send_constant
 
-EMBEDDING = 256
+EMBEDDING_DIM = 256
 """Channels of SAM's image embedding."""
 
 SAM_MEAN = (123.675, 116.28, 103.53)
@@ -23,13 +23,13 @@ SAM_STD = (58.395, 57.12, 57.375)
 """Mean and standard deviation per channel that SAM's encoder expects for frames in 0..255."""
 
 
-def patch_embedding(channels: int, dim: int, grid: int, patch: int) -> nn.Module:
+def make_patch_embedding(channels: int, dim: int, grid: int, patch: int) -> nn.Module:
     """Patches to tokens: [M,C,H,W] -> [M,H/patch,W/patch,D]."""
     layer = PatchEmbed(grid * patch, patch, channels, dim, output_fmt=Format.NHWC, strict_img_size=False)
     return cast(nn.Module, layer)
 
 
-def normalised(frames: Tensor) -> Tensor:
+def normalise_for_sam(frames: Tensor) -> Tensor:
     """Grey or RGB frames [M,C,H,W] in 0..1 -> images [M,3,H,W] as SAM expects them."""
     mean, std = (send_constant(values, frames)[:, None, None] for values in (SAM_MEAN, SAM_STD))
     return (255 * frames - mean) / std
@@ -50,24 +50,24 @@ class VideoEncoder(nn.Module):
         self.sam_positions = config.sam_positions
         self.stem = Stem(shape.dim)
         if self.sam_positions:
-            grid = config.stored_grid
-            self.patch_embed = patch_embedding(1, shape.dim, grid, PATCH)
+            grid = config.position_grid_size
+            self.patch_embed = make_patch_embedding(1, shape.dim, grid, PATCH_SIZE)
             self.pos_embed = nn.Parameter(torch.zeros(1, grid, grid, shape.dim))
-        first = shape.depth - 1 if config.wiring == "released" else 0
-        self.blocks = nn.ModuleList(SpatioTemporalBlock(config, index) for index in range(first, shape.depth))
+        first_block = shape.depth - 1 if config.wiring == "released" else 0
+        self.blocks = nn.ModuleList(SpatioTemporalBlock(config, index) for index in range(first_block, shape.depth))
         if config.start == "quick":
             for block in self.blocks:
-                cast(SpatioTemporalBlock, block).start_as_identity()
-        self.out_conv = nn.Sequential(*conv_relu(shape.dim, EMBEDDING, 3))
+                cast(SpatioTemporalBlock, block).init_as_identity()
+        self.out_conv = nn.Sequential(*conv_relu(shape.dim, EMBEDDING_DIM, 3))
 
     def forward(self, frames: Tensor, clip: Clip, checkpointing: bool = False) -> tuple[Tensor, Skips]:
         """Grey frames [M,1,H,W] in 0..1 -> embedding [M,256,H/16,W/16] and the stem's finer features."""
-        x, skips = run(self.stem, checkpointing, frames)
-        x = (x + sinusoidal(x)).permute(0, 2, 3, 1)
+        x, skips = run_module(self.stem, checkpointing, frames)
+        x = (x + compute_sinusoidal_positions(x)).permute(0, 2, 3, 1)
         if self.sam_positions:
-            x = x + self.patch_embed(frames) + resized_positions(self.pos_embed, x.shape[1:3])
+            x = x + self.patch_embed(frames) + resize_positions(self.pos_embed, x.shape[1:3])
         for block in self.blocks:
-            x = run(block, checkpointing, x, clip)
+            x = run_module(block, checkpointing, x, clip)
         return self.out_conv(x.permute(0, 3, 1, 2)), skips
 
 
@@ -78,20 +78,20 @@ class SamEncoder(nn.Module):
 
     Args:
         shape: sizes.
-        grid: side of the table of positions, in tokens.
+        grid: side of the position embedding, in tokens.
         patch: side of a patch, in pixels.
         embedding: channels of the result.
         temporal: temporal-fusion attention before every block.
-        cross_branch: a convolutional branch that the global blocks look at.
-        low_rank: rank of the changes of queries and values; 0: none.
+        cross_branch: a convolutional branch that the global blocks attend to.
+        low_rank: rank of the updates of queries and values; 0: none.
     """
 
     def __init__(
         self,
         shape: Variant,
         grid: int,
-        patch: int = PATCH,
-        embedding: int = EMBEDDING,
+        patch: int = PATCH_SIZE,
+        embedding: int = EMBEDDING_DIM,
         *,
         temporal: bool = False,
         cross_branch: bool = False,
@@ -99,17 +99,18 @@ class SamEncoder(nn.Module):
     ) -> None:
         super().__init__()
         self.shape = shape
-        self.patch_embed = patch_embedding(3, shape.dim, grid, patch)
+        self.patch_embed = make_patch_embedding(3, shape.dim, grid, patch)
         self.pos_embed = nn.Parameter(torch.zeros(1, grid, grid, shape.dim))
         self.branch = WaveletBranch(shape.dim) if cross_branch else None
         self.factors = Factors(shape.dim, low_rank) if low_rank else None
-        block = partial(FusionBlock, shape.dim, shape.heads, temporal=temporal, rank=low_rank)
-        self.blocks = nn.ModuleList(
-            block(window=0, grid=grid, cross=cross_branch, refine=index < max(shape.global_blocks))
-            if index in shape.global_blocks
-            else block(window=shape.window, grid=grid)
-            for index in range(shape.depth)
-        )
+        make_block = partial(FusionBlock, shape.dim, shape.heads, temporal=temporal, rank=low_rank)
+        self.blocks = nn.ModuleList()
+        for index in range(shape.depth):
+            if index in shape.global_blocks:
+                has_later_global_block = index < max(shape.global_blocks)
+                self.blocks.append(make_block(window=0, grid=grid, cross=cross_branch, refine=has_later_global_block))
+            else:
+                self.blocks.append(make_block(window=shape.window, grid=grid))
         self.neck = nn.Sequential(
             nn.Conv2d(shape.dim, embedding, 1, bias=False),
             LayerNorm2d(embedding),
@@ -119,19 +120,19 @@ class SamEncoder(nn.Module):
 
     def forward(self, frames: Tensor, clip: Clip, checkpointing: bool = False) -> Tensor:
         """Grey frames [M,1,H,W] in 0..1 -> embedding [M,256,H/16,W/16]."""
-        image = normalised(frames)
+        image = normalise_for_sam(frames)
         branch = None if self.branch is None else self.branch(image, frames, checkpointing)
-        return self.levels(image, clip, branch, checkpointing)[1]
+        return self.compute_levels(image, clip, branch, checkpointing)[1]
 
-    def levels(
+    def compute_levels(
         self, image: Tensor, clip: Clip, branch: Tensor | None = None, checkpointing: bool = False
     ) -> tuple[Tensor, Tensor]:
         """Normalised images [M,3,H,W] and the branch [M,h,w,D] -> the tokens halfway [M,h,w,D], and the embedding."""
         x = self.patch_embed(image).contiguous()  # sums keep the layout, and every norm would copy a permuted one
-        x = x + resized_positions(self.pos_embed, x.shape[1:3])
+        x = x + resize_positions(self.pos_embed, x.shape[1:3])
         halfway = x
-        for number, block in enumerate(self.blocks, 1):
-            x, branch = run(block, checkpointing, x, branch, clip, self.factors)
-            if number == self.shape.depth // 2:
+        for depth, block in enumerate(self.blocks, 1):
+            x, branch = run_module(block, checkpointing, x, branch, clip, self.factors)
+            if depth == self.shape.depth // 2:
                 halfway = x
         return halfway, self.neck(x.permute(0, 3, 1, 2))

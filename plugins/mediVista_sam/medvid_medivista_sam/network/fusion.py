@@ -1,9 +1,10 @@
-"""What the second version (IEEE JBHI 2025) adds to SAM's encoder: a wavelet branch, low-rank factors, its block.
+"""The second MediViSTA paper's (IEEE JBHI 2025) additions to SAM's encoder: wavelet branch, FacT, fusion block.
 
-Every addition gives 0 until it is trained, so that the encoder starts as SAM's.
+Every addition is initialised to output zero, so that the untrained encoder equals SAM's.
 """
 
 import itertools
+from functools import partial
 from typing import cast
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor, nn
 
 from medvid_medivista_sam.network.attention import Clip, CrossAttention, TemporalFusionAttention
 from medvid_medivista_sam.network.blocks import SamBlock
-from medvid_medivista_sam.network.layers import conv_norm, double_conv, run
+from medvid_medivista_sam.network.layers import conv_norm, double_conv, run_module
 
 BRANCH_WIDTHS = (64, 128, 256, 512)
 """Channels of the convolutional branch at full, half, quarter and eighth resolution."""
@@ -21,13 +22,14 @@ BRANCH_WIDTHS = (64, 128, 256, 512)
 DROPOUT = 0.1
 
 
-def stretched(x: Tensor) -> Tensor:
-    """[M,1,h,w] stretched to 0..1, frame by frame; a constant becomes 0."""
-    low, high = x.amin((2, 3), keepdim=True), x.amax((2, 3), keepdim=True)
+def normalise_min_max(x: Tensor) -> Tensor:
+    """Rescale each frame of [M,1,h,w] to 0..1; a constant frame becomes 0."""
+    low = x.amin((2, 3), keepdim=True)
+    high = x.amax((2, 3), keepdim=True)
     return (x - low) / (high - low).clamp(min=torch.finfo(x.dtype).tiny)
 
 
-def wavelet_detail(frames: Tensor) -> Tensor:
+def compute_wavelet_detail(frames: Tensor) -> Tensor:
     """Fine detail of grey frames [M,1,H,W] in 0..1: the three detail bands of the Haar transform, summed.
 
     Each band is stretched to 0..1, then their sum, resized to the frame (bilinear). The published code swaps height and
@@ -35,8 +37,8 @@ def wavelet_detail(frames: Tensor) -> Tensor:
     """
     a, b, c, d = (frames[:, :, i::2, j::2] for i in (0, 1) for j in (0, 1))
     bands = (a + b - c - d, a - b + c - d, a - b - c + d)
-    total = torch.stack([stretched(band / 2) for band in bands]).sum(0)
-    return stretched(F.interpolate(total, size=frames.shape[2:], mode="bilinear", align_corners=False))
+    total = torch.stack([normalise_min_max(band / 2) for band in bands]).sum(0)
+    return normalise_min_max(F.interpolate(total, size=frames.shape[2:], mode="bilinear", align_corners=False))
 
 
 class DetailGate(nn.Module):
@@ -55,7 +57,7 @@ class DetailGate(nn.Module):
 
 
 class MultiScaleGate(nn.Module):
-    """Weights features by a joint vote, in 0..1, of three convolutions (1x1, 3x3, dilated 3x3)."""
+    """Gates features with weights in 0..1, computed jointly from three convolutions (1x1, 3x3, dilated 3x3)."""
 
     def __init__(self, width: int) -> None:
         super().__init__()
@@ -67,7 +69,7 @@ class MultiScaleGate(nn.Module):
     def forward(self, x: Tensor, checkpointing: bool = False) -> Tensor:
         """[M,C,H,W] -> [M,C,H,W]."""
         # ReLU comes first, since batch norm is slow on the slices that a concatenation passes back
-        scales = [F.relu(run(part, checkpointing, x)) for part in (self.point, self.plain, self.dilated)]
+        scales = [F.relu(run_module(conv, checkpointing, x)) for conv in (self.point, self.plain, self.dilated)]
         return cast(Tensor, x * self.vote(torch.cat(scales, 1)).sigmoid())
 
 
@@ -90,11 +92,11 @@ class WaveletBranch(nn.Module):
 
     def forward(self, image: Tensor, grey: Tensor, checkpointing: bool = False) -> Tensor:
         """[M,3,H,W] and [M,1,H,W] -> [M,H/16,W/16,D]."""
-        x = self.detail(image, wavelet_detail(grey))
-        # in pieces: at full resolution these features are the largest of the network
-        x = run(self.conv, checkpointing, x)
-        x = run(self.gate, checkpointing, x, checkpointing)
-        return cast(Tensor, run(self.embed, checkpointing, x)).permute(0, 2, 3, 1)
+        x = self.detail(image, compute_wavelet_detail(grey))
+        # Checkpointed layer by layer, since these full-resolution activations are the largest in the network.
+        x = run_module(self.conv, checkpointing, x)
+        x = run_module(self.gate, checkpointing, x, checkpointing)
+        return cast(Tensor, run_module(self.embed, checkpointing, x)).permute(0, 2, 3, 1)
 
 
 class CrossBranch(nn.Module):
@@ -103,13 +105,13 @@ class CrossBranch(nn.Module):
     Args:
         dim: channels D.
         heads: attention heads.
-        refine: whether a block further on needs the branch again.
+        refine: whether to update the branch's features, for a later block that attends to them.
     """
 
     def __init__(self, dim: int, heads: int, refine: bool = True) -> None:
         super().__init__()
         self.attention = CrossAttention(dim, heads)
-        self.attention.start_silent()
+        self.attention.zero_init_output()
         self.refine: nn.Sequential | None = None
         if refine:
             self.refine = nn.Sequential(nn.Conv2d(dim, dim, 3, padding=1, bias=False), LayerNorm2d(dim), nn.GELU())
@@ -123,7 +125,7 @@ class CrossBranch(nn.Module):
 
 
 class Factors(nn.Module):
-    """The outer factors U and V of all blocks' low-rank changes (Jie and Deng, FacT, AAAI 2023). V starts at 0."""
+    """The factors U and V that all blocks' low-rank updates share (Jie and Deng, FacT, AAAI 2023). V starts at 0."""
 
     def __init__(self, dim: int, rank: int) -> None:
         super().__init__()
@@ -133,7 +135,7 @@ class Factors(nn.Module):
 
 
 class Cores(nn.Module):
-    """A block's own inner factors: queries and values change by V S U x, with a core S for each."""
+    """One block's FacT cores: queries and values are each updated by V S U x, with a separate core S."""
 
     def __init__(self, rank: int) -> None:
         super().__init__()
@@ -161,8 +163,8 @@ class FusionBlock(SamBlock):
         grid: side of the grid the relative positions are stored for.
         temporal: whether there is temporal-fusion attention.
         cross: whether tokens attend to the convolutional branch.
-        refine: whether a block further on needs the branch again.
-        rank: of the low-rank changes of queries and values; 0: none.
+        refine: whether to update the branch's features, for a later block that attends to them.
+        rank: rank of the updates of queries and values; 0: none.
     """
 
     def __init__(
@@ -180,7 +182,7 @@ class FusionBlock(SamBlock):
         super().__init__(dim, heads, window, grid)
         self.temporal = TemporalFusionAttention(dim) if temporal else None
         if self.temporal is not None:
-            self.temporal.start_silent()
+            self.temporal.zero_init_output()
         self.cross = CrossBranch(dim, heads, refine) if cross else None
         self.cores = Cores(rank) if rank else None
 
@@ -196,15 +198,17 @@ class FusionBlock(SamBlock):
             factors: the outer low-rank factors, where there are any.
 
         Returns:
-            Tokens [M,h,w,D], and the branch as it goes on.
+            Tokens [M,h,w,D], and the branch's features for the next block.
         """
         if self.temporal is not None:
-            places = F.layer_norm(x, x.shape[-1:], eps=1e-6).flatten(1, 2)
-            x = x + self.temporal(places, clip).reshape(x.shape)
+            tokens = F.layer_norm(x, x.shape[-1:], eps=1e-6).flatten(1, 2)
+            x = x + self.temporal(tokens, clip).reshape(x.shape)
         y = self.norm1(x)
         if self.cross is not None and branch is not None:
-            more, branch = self.cross(y, branch)
-            y = y + more
-        cores = self.cores
-        x = x + self.attn(y, None if cores is None or factors is None else lambda t: cores(t, factors), self.window)
+            cross_update, branch = self.cross(y, branch)
+            y = y + cross_update
+        qv_delta = None
+        if self.cores is not None and factors is not None:
+            qv_delta = partial(self.cores, factors=factors)
+        x = x + self.attn(y, qv_delta, self.window)
         return x + self.mlp(self.norm2(x)), branch

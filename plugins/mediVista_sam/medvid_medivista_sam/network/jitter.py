@@ -1,6 +1,6 @@
-"""Augmentation inside the network, for cached features: these cannot be computed anew from a changed frame.
+"""Random affine and gamma augmentation inside the network, for cached features that cannot be recomputed.
 
-Frames and features are moved together, and the logits are moved back, so that they fit the unchanged annotation.
+Frames and features get the same transform. The logits get its inverse, so that they match the unchanged annotation.
 """
 
 import math
@@ -12,71 +12,80 @@ from torch import Tensor
 
 from medvid_medivista_sam.network.layers import full_precision
 
-ROTATION = math.radians(15)
-ZOOM = 0.2
+MAX_ROTATION = math.radians(15)
+MAX_LOG_ZOOM = 0.2
 """Largest logarithm of the zoom; each axis is stretched by up to half of that besides."""
-SHIFT = 0.08
+MAX_SHIFT = 0.08
 """Largest shift, as a fraction of the frame."""
-GAMMA = 0.4
+MAX_LOG_GAMMA = 0.4
 """Largest logarithm of the gamma."""
 DROPOUT = 0.1
-"""Share of the features' channels that are left out."""
+"""Probability of dropping a feature channel."""
 
 
 class Jitter(NamedTuple):
-    """The random changes of M frames.
+    """Random transforms of M frames.
 
     Attributes:
-        matrix: [M,3,3], from places in the moved frame to places in the original, both from -1 to 1.
-        gamma: [M,1,1,1].
+        matrix: [M,3,3], maps coordinates in the transformed frame to those in the original, both from -1 to 1.
+        gamma: exponent of the intensities [M,1,1,1].
     """
 
     matrix: Tensor
     gamma: Tensor
 
     @classmethod
-    def draw(cls, strength: Tensor, frames: int, aspect: float) -> Self:
-        """Draw one change for each clip, with PyTorch's random numbers.
+    def sample(cls, strength: Tensor, num_frames: int, aspect: float) -> Self:
+        """Sample one transform for each clip, with PyTorch's global random generator.
 
         Args:
-            strength: of each clip's change [B]; 0 leaves the clip as it is.
-            frames: of a clip.
+            strength: magnitude of each clip's transform [B]; 0 gives the identity.
+            num_frames: frames per clip.
             aspect: width of a frame over its height.
         """
-        drawn = (2 * torch.rand(7, len(strength), device=strength.device) - 1) * strength
-        angle, zoom, wider, higher, right, down, gamma = drawn.repeat_interleave(frames, 1)
-        cos, sin = (ROTATION * angle).cos(), (ROTATION * angle).sin()
-        x, y = ((ZOOM * (zoom + stretch / 2)).exp() for stretch in (wider, higher))
-        zero = torch.zeros_like(x)
+        uniform = (2 * torch.rand(7, len(strength), device=strength.device) - 1) * strength
+        angle, zoom, stretch_x, stretch_y, shift_x, shift_y, gamma = uniform.repeat_interleave(num_frames, 1)
+        cos = (MAX_ROTATION * angle).cos()
+        sin = (MAX_ROTATION * angle).sin()
+        scale_x = (MAX_LOG_ZOOM * (zoom + stretch_x / 2)).exp()
+        scale_y = (MAX_LOG_ZOOM * (zoom + stretch_y / 2)).exp()
+        zero = torch.zeros_like(scale_x)
         rows = (
-            (x * cos, -y * sin / aspect, 2 * SHIFT * right),
-            (x * sin * aspect, y * cos, 2 * SHIFT * down),
+            (scale_x * cos, -scale_y * sin / aspect, 2 * MAX_SHIFT * shift_x),
+            (scale_x * sin * aspect, scale_y * cos, 2 * MAX_SHIFT * shift_y),
             (zero, zero, zero + 1),
         )
         matrix = torch.stack([torch.stack(row, 1) for row in rows], 1)
-        return cls(matrix, (GAMMA * gamma).exp()[:, None, None, None])
+        return cls(matrix, (MAX_LOG_GAMMA * gamma).exp()[:, None, None, None])
 
-    def frames(self, frames: Tensor) -> Tensor:
-        """Move frames [M,C,H,W] in 0..1, and change their brightness."""
-        return _sampled(frames, _grid(self.matrix, frames.shape[2:])).clamp(min=0) ** self.gamma
+    def frames(self, transform_frames: Tensor) -> Tensor:
+        """Warp frames [M,C,H,W] in 0..1, and apply the gamma."""
+        return (
+            _resample(transform_frames, _make_sampling_grid(self.matrix, transform_frames.shape[2:])).clamp(min=0)
+            ** self.gamma
+        )
 
-    def features(self, features: Tensor) -> Tensor:
-        """Move features [M,D,h,w], and leave some channels out."""
-        return F.dropout2d(_sampled(features, _grid(self.matrix, features.shape[2:])), DROPOUT)
+    def features(self, transform_features: Tensor) -> Tensor:
+        """Warp features [M,D,h,w], and apply channel dropout."""
+        return F.dropout2d(
+            _resample(transform_features, _make_sampling_grid(self.matrix, transform_features.shape[2:])), DROPOUT
+        )
 
-    def undone(self, logits: Tensor, size: torch.Size) -> Tensor:
-        """Move logits [M,K,h,w] back, to [M,K,*size]. Pixels that had left the frame give no gradient."""
-        grid = _grid(torch.linalg.inv_ex(self.matrix).inverse, size)  # unlike inv, it does not wait for a GPU
-        back = _sampled(logits, grid)
-        return torch.where((grid.abs() <= 1).all(-1)[:, None], back, back.detach())
+    def invert(self, logits: Tensor, size: torch.Size) -> Tensor:
+        """Warp logits [M,K,h,w] back, to [M,K,*size]. Pixels that had left the frame give no gradient."""
+        grid = _make_sampling_grid(
+            torch.linalg.inv_ex(self.matrix).inverse, size
+        )  # unlike inv, it does not wait for a GPU
+        restored = _resample(logits, grid)
+        return torch.where((grid.abs() <= 1).all(-1)[:, None], restored, restored.detach())
 
 
-def _grid(matrix: Tensor, size: torch.Size) -> Tensor:
+def _make_sampling_grid(matrix: Tensor, size: torch.Size) -> Tensor:
     with full_precision(matrix):
         return F.affine_grid(matrix[:, :2], [len(matrix), 1, *size], align_corners=False)
 
 
-def _sampled(x: Tensor, grid: Tensor) -> Tensor:
+def _resample(x: Tensor, grid: Tensor) -> Tensor:
     # on Apple's GPU, older versions of PyTorch have neither this padding nor the gradient
     device = torch.device("cpu") if x.device.type == "mps" else x.device
     return F.grid_sample(x.to(device).float(), grid.to(device), padding_mode="border", align_corners=False).to(x.device)

@@ -1,4 +1,4 @@
-"""MediViSTA-SAM: clips in, masks of every frame out, with or without prompts."""
+"""The MediViSTA-SAM model, which segments every frame of a clip, with or without prompts."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -9,25 +9,25 @@ from torch import Tensor, nn
 from medvid_core import on_host, send
 from medvid_core.errors import ConfigError
 from medvid_core.specs import OutputSpec
-from medvid_medivista_sam.config import PATCH, MediViSTAConfig, count_channels
+from medvid_medivista_sam.config import PATCH_SIZE, MediViSTAConfig, count_channels
 from medvid_medivista_sam.network.attention import Clip
 from medvid_medivista_sam.network.decoder import MaskDecoder
 from medvid_medivista_sam.network.encoder import SamEncoder, VideoEncoder
-from medvid_medivista_sam.network.layers import stored_statistics
+from medvid_medivista_sam.network.layers import use_running_statistics
 from medvid_medivista_sam.network.prompt_encoder import PromptEncoder
 from medvid_medivista_sam.network.prompting import (
     Prompt,
-    carried_order,
-    carried_prompt,
     check_prompts,
-    drawn_prompts,
-    log_odds,
-    mask_odds,
+    compute_log_odds,
+    compute_mask_logits,
+    make_propagated_prompt,
+    plan_propagation,
+    sample_prompts,
 )
 from medvid_medivista_sam.network.stem import Skips
 from medvid_standard.layers import Video, as_batch
 
-UP_STAGES = 4
+NUM_UPSCALING_STEPS = 4
 """Transposed convolutions from tokens to pixels, each of which doubles the resolution."""
 
 
@@ -42,31 +42,35 @@ class Features(NamedTuple):
     image: Tensor
     skips: Skips | None
 
-    def frame(self, index: int) -> Features:
+    def select_frame(self, index: int) -> Features:
         """Return the features of one frame, as a batch of one."""
-        one = slice(index, index + 1)
-        return Features(self.image[one], None if self.skips is None else Skips(*(x[one] for x in self.skips)))
+        frame_slice = slice(index, index + 1)
+        return Features(
+            self.image[frame_slice], None if self.skips is None else Skips(*(x[frame_slice] for x in self.skips))
+        )
 
 
-def min_max(video: Tensor, real: Tensor | None = None) -> Tensor:
-    """Stretch each clip [B,T,1,H,W] to 0..1, based only on its real frames [B,T]; a constant clip becomes 0.
+def normalise_clips(video: Tensor, real: Tensor | None = None) -> Tensor:
+    """Min-max normalise each clip [B,T,1,H,W], based only on its real frames [B,T]; a constant clip becomes 0.
 
     The first version's code uses the minimum and maximum of the whole batch, so a clip's result depends on the other
     clips, and a constant batch gives 0 / 0. For a batch of one clip both are the same.
     """
     low = high = video
     if real is not None:
-        hidden = ~(real | ~real.any(1, keepdim=True))[:, :, None, None, None]
-        low, high = video.masked_fill(hidden, torch.inf), video.masked_fill(hidden, -torch.inf)
-    low, high = low.amin((1, 2, 3, 4), keepdim=True), high.amax((1, 2, 3, 4), keepdim=True)
+        is_padding = ~(real | ~real.any(1, keepdim=True))[:, :, None, None, None]
+        low = video.masked_fill(is_padding, torch.inf)
+        high = video.masked_fill(is_padding, -torch.inf)
+    low = low.amin((1, 2, 3, 4), keepdim=True)
+    high = high.amax((1, 2, 3, 4), keepdim=True)
     span = high - low
     return (video - low) / torch.where(span > 0, span, 1)
 
 
 class MediViSTA(nn.Module):
-    """The network (Kim et al., arXiv 2309.13539, and IEEE JBHI 2025), in the wiring of its configuration.
+    """MediViSTA-SAM (Kim et al., arXiv 2309.13539, and IEEE JBHI 2025): image encoder, prompt encoder, mask decoder.
 
-    `build` makes its parts.
+    `build` creates these three modules for the configured wiring.
     """
 
     def __init__(
@@ -102,9 +106,9 @@ class MediViSTA(nn.Module):
         """
         features, clip = self._encode_batch(batch)
         logits = torch.unflatten(self.decode(features), 0, (clip.clips, clip.frames))
-        prompts = self._prompts(batch)
+        prompts = self._get_prompts(batch)
         if any(prompts):
-            logits = self._follow(logits, features, prompts, clip)
+            logits = self._apply_prompts(logits, features, prompts, clip)
         return {self.output_name: logits}
 
     def features(self, video: Video) -> Tensor:
@@ -115,7 +119,7 @@ class MediViSTA(nn.Module):
     def _encode_batch(self, batch: Mapping[str, Any]) -> tuple[Features, Clip]:
         video, clip = self._read_video(batch)
         if self.config.wiring != "fusion":  # its encoder expects frames as SAM does
-            video = min_max(video, clip.real)
+            video = normalise_clips(video, clip.real)
         return self.encode(video, clip), clip
 
     def encode(self, video: Tensor, clip: Clip) -> Features:
@@ -126,98 +130,122 @@ class MediViSTA(nn.Module):
         return Features(*self.image_encoder(frames, clip, self.config.checkpointing))
 
     def decode(
-        self, features: Features, sparse: Tensor | None = None, dense: Tensor | None = None, given: Tensor | None = None
+        self,
+        features: Features,
+        sparse: Tensor | None = None,
+        dense: Tensor | None = None,
+        use_sparse: Tensor | None = None,
     ) -> Tensor:
-        """Masks of all classes, with or without a prompt.
+        """Predict the masks of all classes, with or without a prompt.
 
         Args:
             features: of M frames.
             sparse: tokens of each frame's prompt, or of all frames' [M or 1,n,256]; None: none.
             dense: maps of each frame's prompt, or of all frames' [M or 1,256,H/16,W/16]; None: none.
-            given: whether `sparse` counts, bool []; None: it does.
+            use_sparse: a bool scalar; if false, `sparse` is ignored. None means true.
 
         Returns:
             Logits [M,K,H,W].
         """
         height, width = features.image.shape[2:]
-        places = self.prompt_encoder.positions(height, width)
-        # a pass for a prompt has one frame, and its batch norms would behave differently later, in the backward pass
+        image_positions = self.prompt_encoder.embed_grid(height, width)
+        # No checkpointing for a prompted pass: it runs with batch norms in evaluation mode, and the recomputation in
+        # the backward pass would not.
         checkpointing = self.config.checkpointing and sparse is None and dense is None
-        sparse = self.prompt_encoder.sparse((PATCH * height, PATCH * width)) if sparse is None else sparse
-        dense = self.prompt_encoder.dense((height, width)) if dense is None else dense
-        logits: Tensor = self.mask_decoder(features.image, places, sparse, dense, features.skips, checkpointing, given)
+        if sparse is None:
+            sparse = self.prompt_encoder.embed_sparse((PATCH_SIZE * height, PATCH_SIZE * width))
+        if dense is None:
+            dense = self.prompt_encoder.embed_dense((height, width))
+        logits: Tensor = self.mask_decoder(
+            features.image, image_positions, sparse, dense, features.skips, checkpointing, use_sparse
+        )
         return logits
 
     def _read_video(self, batch: Mapping[str, Any]) -> tuple[Tensor, Clip]:
-        """Return the video of a batch, and how its frames form clips. ConfigError: it has another shape."""
+        """Return the video of a batch and its clip layout. Raise ConfigError for wrong channels or frame size."""
         video: Tensor = batch["video"]
         channels, height, width = video.shape[2:]
         if channels != count_channels(self.config):
-            wanted = "RGB frames with model.colour=true" if self.config.colour else "grey frames, of one"
-            raise ConfigError(f"The video has {channels} channels; MediViSTA-SAM takes {wanted}.")
-        if height % PATCH or width % PATCH:
+            expected = "RGB frames with model.colour=true" if self.config.colour else "grey frames, of one"
+            raise ConfigError(f"The video has {channels} channels; MediViSTA-SAM takes {expected}.")
+        if height % PATCH_SIZE or width % PATCH_SIZE:
             raise ConfigError(
-                f"Frames of {height}x{width} pixels do not fit: height and width must be multiples of {PATCH} "
+                f"Frames of {height}x{width} pixels do not fit: height and width must be multiples of {PATCH_SIZE} "
                 "(clip.size)."
             )
         return video, Clip(video.shape[0], video.shape[1], batch.get("frame_real"))
 
-    def _prompts(self, batch: Mapping[str, Any]) -> Sequence[Sequence[Prompt]]:
-        """Return the batch's prompts, or in training prompts drawn from its target."""
+    def _get_prompts(self, batch: Mapping[str, Any]) -> Sequence[Sequence[Prompt]]:
+        """Return the batch's prompts, or in training random prompts sampled from its target masks."""
         video: Tensor = batch["video"]
-        given: Sequence[Sequence[Prompt]] = batch.get("prompts") or ()
-        for prompts in given:
+        batch_prompts: Sequence[Sequence[Prompt]] = batch.get("prompts") or ()
+        for prompts in batch_prompts:
             check_prompts(prompts, self.classes, range(video.shape[1]), video.shape[-2:])
-        if any(given) or not (self.training and self.config.prompt_rate and "mask" in batch):
-            return given
-        usable = torch.ones(video.shape[:2], dtype=torch.bool, device="cpu")
+        if any(batch_prompts) or not (self.training and self.config.prompt_rate and "mask" in batch):
+            return batch_prompts
+        is_usable = torch.ones(video.shape[:2], dtype=torch.bool, device="cpu")
         for name in ("frame_real", "mask_labelled"):
             if name in batch:
-                usable = usable & on_host(batch[name])
-        return drawn_prompts(on_host(batch["mask"]), usable, self.classes, self.config.prompt_rate)
+                is_usable = is_usable & on_host(batch[name])
+        return sample_prompts(on_host(batch["mask"]), is_usable, self.classes, self.config.prompt_rate)
 
-    def _follow(self, logits: Tensor, features: Features, prompts: Sequence[Sequence[Prompt]], clip: Clip) -> Tensor:
+    def _apply_prompts(
+        self, logits: Tensor, features: Features, prompts: Sequence[Sequence[Prompt]], clip: Clip
+    ) -> Tensor:
         """Replace the logits [B,T,K,H,W] of prompted classes, in the prompted frames and then in all others.
 
-        Each further frame gets the class's result from its neighbour as a prompt: a mask and the box around it.
+        Prompts are propagated frame by frame: each further frame is prompted with its neighbour's predicted mask and
+        that mask's bounding box.
         """
-        unprompted, logits = logits, logits.clone()
+        unprompted = logits
+        logits = logits.clone()
         real = None if clip.real is None else on_host(clip.real)
-        with stored_statistics(self.mask_decoder):  # a single frame gives no useful statistics
-            for number, given in enumerate(prompts):
-                frames = list(range(clip.frames)) if real is None else real[number].nonzero()[:, 0].tolist()
-                for value in sorted({prompt["class"] for prompt in given}):
-                    channel = value if self.classes > 1 else 0
-                    prompted = {prompt["frame"]: prompt for prompt in given if prompt["class"] == value}
-                    sources = dict(carried_order(list(prompted), frames))
-                    for frame in (*prompted, *sources):
-                        if frame in sources:
-                            prompt = carried_prompt(log_odds(logits[number, sources[frame]].detach(), channel))
-                        elif "neighbour" in (prompt := prompted[frame]):  # the logits of a frame in the next window
-                            prompt = carried_prompt(log_odds(prompt["neighbour"].to(logits.device), channel))
-                        one = features.frame(number * clip.frames + frame)
-                        before = unprompted[number, frame, channel]
-                        logits[number, frame, channel] = self._prompted(one, prompt, channel, before)
+        with use_running_statistics(self.mask_decoder):  # a single frame gives no useful statistics
+            for clip_index, clip_prompts in enumerate(prompts):
+                frames = list(range(clip.frames)) if real is None else real[clip_index].nonzero()[:, 0].tolist()
+                for class_value in sorted({prompt["class"] for prompt in clip_prompts}):
+                    channel = class_value if self.classes > 1 else 0
+                    prompt_by_frame = {
+                        prompt["frame"]: prompt for prompt in clip_prompts if prompt["class"] == class_value
+                    }
+                    source_by_frame = dict(plan_propagation(list(prompt_by_frame), frames))
+                    for frame in (*prompt_by_frame, *source_by_frame):
+                        if frame in source_by_frame:
+                            source_logits = logits[clip_index, source_by_frame[frame]].detach()
+                            prompt = make_propagated_prompt(compute_log_odds(source_logits, channel))
+                        else:
+                            prompt = prompt_by_frame[frame]
+                            if "neighbour" in prompt:  # the logits of a frame in the next window
+                                prompt = make_propagated_prompt(
+                                    compute_log_odds(prompt["neighbour"].to(logits.device), channel)
+                                )
+                        frame_features = features.select_frame(clip_index * clip.frames + frame)
+                        unprompted_logits = unprompted[clip_index, frame, channel]
+                        logits[clip_index, frame, channel] = self._decode_with_prompt(
+                            frame_features, prompt, channel, unprompted_logits
+                        )
         return logits
 
-    def _prompted(self, one: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
+    def _decode_with_prompt(self, frame_features: Features, prompt: Prompt, channel: int, unprompted: Tensor) -> Tensor:
         """Logits [H,W] of one class in one frame, given a prompt; they replace the `unprompted` ones."""
-        return self.decode(one, *self._encoded(one, prompt), prompt.get("boxed"))[0, channel]
+        return self.decode(frame_features, *self._encode_prompt(frame_features, prompt), prompt.get("boxed"))[
+            0, channel
+        ]
 
-    def _encoded(self, one: Features, prompt: Prompt) -> tuple[Tensor, Tensor]:
-        """Tokens [1,n,256] and map [1,256,H/16,W/16] of one frame's prompt."""
-        image = one.image
+    def _encode_prompt(self, frame_features: Features, prompt: Prompt) -> tuple[Tensor, Tensor]:
+        """Return the sparse [1,n,256] and dense [1,256,H/16,W/16] embeddings of one frame's prompt."""
+        image = frame_features.image
         height, width = image.shape[2:]
 
-        def batched(key: str, dtype: torch.dtype) -> Tensor | None:
+        def get_as_batch(key: str, dtype: torch.dtype) -> Tensor | None:
             value = prompt.get(key)
             return None if value is None else send(value, image.device, dtype)[None]
 
-        sparse = self.prompt_encoder.sparse(
-            (PATCH * height, PATCH * width),
-            batched("points", torch.float32),
-            batched("labels", torch.long),
-            batched("box", torch.float32),
+        sparse = self.prompt_encoder.embed_sparse(
+            (PATCH_SIZE * height, PATCH_SIZE * width),
+            get_as_batch("points", torch.float32),
+            get_as_batch("labels", torch.long),
+            get_as_batch("box", torch.float32),
         )
-        odds = mask_odds(prompt, (4 * height, 4 * width), image.device)
-        return sparse, self.prompt_encoder.dense((height, width), odds)
+        mask_logits = compute_mask_logits(prompt, (4 * height, 4 * width), image.device)
+        return sparse, self.prompt_encoder.embed_dense((height, width), mask_logits)

@@ -13,24 +13,25 @@ from medvid_standard.layers import send_constant
 MASK_CHANNELS = 16
 
 NO_POINT = -1
-"""Label of a token that stands for no point; points have the labels 0 (outside) and 1 (inside)."""
+"""Label of a padding point; real points have the labels 0 (outside the object) and 1 (inside)."""
 
-UPPER_LEFT, LOWER_RIGHT = 2, 3
+UPPER_LEFT = 2
+LOWER_RIGHT = 3
 """Indices of the embeddings of a box's corners; points use their label as index."""
 
 
 class FourierPositions(nn.Module):
-    """Random Fourier features of places (Tancik et al., NeurIPS 2020): sin and cos of 2 pi (2x - 1) G."""
+    """Random Fourier features of coordinates (Tancik et al., NeurIPS 2020): sin and cos of 2 pi (2x - 1) G."""
 
     def __init__(self, dim: int) -> None:
         super().__init__()
         self.register_buffer("positional_encoding_gaussian_matrix", torch.randn(2, dim // 2))
 
-    def forward(self, places: Tensor) -> Tensor:
+    def forward(self, coordinates: Tensor) -> Tensor:
         """(x, y) in 0..1, [...,2] -> [...,D]; always in float32, even under autocast."""
-        with full_precision(places):
+        with full_precision(coordinates):
             matrix = self.get_buffer("positional_encoding_gaussian_matrix").float()
-            angle = 2 * math.pi * ((2 * places.float() - 1) @ matrix)
+            angle = 2 * math.pi * ((2 * coordinates.float() - 1) @ matrix)
             return torch.cat([angle.sin(), angle.cos()], -1)
 
 
@@ -54,22 +55,22 @@ class PromptEncoder(nn.Module):
         )
         self.no_mask_embed = nn.Embedding(1, dim)
 
-    def positions(self, height: int, width: int) -> Tensor:
-        """Positions of the centres of the image embedding's cells, [1,D,height,width]."""
+    def embed_grid(self, height: int, width: int) -> Tensor:
+        """Return the position embedding of the centres of the image embedding's cells, [1,D,height,width]."""
         device = self.pe_layer.get_buffer("positional_encoding_gaussian_matrix").device
         y = (torch.arange(height, device=device) + 0.5) / height
         x = (torch.arange(width, device=device) + 0.5) / width
-        places = torch.stack([x.expand(height, width), y[:, None].expand(height, width)], -1)
-        return cast(Tensor, self.pe_layer(places)).permute(2, 0, 1)[None]
+        coordinates = torch.stack([x.expand(height, width), y[:, None].expand(height, width)], -1)
+        return cast(Tensor, self.pe_layer(coordinates)).permute(2, 0, 1)[None]
 
-    def sparse(
+    def embed_sparse(
         self,
         size: tuple[int, int],
         points: Tensor | None = None,
         labels: Tensor | None = None,
         boxes: Tensor | None = None,
     ) -> Tensor:
-        """Tokens of points and boxes.
+        """Embed points and boxes as tokens.
 
         Args:
             size: height and width of the frame in pixels.
@@ -80,32 +81,34 @@ class PromptEncoder(nn.Module):
         Returns:
             [P,N',D]: N tokens of points, and one more where there is no box; two of the box. Without either [1,0,D].
         """
-        found = []
+        embeddings = []
         if points is not None and labels is not None:
             if boxes is None:  # SAM always expects one more token after the points, from a box or empty
                 points = torch.cat([points, points.new_zeros(len(points), 1, 2)], 1)
                 labels = torch.cat([labels, labels.new_full((len(labels), 1), NO_POINT)], 1)
-            found.append(self._points(size, points, labels))
+            embeddings.append(self._embed_points(size, points, labels))
         if boxes is not None:
-            corners = self._places(size, torch.unflatten(boxes, -1, (2, 2)))
-            found.append(corners + torch.cat([self._embedding(kind) for kind in (UPPER_LEFT, LOWER_RIGHT)]))
-        return torch.cat(found, 1) if found else self.no_mask_embed.weight.new_zeros(1, 0, self.dim)
+            corners = self._embed_coordinates(size, torch.unflatten(boxes, -1, (2, 2)))
+            embeddings.append(
+                corners + torch.cat([self._get_label_embedding(kind) for kind in (UPPER_LEFT, LOWER_RIGHT)])
+            )
+        return torch.cat(embeddings, 1) if embeddings else self.no_mask_embed.weight.new_zeros(1, 0, self.dim)
 
-    def dense(self, grid: tuple[int, int], masks: Tensor | None = None) -> Tensor:
-        """Map of masks, logits [P,1,4h,4w] -> [P,D,h,w]; without masks, the embedding for "no mask" [1,D,h,w]."""
+    def embed_dense(self, grid: tuple[int, int], masks: Tensor | None = None) -> Tensor:
+        """Embed mask logits [P,1,4h,4w] -> [P,D,h,w]; without masks, return the "no mask" embedding [1,D,h,w]."""
         if masks is not None:
             return cast(Tensor, self.mask_downscaling(masks))
         return self.no_mask_embed.weight[:, :, None, None].expand(1, self.dim, *grid)
 
-    def _points(self, size: tuple[int, int], points: Tensor, labels: Tensor) -> Tensor:
-        known = torch.stack([self._embedding(0)[0], self._embedding(1)[0]])[labels.clamp(min=0)]
-        return torch.where(
-            labels[..., None] == NO_POINT, self.not_a_point_embed.weight, self._places(size, points) + known
-        )
+    def _embed_points(self, size: tuple[int, int], points: Tensor, labels: Tensor) -> Tensor:
+        label_table = torch.stack([self._get_label_embedding(0)[0], self._get_label_embedding(1)[0]])
+        label_embeddings = label_table[labels.clamp(min=0)]
+        embeddings = self._embed_coordinates(size, points) + label_embeddings
+        return torch.where(labels[..., None] == NO_POINT, self.not_a_point_embed.weight, embeddings)
 
-    def _embedding(self, kind: int) -> Tensor:
-        return cast(nn.Embedding, self.point_embeddings[kind]).weight
+    def _get_label_embedding(self, label: int) -> Tensor:
+        return cast(nn.Embedding, self.point_embeddings[label]).weight
 
-    def _places(self, size: tuple[int, int], places: Tensor) -> Tensor:
-        """Positions of pixels' centres, [...,2] -> [...,D]."""
-        return cast(Tensor, self.pe_layer((places + 0.5) / send_constant((size[1], size[0]), places)))
+    def _embed_coordinates(self, size: tuple[int, int], coordinates: Tensor) -> Tensor:
+        """Return the position embedding of pixel centres, [...,2] -> [...,D]."""
+        return cast(Tensor, self.pe_layer((coordinates + 0.5) / send_constant((size[1], size[0]), coordinates)))

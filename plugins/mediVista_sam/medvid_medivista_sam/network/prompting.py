@@ -1,4 +1,4 @@
-"""Prompts of a clip: checked, drawn from a target in training, carried from frame to frame."""
+"""Prompts (points, boxes and masks): validation, random sampling for training, and propagation between frames."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
@@ -11,25 +11,28 @@ from torch import Tensor
 from medvid_core.errors import DataError
 
 Prompt = Mapping[str, Any]
-"""``class`` (its value in masks: 1 to K-1, and 1 where K = 1), ``frame`` (index in the clip), and any of ``points``
+"""A prompt for one class in one frame.
+
+It has ``class`` (its value in masks: 1 to K-1, and 1 where K = 1), ``frame`` (index in the clip), and any of ``points``
 [N,2] (x and y in pixels of the tensor) with ``labels`` [N] (1 inside, 0 outside), ``box`` [4] (x0, y0, x1, y1) and
-``mask`` [H,W] (inside from 0.5)."""
+``mask`` [H,W] (inside from 0.5).
+"""
 
-CERTAIN = 10.0
-"""Logit of certain pixels in a given mask, and the limit for logits carried between frames."""
-
-
-def objects(classes: int) -> range:
-    """Mask values that can be prompted: all classes but the background."""
-    return range(1, max(2, classes))
+MAX_MASK_LOGIT = 10.0
+"""Magnitude of the logits that encode a binary mask prompt, and the limit for logits propagated between frames."""
 
 
-def check_prompts(prompts: Sequence[Prompt], classes: int, frames: Collection[int], size: Sequence[int]) -> None:
-    """Refuse invalid prompts of one clip.
+def list_foreground_classes(num_classes: int) -> range:
+    """Return the mask values that can be prompted: all classes but the background."""
+    return range(1, max(2, num_classes))
+
+
+def check_prompts(prompts: Sequence[Prompt], num_classes: int, frames: Collection[int], size: Sequence[int]) -> None:
+    """Validate the prompts of one clip.
 
     Args:
         prompts: of the clip.
-        classes: K.
+        num_classes: K.
         frames: the clip's frames.
         size: height and width.
 
@@ -37,122 +40,133 @@ def check_prompts(prompts: Sequence[Prompt], classes: int, frames: Collection[in
         DataError: a class or frame does not exist, a shape is wrong, a prompt is empty, or a class has two prompts in
             one frame.
     """
-    known, taken = objects(classes), set[tuple[int, int]]()
+    foreground_classes = list_foreground_classes(num_classes)
+    prompted_pairs: set[tuple[int, int]] = set()
     for prompt in prompts:
-        what = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
-        if prompt["class"] not in known:
-            raise DataError(f"{what}: no such class. Classes for prompts: {', '.join(map(str, known))}.")
+        subject = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
+        if prompt["class"] not in foreground_classes:
+            raise DataError(
+                f"{subject}: no such class. Classes for prompts: {', '.join(map(str, foreground_classes))}."
+            )
         if prompt["frame"] not in frames:
-            raise DataError(f"{what}: no such frame. The clip has {', '.join(map(str, frames))}.")
-        check_prompt(prompt, size, taken)
+            raise DataError(f"{subject}: no such frame. The clip has {', '.join(map(str, frames))}.")
+        check_prompt(prompt, size, prompted_pairs)
 
 
-def check_prompt(prompt: Prompt, size: Sequence[int], taken: set[tuple[int, int]]) -> None:
-    """Refuse a prompt that is malformed, or whose class and frame are ``taken``; add these."""
-    what = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
+def check_prompt(prompt: Prompt, size: Sequence[int], prompted_pairs: set[tuple[int, int]]) -> None:
+    """Validate one prompt, and add its (class, frame) to ``prompted_pairs``, which must not contain it yet."""
+    subject = f"The prompt of class {prompt['class']} on frame {prompt['frame']}"
     mask, points, labels, box = (prompt.get(key) for key in ("mask", "points", "labels", "box"))
-    if (prompt["class"], prompt["frame"]) in taken:
-        raise DataError(f"{what} is there twice. Put both into one.")
-    taken.add((prompt["class"], prompt["frame"]))
+    if (prompt["class"], prompt["frame"]) in prompted_pairs:
+        raise DataError(f"{subject} is there twice. Put both into one.")
+    prompted_pairs.add((prompt["class"], prompt["frame"]))
     if mask is None and points is None and box is None:
-        raise DataError(f"{what} is empty: it needs points with labels, a box or a mask.")
+        raise DataError(f"{subject} is empty: it needs points with labels, a box or a mask.")
     if mask is not None and np.shape(mask) != tuple(size):
-        raise DataError(f"{what}: its mask is {list(np.shape(mask))}, the frame {list(size)}.")
+        raise DataError(f"{subject}: its mask is {list(np.shape(mask))}, the frame {list(size)}.")
     if box is not None and np.shape(box) != (4,):
-        raise DataError(f"{what}: a box is [x0, y0, x1, y1].")
+        raise DataError(f"{subject}: a box is [x0, y0, x1, y1].")
     if points is not None and (labels is None or len(points) == 0 or np.shape(points) != (*np.shape(labels), 2)):
-        raise DataError(f"{what}: points are [N, 2], at least one, with as many labels.")
+        raise DataError(f"{subject}: points are [N, 2], at least one, with as many labels.")
     if labels is not None and not {int(label) for label in labels} <= {0, 1}:
-        raise DataError(f"{what}: a label is 1, inside, or 0, outside.")
+        raise DataError(f"{subject}: a label is 1, inside, or 0, outside.")
 
 
-def drawn_prompts(mask: Tensor, usable: Tensor, classes: int, rate: float) -> list[list[Prompt]]:
-    """Draw prompts of training clips from their targets, with PyTorch's random numbers.
+def sample_prompts(mask: Tensor, is_usable: Tensor, num_classes: int, rate: float) -> list[list[Prompt]]:
+    """Sample prompts for training clips from their target masks, with PyTorch's global random generator.
 
     Args:
         mask: class of each pixel [B,T,H,W].
-        usable: [B,T], real and labelled frames.
-        classes: K.
-        rate: share of clips that get a prompt.
+        is_usable: [B,T], real and labelled frames.
+        num_classes: K.
+        rate: probability that a clip gets a prompt.
 
     Returns:
         For each clip no prompt or one: for a class in a frame that shows it, with equal probability a point inside or
             the box around it.
     """
-    known = objects(classes)
-    shown = torch.stack([(mask == k).flatten(2).any(2) & usable for k in known], 2).cpu()  # [B,T,K']
-    drawn: list[list[Prompt]] = []
-    for clip, present in enumerate(shown):
-        candidates = present.nonzero().tolist()
+    foreground_classes = list_foreground_classes(num_classes)
+    is_present = torch.stack(
+        [(mask == k).flatten(2).any(2) & is_usable for k in foreground_classes], 2
+    ).cpu()  # [B,T,K']
+    prompts: list[list[Prompt]] = []
+    for clip, is_present_in_clip in enumerate(is_present):
+        candidates = is_present_in_clip.nonzero().tolist()
         if torch.rand(()) >= rate or not candidates:
-            drawn.append([])
+            prompts.append([])
             continue
-        frame, number = candidates[int(torch.randint(len(candidates), ()))]
-        inside = mask[clip, frame] == known[number]
-        prompt: dict[str, Any] = {"class": known[number], "frame": frame}
+        frame, class_index = candidates[int(torch.randint(len(candidates), ()))]
+        inside = mask[clip, frame] == foreground_classes[class_index]
+        prompt: dict[str, Any] = {"class": foreground_classes[class_index], "frame": frame}
         if torch.rand(()) < 0.5:
             pixel = inside.nonzero()[int(torch.randint(int(inside.sum()), ()))]  # row, column
             prompt |= {"points": pixel.flip(0)[None].float(), "labels": torch.ones(1, dtype=torch.long)}
         else:
-            prompt["box"] = _box(inside)
-        drawn.append([prompt])
-    return drawn
+            prompt["box"] = _compute_box(inside)
+        prompts.append([prompt])
+    return prompts
 
 
-def carried_order(prompted: Sequence[int], frames: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """Frames without a prompt, each with the neighbour that provides its prompt.
+def plan_propagation(prompted: Sequence[int], frames: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Yield each unprompted frame, with the neighbouring frame whose prediction provides its prompt.
 
     The order runs outwards from the prompted frames, so that the neighbour always comes first. The neighbour lies
     towards the nearest prompted frame, or the earlier one of two equally near.
 
     Args:
         prompted: frames with a prompt, at least one.
-        frames: real frames, rising.
+        frames: real frames, in ascending order.
     """
     order = sorted({*prompted, *frames})
-    places = {frame: place for place, frame in enumerate(order)}
+    position_by_frame = {frame: position for position, frame in enumerate(order)}
 
-    def nearest(frame: int) -> int:
-        return min(sorted(prompted), key=lambda other: abs(places[other] - places[frame]))
+    def find_nearest_prompt(frame: int) -> int:
+        return min(sorted(prompted), key=lambda other: abs(position_by_frame[other] - position_by_frame[frame]))
 
-    for frame in sorted(set(places) - set(prompted), key=lambda frame: abs(places[nearest(frame)] - places[frame])):
-        towards = 1 if nearest(frame) > frame else -1
-        yield frame, order[places[frame] + towards]
+    def measure_distance(frame: int) -> int:
+        return abs(position_by_frame[find_nearest_prompt(frame)] - position_by_frame[frame])
+
+    for frame in sorted(set(position_by_frame) - set(prompted), key=measure_distance):
+        direction = 1 if find_nearest_prompt(frame) > frame else -1
+        yield frame, order[position_by_frame[frame] + direction]
 
 
-def log_odds(logits: Tensor, channel: int) -> Tensor:
+def compute_log_odds(logits: Tensor, channel: int) -> Tensor:
     """Logits [K,H,W] of all classes -> logits of one class against all others [H,W]."""
     if len(logits) == 1:
         return logits[0]
     return logits[channel] - torch.cat([logits[:channel], logits[channel + 1 :]]).logsumexp(0)
 
 
-def carried_prompt(odds: Tensor) -> Prompt:
-    """Prompt for the next frame from the log odds [H,W] in this one: their map, and the box around positive values.
+def make_propagated_prompt(odds: Tensor) -> Prompt:
+    """Make the next frame's prompt from this frame's log odds [H,W]: the logits and the box around positive values.
 
-    The map is clipped to the logits of certainty. So that no GPU is waited for, there is always a box, and ``boxed`` []
-    says if it counts.
+    The logits are clipped to `MAX_MASK_LOGIT`. To avoid a GPU synchronisation, the prompt always has a box, and the
+    bool scalar ``boxed`` indicates whether it is valid.
     """
     inside = odds > 0
-    return {"odds": odds.clamp(-CERTAIN, CERTAIN), "box": _box(inside), "boxed": inside.any()}
+    return {"odds": odds.clamp(-MAX_MASK_LOGIT, MAX_MASK_LOGIT), "box": _compute_box(inside), "boxed": inside.any()}
 
 
 def find_box(inside: Tensor) -> Tensor | None:
     """Return the box [4] around the pixels of a mask, bool [H,W]; None if it is empty."""
-    return _box(inside) if inside.any() else None
+    return _compute_box(inside) if inside.any() else None
 
 
-def mask_odds(prompt: Prompt, size: tuple[int, int], device: torch.device) -> Tensor | None:
-    """Return the map of a prompt as SAM takes it, logits [1,1,*size]; None if the prompt has no mask."""
+def compute_mask_logits(prompt: Prompt, size: tuple[int, int], device: torch.device) -> Tensor | None:
+    """Return a prompt's mask as SAM's dense input, logits [1,1,*size]; None if the prompt has no mask."""
     odds = prompt.get("odds")
     if prompt.get("mask") is not None:
-        odds = (torch.as_tensor(prompt["mask"], device=device).float() >= 0.5).float().mul(2).sub(1) * CERTAIN
+        inside = torch.as_tensor(prompt["mask"], device=device).float() >= 0.5
+        odds = inside.float().mul(2).sub(1) * MAX_MASK_LOGIT
     if odds is None:
         return None
     return F.interpolate(odds[None, None].float(), size, mode="bilinear", align_corners=False, antialias=True)
 
 
-def _box(inside: Tensor) -> Tensor:
-    lines = inside.any(0).int(), inside.any(1).int()
-    edges = [*(line.argmax() for line in lines), *(len(line) - 1 - line.flip(0).argmax() for line in lines)]
-    return torch.stack(edges).float()
+def _compute_box(inside: Tensor) -> Tensor:
+    """Return the bounding box (x0, y0, x1, y1) of a bool mask [H,W], without a GPU synchronisation."""
+    projections = inside.any(0).int(), inside.any(1).int()
+    first_pixels = [projection.argmax() for projection in projections]
+    last_pixels = [len(projection) - 1 - projection.flip(0).argmax() for projection in projections]
+    return torch.stack([*first_pixels, *last_pixels]).float()

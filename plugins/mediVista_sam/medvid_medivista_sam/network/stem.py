@@ -1,4 +1,4 @@
-"""The U-shaped convolutional stem: frames to tokens, and finer features for the way back up."""
+"""The convolutional stem, a U-Net encoder that turns frames into tokens and skip features for the decoder."""
 
 import itertools
 from typing import NamedTuple
@@ -21,7 +21,7 @@ class Skips(NamedTuple):
 
 
 class Stem(nn.Module):
-    """Five times two convolutions, with max pooling between; the last level has the tokens' D channels."""
+    """Five double convolutions with max pooling between them; the last level has the tokens' D channels."""
 
     def __init__(self, dim: int) -> None:
         super().__init__()
