@@ -1,4 +1,7 @@
-"""What PanEcho and EchoPrime answer without any training, from their pooled features. For research; no diagnosis."""
+"""The predictions of PanEcho's and EchoPrime's published heads, computed from pooled features without any training.
+
+They are for research only, not for diagnosis.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -10,23 +13,37 @@ from torchvision.models import convnext_base
 from medvid_core.weights import load_strictly
 
 PANECHO_NORMAL = (
-    *("MVStenosis", "AVStructure", "RASize", "RVSystolicFunction", "pericardial-effusion"),
-    *("LVWallThickness-increased-modsev", "LVWallThickness-increased-any"),
+    "MVStenosis",
+    "AVStructure",
+    "RASize",
+    "RVSystolicFunction",
+    "pericardial-effusion",
+    "LVWallThickness-increased-modsev",
+    "LVWallThickness-increased-any",
 )
-"""PanEcho's binary tasks whose logit stands for "normal"."""
+"""PanEcho's binary tasks in which a positive logit means "normal"."""
 
 PANECHO_ABNORMAL = ("LVWallMotionAbnormalities", "LVOT20mmHg", "RAP-8-or-higher")
-"""Its other binary tasks."""
+"""PanEcho's binary tasks in which a positive logit means "abnormal"."""
 
 ECHOPRIME_VIEWS = (
-    *("A2C", "A3C", "A4C", "A5C", "Apical_Doppler", "Doppler_Parasternal_Long", "Doppler_Parasternal_Short"),
-    *("Parasternal_Long", "Parasternal_Short", "SSN", "Subcostal"),
+    "A2C",
+    "A3C",
+    "A4C",
+    "A5C",
+    "Apical_Doppler",
+    "Doppler_Parasternal_Long",
+    "Doppler_Parasternal_Short",
+    "Parasternal_Long",
+    "Parasternal_Short",
+    "SSN",
+    "Subcostal",
 )
 """The classes of EchoPrime's view classifier, in order."""
 
 
 def panecho_answers(state: Mapping[str, Tensor], pooled: Tensor) -> dict[str, Tensor]:
-    """Return PanEcho's answers for clips. For a study, average over the clips of each video, then over the videos.
+    """Return PanEcho's predictions for clips. For a study, average over each video's clips, then over the videos.
 
     Args:
         state: ``panecho.pt``, from `medvid_core.weights.read_state`.
@@ -36,15 +53,16 @@ def panecho_answers(state: Mapping[str, Tensor], pooled: Tensor) -> dict[str, Te
         By task: a measurement [B,1], the probability of a finding [B,1], or those of grades in alphabetical order
         [B,3]. As in the original, the strain ``GLS`` lacks its sign: multiply it by -1.
     """
-    found = {}
-    for task in [key.removesuffix("_head.1.bias") for key in state if key.endswith("_head.1.bias")]:
+    predictions = {}
+    tasks = [key.removesuffix("_head.1.bias") for key in state if key.endswith("_head.1.bias")]
+    for task in tasks:
         value = F.linear(pooled, state[f"{task}_head.1.weight"], state[f"{task}_head.1.bias"])
         if task in PANECHO_NORMAL:
             value = -value
         if task in (*PANECHO_NORMAL, *PANECHO_ABNORMAL):
             value = value.sigmoid()
-        found[task] = value.softmax(1) if value.shape[1] > 1 else value
-    return found
+        predictions[task] = value.softmax(1) if value.shape[1] > 1 else value
+    return predictions
 
 
 def echoprime_view_classifier(state: Mapping[str, Tensor]) -> nn.Module:
@@ -63,7 +81,7 @@ def echoprime_similarities(
 ) -> dict[str, Tensor]:
     """Compare a study with EchoPrime's candidate studies, for each section of a report (Vukadinovic et al., 2026).
 
-    Sections go by name. The released code finds them by position, which is wrong for all but the left ventricle.
+    Sections are looked up by name. The released code uses their position, which is right only for the left ventricle.
 
     Args:
         pooled: the encoder's vector of each clip [n,512].
@@ -74,10 +92,13 @@ def echoprime_similarities(
     Returns:
         Cosine similarities [M] by section; NaN if the study has no view that counts for it.
     """
-    sums = {name: weights[list(views)] @ pooled for name, weights in sections.items()}
-    return {name: candidates @ (total / total.norm()) for name, total in sums.items()}
+    section_embeddings = {name: weights[list(views)] @ pooled for name, weights in sections.items()}
+    return {name: candidates @ (total / total.norm()) for name, total in section_embeddings.items()}
 
 
 def echoprime_answer(similarities: Tensor, labels: Tensor, neighbours: int = 50) -> float:
-    """Return the mean label of the most similar candidates; both tensors are [M], and NaN stands for unknown."""
-    return torch.nan if similarities.isnan().any() else float(labels[similarities.topk(neighbours).indices].nanmean())
+    """Predict a label by k-nearest-neighbour averaging over the candidates. Both tensors are [M]; NaN means unknown."""
+    if similarities.isnan().any():
+        return torch.nan
+    nearest = similarities.topk(neighbours).indices
+    return float(labels[nearest].nanmean())

@@ -1,4 +1,7 @@
-"""The networks that ``preset=auto`` chooses from. Imports no torch."""
+"""The configurations of ``probe`` and ``segmenter`` that the planner chooses from for ``preset=auto``.
+
+`Candidate` explains the fields. This module does not import torch.
+"""
 
 from dataclasses import replace
 
@@ -9,12 +12,12 @@ from medvid_standard.pretrained import DINOV2_S
 _DINOV2 = DINOV2_S.name
 
 
-def _both_sizes(candidate: Candidate) -> tuple[Candidate, Candidate]:
+def _at_full_and_half_size(candidate: Candidate) -> tuple[Candidate, Candidate]:
     """Return a candidate at DINOv2's own size and at half of it: its frames must be multiples of 14 pixels."""
     return replace(candidate, sides=(224,)), replace(candidate, sides=(112,), summary=f"{candidate.summary}, half size")
 
 
-_ADAPTED = Candidate(
+_LORA_PROBE = Candidate(
     summary="DINOv2-S with low-rank adapters and temporal convolutions",
     settings={"model.tuning": "lora", "model.head": "tcn", "model.width": 64, "train.calibrate": True},
     weights=_DINOV2,
@@ -24,7 +27,7 @@ _ADAPTED = Candidate(
     least_steps=800,
     least_patients=FEW_PATIENTS,
 )
-_TEMPORAL = Candidate(
+_TEMPORAL_PROBE = Candidate(
     summary="DINOv2-S, frozen, with a linear probe and temporal convolutions",
     settings={"model.tuning": "frozen", "model.head": "tcn", "model.width": 64, "model.linear_probe": True},
     weights=_DINOV2,
@@ -34,7 +37,7 @@ _TEMPORAL = Candidate(
     least_steps=300,
     least_patients=FEW_PATIENTS,
 )
-_LINEAR = Candidate(
+_LINEAR_PROBE = Candidate(
     summary="DINOv2-S, frozen, with a linear probe alone",
     settings={"model.tuning": "frozen", "model.head": "linear", "model.linear_probe": True, "train.max_steps": 0},
     weights=_DINOV2,
@@ -44,11 +47,13 @@ _LINEAR = Candidate(
     least_steps=1,
 )
 
-PROBE = (
-    _ADAPTED,
-    *_both_sizes(_TEMPORAL),
-    *_both_sizes(_LINEAR),
-    *_both_sizes(replace(_TEMPORAL, least_patients=0)),  # for labels of frames, where every frame is an example
+PROBE_CANDIDATES = (
+    _LORA_PROBE,
+    *_at_full_and_half_size(_TEMPORAL_PROBE),
+    *_at_full_and_half_size(_LINEAR_PROBE),
+    *_at_full_and_half_size(
+        replace(_TEMPORAL_PROBE, least_patients=0)
+    ),  # for labels of frames, where every frame is an example
     Candidate(
         summary="a small VideoMAE, from random weights",
         settings={
@@ -66,7 +71,7 @@ PROBE = (
     ),
 )
 
-SEGMENTER = (
+SEGMENTER_CANDIDATES = (
     Candidate(
         summary="DINOv2-S with low-rank adapters",
         settings={"model.tuning": "lora", "optimizer.lr": 1e-3},
@@ -77,7 +82,7 @@ SEGMENTER = (
         memory=1.5,
         least_steps=1000,
     ),
-    *_both_sizes(
+    *_at_full_and_half_size(
         Candidate(
             summary="DINOv2-S, frozen",
             settings={"model.tuning": "frozen"},

@@ -1,4 +1,4 @@
-"""The encoders by name: the size of each network, and the clips it was trained on. Imports no torch."""
+"""The catalogue of encoders: each one's architecture, and the clips it was trained on. Does not import torch."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -9,15 +9,15 @@ from medvid_core.specs import ClipSpec
 
 @dataclass(frozen=True)
 class Design:
-    """An encoder without its weights.
+    """An encoder's architecture and input preprocessing, without its weights.
 
     Attributes:
         backbone: its class, as ``module:name`` within `medvid_encoders.backbones`.
-        sizes: arguments of the library's network.
-        window: frames that it sees at once; 1 for an image encoder.
-        stride: it takes every n-th frame.
+        sizes: constructor arguments of the library's network.
+        window: number of frames that it processes at once; 1 for an image encoder.
+        stride: temporal stride; it takes every n-th frame.
         size: side of a frame in pixels.
-        resize: see `medvid_encoders.framing.fit`.
+        resize: see `medvid_encoders.framing.crop_and_resize`.
         margin: frames are resized to this multiple of ``size``, then cropped.
         sector: whether everything outside the ultrasound sector of a DICOM file is blacked out.
         bgr: whether the network gets its channels as blue, green, red.
@@ -42,34 +42,36 @@ class Design:
     one_vector: bool = False
 
 
-VITS = {"s": (384, 12, 6), "b": (768, 12, 12), "l": (1024, 24, 16), "h": (1280, 32, 16)}
+VIT_SIZES = {"s": (384, 12, 6), "b": (768, 12, 12), "l": (1024, 24, 16), "h": (1280, 32, 16)}
 """Width, depth and attention heads of the usual Vision Transformers."""
 
-ANY_OF_TIMM = "images:TimmNetwork"
+GENERIC_TIMM_BACKBONE = "images:TimmNetwork"
 """`Design.backbone` of the networks that the catalogue does not list."""
 
-OUR_OWN = ("videomae-mini", "videomae-tiny")
+ENCODERS_WITHOUT_WEIGHTS = ("videomae-mini", "videomae-tiny")
 """Sizes without published weights: for a CPU, and for tests."""
 
-_DECODERS = {"s": (192, 4, 3), "b": (384, 4, 6), "l": (512, 12, 8), "h": (640, 12, 8)}
-_TIMM = {"s": "small", "b": "base", "l": "large"}
+_DECODER_SIZES = {"s": (192, 4, 3), "b": (384, 4, 6), "l": (512, 12, 8), "h": (640, 12, 8)}
+_TIMM_SIZE_NAMES = {"s": "small", "b": "base", "l": "large"}
 
 
-def _vit(width: int, depth: int, heads: int, prefix: str = "") -> dict[str, Any]:
-    """Return sizes under the names that transformers gives them."""
+def _make_vit_config(width: int, depth: int, heads: int, prefix: str = "") -> dict[str, Any]:
+    """Return a Vision Transformer's sizes as arguments of a transformers configuration."""
     return {f"{prefix}hidden_size": width, f"{prefix}num_hidden_layers": depth, f"{prefix}num_attention_heads": heads}
 
 
-def vjepa2(vit: tuple[int, int, int], size: int = 256, stride: int = 4, **more: Any) -> Design:
+def make_vjepa2_design(vit: tuple[int, int, int], size: int = 256, stride: int = 4, **options: Any) -> Design:
     """Return a V-JEPA 2 of a width, depth and number of heads."""
-    return Design("video:VJEPA2", _vit(*vit) | more, 16, stride, size, "short-side", margin=256 / 224)
+    return Design("video:VJEPA2", _make_vit_config(*vit) | options, 16, stride, size, "short-side", margin=256 / 224)
 
 
-def videomae(vit: tuple[int, int, int], decoder: tuple[int, int, int] | None = None, **more: Any) -> Design:
+def make_videomae_design(
+    vit: tuple[int, int, int], decoder: tuple[int, int, int] | None = None, **options: Any
+) -> Design:
     """Return a VideoMAE as pretrained, with the sizes of its decoder, or without them as fine-tuned."""
-    sizes = _vit(*vit) | {"intermediate_size": 4 * vit[0], "use_mean_pooling": decoder is None} | more
+    sizes = _make_vit_config(*vit) | {"intermediate_size": 4 * vit[0], "use_mean_pooling": decoder is None} | options
     if decoder is not None:
-        sizes |= _vit(*decoder, "decoder_") | {"decoder_intermediate_size": 4 * decoder[0]}
+        sizes |= _make_vit_config(*decoder, "decoder_") | {"decoder_intermediate_size": 4 * decoder[0]}
     return Design("video:VideoMAE", sizes, window=16, stride=4, resize="short-side")
 
 
@@ -90,7 +92,7 @@ ENCODERS: Mapping[str, Design] = {
     ),
     "panecho": _PANECHO,
     "panecho-frames": replace(_PANECHO, backbone="echo:PanEchoFrames", window=1, one_vector=False),
-    # the file holds no mean and deviation: these are from the logs of the authors' runs
+    # The checkpoint holds no mean and standard deviation: these are from the logs of the authors' runs.
     "echonet": Design("echo:EchoNet", {}, 32, 2, 112, mean=(0.1294,), std=(0.1966,), padding="zero", one_vector=True),
     "echoclip": Design(
         "images:EchoCLIP",
@@ -101,18 +103,18 @@ ENCODERS: Mapping[str, Design] = {
         std=(0.26862954, 0.26130258, 0.27577711),
         one_vector=True,
     ),
-    **{f"vjepa2-{size}": vjepa2(VITS[size]) for size in "lh"},
-    "vjepa2-g": vjepa2((1408, 40, 22), mlp_ratio=48 / 11),
-    "vjepa2-g-384": vjepa2((1408, 40, 22), size=384, mlp_ratio=48 / 11),
-    "echojepa-l": vjepa2(VITS["l"], size=224, stride=2),
-    **{f"videomae-{size}": videomae(VITS[size], _DECODERS[size]) for size in "sblh"},
-    **{f"videomae-{size}-finetuned": videomae(VITS[size]) for size in "sblh"},
-    "videomae-g-finetuned": videomae((1408, 40, 16), patch_size=14, intermediate_size=6144),
-    "videomae-mini": replace(videomae((96, 4, 3), (64, 2, 2), patch_size=8), window=8, stride=1, size=64),
-    "videomae-tiny": replace(videomae((16, 1, 2), (16, 1, 2), patch_size=8), window=2, stride=1, size=32),
+    **{f"vjepa2-{size}": make_vjepa2_design(VIT_SIZES[size]) for size in "lh"},
+    "vjepa2-g": make_vjepa2_design((1408, 40, 22), mlp_ratio=48 / 11),
+    "vjepa2-g-384": make_vjepa2_design((1408, 40, 22), size=384, mlp_ratio=48 / 11),
+    "echojepa-l": make_vjepa2_design(VIT_SIZES["l"], size=224, stride=2),
+    **{f"videomae-{size}": make_videomae_design(VIT_SIZES[size], _DECODER_SIZES[size]) for size in "sblh"},
+    **{f"videomae-{size}-finetuned": make_videomae_design(VIT_SIZES[size]) for size in "sblh"},
+    "videomae-g-finetuned": make_videomae_design((1408, 40, 16), patch_size=14, intermediate_size=6144),
+    "videomae-mini": replace(make_videomae_design((96, 4, 3), (64, 2, 2), patch_size=8), window=8, stride=1, size=64),
+    "videomae-tiny": replace(make_videomae_design((16, 1, 2), (16, 1, 2), patch_size=8), window=2, stride=1, size=32),
     **{
-        name: Design(backbone, {"model_name": f"vit_{word}_{variant}"})
-        for size, word in _TIMM.items()
+        name: Design(backbone, {"model_name": f"vit_{size_name}_{variant}"})
+        for size, size_name in _TIMM_SIZE_NAMES.items()
         for name, backbone, variant in (
             (f"dinov2-{size}", "images:DINOv2", "patch14_dinov2"),
             (f"dinov2-{size}-reg", "images:DINOv2", "patch14_reg4_dinov2"),
@@ -133,9 +135,9 @@ ENCODERS: Mapping[str, Design] = {
 
 
 def find_design(name: str) -> Design | None:
-    """Return the design in the catalogue or, for any other network of timm, a plain one; None if there is neither."""
+    """Return the catalogue's design, or a default design for any other timm network; None for an unknown name."""
     if name in ENCODERS:
         return ENCODERS[name]
     import timm  # takes seconds
 
-    return Design(ANY_OF_TIMM, {"model_name": name}) if timm.is_model(name) else None
+    return Design(GENERIC_TIMM_BACKBONE, {"model_name": name}) if timm.is_model(name) else None

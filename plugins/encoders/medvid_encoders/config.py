@@ -1,4 +1,4 @@
-"""The settings of the models, and the clip settings that follow from the chosen encoder. Imports no torch."""
+"""Settings of the encoder models, and the defaults that the chosen encoder implies. Does not import torch."""
 
 from dataclasses import dataclass, fields, replace
 from typing import Any
@@ -7,9 +7,9 @@ from medvid_core.config.sections import build_section
 from medvid_core.config.settings import check_setting, require_choice
 from medvid_core.errors import ConfigError, did_you_mean
 from medvid_core.specs import Settings
-from medvid_encoders.catalogue import ENCODERS, OUR_OWN, Design, find_design
+from medvid_encoders.catalogue import ENCODERS, ENCODERS_WITHOUT_WEIGHTS, Design, find_design
 
-IMAGE_FRAMES = 16
+IMAGE_ENCODER_CLIP_FRAMES = 16
 """Frames in a clip of an image encoder, by default."""
 
 _FOR_LINEAR_PROBE = "frozen with model.linear_probe=true"
@@ -23,7 +23,7 @@ class EncoderConfig:
         encoder: name of the encoder, or of any network of timm; ``--weights`` sets it.
         tuning: ``frozen``, ``lora`` (low-rank adapters; Hu et al., ICLR 2022) or ``full``.
         rank: rank of the low-rank adapters.
-        window: frames that a video encoder sees at once; 0: as published. ``clip.frames`` must be a multiple of it.
+        window: frames that a video encoder reads at once; 0: as published. ``clip.frames`` must be a multiple of it.
         colours: order of the channels that the encoder gets: ``published``, ``rgb`` or ``bgr``.
         target_encoder: which of the two encoders in a V-JEPA 2 file is loaded. True: the moving average, which its
             authors evaluate. False: the trained encoder, which they converted for the transformers library.
@@ -61,29 +61,29 @@ class EncoderConfig:
     @property
     def frames(self) -> int:
         """Frames in a clip, by default."""
-        return self.window or (self.design.window if self.design.window > 1 else IMAGE_FRAMES)
+        return self.window or (self.design.window if self.design.window > 1 else IMAGE_ENCODER_CLIP_FRAMES)
 
 
 @dataclass(frozen=True, kw_only=True)
 class ProbeConfig(EncoderConfig):
-    """A head for answers about clips or frames, on an encoder.
+    """An encoder with a head for predictions about clips or frames.
 
     Attributes:
         head: ``linear``, ``attentive``, ``mamba`` or ``tcn`` (dilated convolutions over time).
         features: what the head reads: the encoder's ``tokens``, or the ``pooled`` vector that its authors use.
             ``auto``: the vector for a linear head and for the echo encoders, and otherwise the tokens. If each frame
-            needs its own answer and the encoder sees several frames at once, ``auto`` always takes the tokens.
+            needs its own prediction and the encoder reads several frames at once, ``auto`` always takes the tokens.
         grid: the tokens of a time step are averaged down to this many rows and columns; 0 keeps all.
         width: features inside the head; 0: as many as the encoder's, as in the published attentive probe.
         layers: depth of the head.
         heads: attention heads of the attentive head.
         crop: crop and resize frames as ``published``, or resize the ``whole`` frame.
-        views: for one answer per study, the names of its views; empty: one answer per video.
+        views: for one prediction per study, the names of its views; empty: one prediction per video.
         clips: clips of each view.
         view_stride: the clips of a view take about every n-th frame; 0: as published.
-        view_dropout: probability of hiding a view in training; at least one view is always kept.
+        view_dropout: probability of dropping a view in training; at least one view is always kept.
         scan_backend: how the Mamba head's scan is computed, see ``medvid-run doctor``.
-        linear_probe: after training, fit a linear model on the frozen encoder's features to predict answers about whole
+        linear_probe: after training, fit a linear model on the frozen encoder's features to predict labels of whole
             clips. The head is then used only if it improves the result on the validation patients.
     """
 
@@ -106,8 +106,8 @@ class ProbeConfig(EncoderConfig):
         require_choice("model.head", self.head, ("linear", "attentive", "mamba", "tcn"))
         require_choice("model.features", self.features, ("auto", "tokens", "pooled"))
         require_choice("model.crop", self.crop, ("published", "whole"))
-        for name, least in (("grid", 0), ("width", 0), ("layers", 1), ("heads", 1), ("clips", 1), ("view_stride", 0)):
-            check_setting(getattr(self, name) >= least, f"model.{name}", getattr(self, name), f"at least {least}")
+        for name, minimum in (("grid", 0), ("width", 0), ("layers", 1), ("heads", 1), ("clips", 1), ("view_stride", 0)):
+            check_setting(getattr(self, name) >= minimum, f"model.{name}", getattr(self, name), f"at least {minimum}")
         check_setting(0 <= self.view_dropout < 1, "model.view_dropout", self.view_dropout, "from 0 to below 1")
         check_setting(self.head == "attentive" or not self.views, "model.head", self.head, "attentive with model.views")
         check_setting(self.tuning == "frozen" or not self.linear_probe, "model.tuning", self.tuning, _FOR_LINEAR_PROBE)
@@ -143,7 +143,7 @@ class AutoencoderConfig:
     Attributes:
         encoder: a VideoMAE with its decoder; ``--weights`` sets it.
         window: frames of a clip; 0: as published.
-        mask_ratio: share of the patches that are hidden, the same in all frames.
+        mask_ratio: fraction of the patches that are masked, the same in all frames.
         normalise_targets: whether each patch is predicted relative to its own mean and deviation, as published.
     """
 
@@ -153,8 +153,13 @@ class AutoencoderConfig:
     normalise_targets: bool = True
 
     def __post_init__(self) -> None:
-        able = [name for name, design in ENCODERS.items() if "decoder_hidden_size" in design.sizes]
-        check_setting(self.encoder in able, "model.encoder", self.encoder, f"one with a decoder: {', '.join(able)}")
+        encoders_with_decoder = [name for name, design in ENCODERS.items() if "decoder_hidden_size" in design.sizes]
+        check_setting(
+            self.encoder in encoders_with_decoder,
+            "model.encoder",
+            self.encoder,
+            f"one with a decoder: {', '.join(encoders_with_decoder)}",
+        )
         check_setting(0 < self.mask_ratio < 1, "model.mask_ratio", self.mask_ratio, "between 0 and 1")
 
 
@@ -169,13 +174,15 @@ class UnlabelledConfig:
     read: tuple[str, ...] = ()
 
 
-def _built(kind: type, settings: Settings) -> Any:
-    """Return a model's configuration from the settings so far; core reports unknown keys later."""
-    own = {item.name: settings[f"model.{item.name}"] for item in fields(kind) if f"model.{item.name}" in settings}
-    return build_section(f"{__name__}:{kind.__name__}", "model", own)
+def _build_config(config_class: type, settings: Settings) -> Any:
+    """Build a model's configuration from the settings so far. Unknown keys are ignored here, and reported later."""
+    model_settings = {
+        item.name: settings[f"model.{item.name}"] for item in fields(config_class) if f"model.{item.name}" in settings
+    }
+    return build_section(f"{__name__}:{config_class.__name__}", "model", model_settings)
 
 
-def _clips(config: EncoderConfig) -> dict[str, Any]:
+def _get_clip_settings(config: EncoderConfig) -> dict[str, Any]:
     """Return the clip settings that an encoder was trained with. Clips stay RGB until they enter the encoder."""
     design = config.design
     order = -1 if design.bgr else 1
@@ -190,15 +197,20 @@ def _clips(config: EncoderConfig) -> dict[str, Any]:
 
 
 def encoder_implies(settings: Settings) -> dict[str, Any]:
-    """Return the encoder's clips and, if it is frozen, a sampling with which every epoch finds the same features."""
-    config, trained = _built(EncoderConfig, settings), settings.get("weights")
-    if config.encoder in OUR_OWN and not trained and "model.tuning" not in settings:
-        return _clips(config) | {"model.tuning": "full"}
+    """Return the defaults that the encoder implies; see `ModelSpec.implies`.
+
+    These are its clip settings and, if it is frozen, a fixed sampling, so that every epoch can use cached features.
+    """
+    config = _build_config(EncoderConfig, settings)
+    weights = settings.get("weights")
+    if config.encoder in ENCODERS_WITHOUT_WEIGHTS and not weights and "model.tuning" not in settings:
+        return _get_clip_settings(config) | {"model.tuning": "full"}
     if config.tuning == "frozen":
-        return _clips(config) | {"augment.preset": "none", "clip.sampling": "all"}
-    if config.tuning == "full" and trained and config.encoder not in OUR_OWN:
-        return _clips(config) | {"optimizer.lr_scale": {"encoder": 0.05}}  # the head's rate would erase what it knows
-    return _clips(config)
+        return _get_clip_settings(config) | {"augment.preset": "none", "clip.sampling": "all"}
+    if config.tuning == "full" and weights and config.encoder not in ENCODERS_WITHOUT_WEIGHTS:
+        # The head's learning rate would destroy the pretrained features.
+        return _get_clip_settings(config) | {"optimizer.lr_scale": {"encoder": 0.05}}
+    return _get_clip_settings(config)
 
 
 def probe_implies(settings: Settings) -> Settings:
@@ -207,18 +219,19 @@ def probe_implies(settings: Settings) -> Settings:
     Raises:
         ConfigError: views are named, but the data are not read as studies.
     """
-    config, found = _built(ProbeConfig, settings), encoder_implies(settings)
-    if config.design.sector and config.crop == "published":  # its authors' own mask takes the place of ours
-        found["clip.black_out"] = False
+    config = _build_config(ProbeConfig, settings)
+    implied = encoder_implies(settings)
+    if config.design.sector and config.crop == "published":  # the authors' sector mask replaces medvid's
+        implied["clip.black_out"] = False
     if not config.views:
-        return found
-    found |= {"clip.frames": len(config.views) * config.clips * config.frames, "clip.stride": 1}
+        return implied
+    implied |= {"clip.frames": len(config.views) * config.clips * config.frames, "clip.stride": 1}
     if settings.get("dataset.name", "studies") != "studies":
         raise ConfigError("model.views needs a table with the columns study_id and view: --data TABLE dataset=studies")
-    return found | {f"dataset.{key}": value for key, value in config.layout.items()}
+    return implied | {f"dataset.{key}": value for key, value in config.layout.items()}
 
 
 def autoencoder_implies(settings: Settings) -> Settings:
-    """Return the encoder's clips."""
-    config = _built(AutoencoderConfig, settings)
-    return _clips(EncoderConfig(encoder=config.encoder, window=config.window))
+    """Return the clip settings that the encoder implies."""
+    config = _build_config(AutoencoderConfig, settings)
+    return _get_clip_settings(EncoderConfig(encoder=config.encoder, window=config.window))

@@ -1,4 +1,4 @@
-"""An encoder under a head: frozen, with adapters or trained; and the cache that runs a frozen one once per window."""
+"""The base class of models with a pretrained encoder (frozen, LoRA or fully trained), and their feature cache."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -12,12 +12,12 @@ from medvid_core.config.settings import check_setting
 from medvid_core.data.loader import ClipPlan
 from medvid_core.errors import ConfigError
 from medvid_core.specs import ClipSpec
-from medvid_encoders.backbones import Encoder, build_encoder, library
+from medvid_encoders.backbones import Encoder, build_encoder, import_library
 from medvid_encoders.config import EncoderConfig
 from medvid_standard import prepare
 
 
-class OnEncoder(nn.Module):
+class EncoderModel(nn.Module):
     """The base of models that put a ``head`` on an ``encoder``.
 
     Args:
@@ -28,8 +28,8 @@ class OnEncoder(nn.Module):
 
     Attributes:
         step: frames per time step of the features.
-        grid: their rows and columns.
-        width: their channels.
+        grid: rows and columns of the features.
+        width: channels of the features.
         reads_pixels: whether the head or its loss needs more of a clip than the features.
     """
 
@@ -37,10 +37,12 @@ class OnEncoder(nn.Module):
 
     def __init__(self, config: EncoderConfig, clip: ClipSpec, pooled: bool = False, grid: int = 0) -> None:
         super().__init__()
-        self.config, self.pooled = config, pooled
-        self.encoder = encoder = build_encoder(config.design, config.window, clip.size)
-        whole = f"a multiple of the encoder's window, {encoder.window} (model.window)"
-        check_setting(clip.frames % encoder.window == 0, "clip.frames", clip.frames, whole)
+        self.config = config
+        self.pooled = pooled
+        encoder = build_encoder(config.design, config.window, clip.size)
+        self.encoder = encoder
+        requirement = f"a multiple of the encoder's window, {encoder.window} (model.window)"
+        check_setting(clip.frames % encoder.window == 0, "clip.frames", clip.frames, requirement)
         if not pooled and not encoder.patch:
             raise ConfigError("PanEcho's tokens belong to no frame and no place. Use encoder=panecho-frames.")
         self.step = encoder.window if pooled else encoder.time_stride
@@ -53,7 +55,7 @@ class OnEncoder(nn.Module):
         self.train()
 
     def train(self, mode: bool = True) -> Self:
-        """Leave dropout and batch statistics of the encoder alone, unless all of it is trained."""
+        """Set the mode, but keep the encoder in evaluation mode unless it is fully fine-tuned."""
         super().train(mode)
         self.encoder.train(mode and self.config.tuning == "full")
         return self
@@ -64,19 +66,19 @@ class OnEncoder(nn.Module):
         windows = video.reshape(-1, encoder.window, *video.shape[2:])
         tokens, pooled = encoder(windows.flip(2) if encoder.design.bgr else windows)
         if not self.pooled and self.grid != encoder.grid:
-            # adaptive pooling as a product: Apple's GPU lacks the operation for uneven sizes
-            places = torch.eye(tokens.shape[2]).view(-1, *encoder.grid)
-            tokens = F.adaptive_avg_pool2d(places, self.grid).flatten(1).T.to(tokens) @ tokens
-        found: Tensor = pooled if self.pooled else tokens
-        return found.reshape(video.shape[0], video.shape[1] // self.step, -1, self.width)
+            # Adaptive pooling as a matrix product: Apple's GPU lacks the operation for sizes that do not divide.
+            one_hot_maps = torch.eye(tokens.shape[2]).view(-1, *encoder.grid)
+            tokens = F.adaptive_avg_pool2d(one_hot_maps, self.grid).flatten(1).T.to(tokens) @ tokens
+        features: Tensor = pooled if self.pooled else tokens
+        return features.reshape(video.shape[0], video.shape[1] // self.step, -1, self.width)
 
     def features(self, batch: Mapping[str, Any]) -> tuple[Tensor, Tensor]:
-        """Return the features of a batch, 0 for padding, and which time steps are real [B,T/step]."""
-        found = batch["features"] if "features" in batch else self.encode(batch["video"])
+        """Return the features of a batch, 0 for padding, and a mask of the time steps that are real [B,T/step]."""
+        features = batch["features"] if "features" in batch else self.encode(batch["video"])
         if "frame_real" not in batch:
-            return found, found.new_ones(found.shape[:2], dtype=torch.bool)
-        real = batch["frame_real"].view(found.shape[0], -1, self.step).any(2)
-        return found * real[..., None, None], real
+            return features, features.new_ones(features.shape[:2], dtype=torch.bool)
+        real = batch["frame_real"].view(features.shape[0], -1, self.step).any(2)
+        return features * real[..., None, None], real
 
     def cached_clips(self, clips: ClipPlan) -> ClipPlan:
         """Take features from the cache if the encoder is frozen; see `ClipPlan.adapt_to`."""
@@ -87,23 +89,24 @@ class OnEncoder(nn.Module):
 
 def _add_adapters(encoder: Encoder, rank: int) -> None:
     """Add low-rank adapters to the linear layers of the library's network or, if it has none, to its convolutions."""
-    peft = library("peft")
+    peft = import_library("peft")
     layers = dict(encoder.network.named_modules())
     layers = {name: layer for name, layer in layers.items() if getattr(layer, "groups", 1) == 1}
     has_linear = any(isinstance(layer, nn.Linear) for layer in layers.values())
-    kind = nn.Linear if has_linear else (nn.Conv2d, nn.Conv3d)
-    # as one expression: peft would match a list by its endings
-    names = "|".join(name for name, layer in layers.items() if isinstance(layer, kind))
-    peft.inject_adapter_in_model(peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=names), encoder.network)
+    layer_types = nn.Linear if has_linear else (nn.Conv2d, nn.Conv3d)
+    # A single regular expression, because peft would match a list of names by their suffixes.
+    name_pattern = "|".join(name for name, layer in layers.items() if isinstance(layer, layer_types))
+    peft.inject_adapter_in_model(peft.LoraConfig(r=rank, lora_alpha=rank, target_modules=name_pattern), encoder.network)
 
 
 class CachedFeatures(prepare.CachedFeatures):
     """The cached features of a model's frozen encoder."""
 
-    def __init__(self, model: OnEncoder, clips: ClipPlan) -> None:
+    def __init__(self, model: EncoderModel, clips: ClipPlan) -> None:
         self.model = model
-        encoder, config = model.encoder, model.config
-        # a study in another layout must miss the cache, so that its framing refuses it
+        encoder = model.encoder
+        config = model.config
+        # The layout is part of the cache key, so that a study with another layout is read again, and then rejected.
         study = (getattr(config, "layout", None), clips.config.frames, clips.config.stride)
         settings = {
             "encoder": dataclasses.asdict(encoder.design) | {"backbone": config.encoder},

@@ -1,4 +1,7 @@
-"""What this distribution offers. Imports no torch."""
+"""Plugin entry point: registers the encoder models, and the data sets, task and commands that go with them.
+
+Classes and functions are referenced by ``module:name`` strings, so that this module does not import torch.
+"""
 
 from __future__ import annotations
 
@@ -40,25 +43,25 @@ _SMALL: Settings = {"model.encoder": "videomae-mini"}
 _PUBLISHED: Settings = {"model.grid": 0, "model.width": 0, "model.layers": 4, "model.heads": 16, "optimizer.lr": 1e-4}
 """The attentive probe as V-JEPA 2 and EchoJEPA train it."""
 
-_BLOCKS = (
+_BLOCK_CLASSES = (
     *("VJEPA2Layer", "VideoMAELayer"),  # transformers
     *("Block", "EvaBlock", "ConvNeXtBlock", "MetaFormerBlock"),  # timm
     *("MultiscaleBlock", "CNBlock", "BasicBlock"),  # torchvision
 )
-"""The repeated blocks of all encoders."""
+"""Class names of the repeated blocks of all encoders, which are the units for sharding."""
 
-_AFTER_TOKENS = ("head", "classifier", "fc_norm", "attn_pool", "conv_head", "norm_head", "pre_logits")
+_POOLING_LAYERS = ("head", "classifier", "fc_norm", "attn_pool", "conv_head", "norm_head", "pre_logits")
 """The layers that make an encoder's pooled vector, which a head that reads the tokens does not use."""
 
 
-def _card(summary: str) -> Card:
+def _make_card(summary: str) -> Card:
     return Card(summary=summary, code_license="Apache-2.0")
 
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """Two heads for any encoder, and VideoMAE's pretraining."""
-    from medvid_encoders.candidates import PROBE, SEGMENTER
+    """Register two heads for any encoder, and VideoMAE's pretraining."""
+    from medvid_encoders.candidates import PROBE_CANDIDATES, SEGMENTER_CANDIDATES
     from medvid_encoders.weights import WEIGHTS
 
     card = Card(
@@ -80,14 +83,14 @@ def medvid_models() -> list[ModelSpec]:
             "small": {**_SMALL, "model.head": "tcn", "model.grid": 8, "model.width": 32, "clip.sampling": "all"},
             "published": _PUBLISHED,
         },
-        candidates=PROBE,
+        candidates=PROBE_CANDIDATES,
         clip=ClipSpec(frames=16, size=(224, 224), fixed_frames=True, fixed_size=True),
         recipe={**_RECIPE, "dataset": "motion-phantom", "loss": "by-task"},
         embedded={"dataset.question": "phase"},
         importers={"encoder": "medvid_encoders.importer:import_encoder"},
         recognises="medvid_encoders.importer:recognise",
-        shard_units=_BLOCKS,
-        unused_parameters=(*(f"encoder.network.{layer}.*" for layer in _AFTER_TOKENS), "encoder.fc_norm.*"),
+        shard_units=_BLOCK_CLASSES,
+        unused_parameters=(*(f"encoder.network.{layer}.*" for layer in _POOLING_LAYERS), "encoder.fc_norm.*"),
         card=replace(card, summary="A published encoder with a small head: answers about clips, frames or studies."),
     )
     segmenter = replace(
@@ -100,7 +103,7 @@ def medvid_models() -> list[ModelSpec]:
         framing="",
         presets={"tiny": {**_TINY, "model.width": 32}, "small": _SMALL},
         recipe={**_RECIPE, "optimizer.lr": 3e-3, "train.batch_size": 2},
-        candidates=SEGMENTER,
+        candidates=SEGMENTER_CANDIDATES,
         embedded={},
         card=replace(card, summary="A published encoder with a decoder over its tokens: masks and points."),
     )
@@ -132,12 +135,12 @@ def medvid_models() -> list[ModelSpec]:
             "evaluate.overlays": 0,
         },
         importers=probe.importers,
-        shard_units=_BLOCKS,
+        shard_units=_BLOCK_CLASSES,
         card=replace(
             card,
             summary="VideoMAE's pretraining, which needs no labels: see medvid-run pretrain.",
             paper="Tong et al., VideoMAE, NeurIPS 2022",
-            weights=tuple(each for each in WEIGHTS if any("encoder_to_decoder" in key for key in each.keys)),
+            weights=tuple(weights for weights in WEIGHTS if any("encoder_to_decoder" in key for key in weights.keys)),
         ),
     )
     return [probe, segmenter, autoencoder]
@@ -145,7 +148,7 @@ def medvid_models() -> list[ModelSpec]:
 
 @hookimpl
 def medvid_datasets() -> list[DatasetSpec]:
-    """Studies of several views, and videos without labels."""
+    """Register the data sets for studies of several views, and for videos without labels."""
     studies = "medvid_encoders.studies"
     return [
         DatasetSpec(
@@ -156,7 +159,9 @@ def medvid_datasets() -> list[DatasetSpec]:
             unlabelled=f"{studies}:unlabelled",
             config=f"{studies}:StudiesConfig",
             defaults={"dataset.views": ()},  # a model must name its views
-            card=_card("A table studies.csv with the columns of a manifest, study_id and view: one case per study."),
+            card=_make_card(
+                "A table studies.csv with the columns of a manifest, study_id and view: one case per study."
+            ),
         ),
         DatasetSpec(
             name="unlabelled-videos",
@@ -164,30 +169,31 @@ def medvid_datasets() -> list[DatasetSpec]:
             index="medvid_encoders.pretrain.task:index",
             urls=True,
             config="medvid_encoders.config:UnlabelledConfig",
-            card=_card("All videos of a folder or table, for pretraining; labels are ignored."),
+            card=_make_card("All videos of a folder or table, for pretraining; labels are ignored."),
         ),
     ]
 
 
 @hookimpl
 def medvid_tasks() -> list[TaskSpec]:
-    """The task of pretraining."""
-    card = _card("Fill in hidden parts of a clip; needs no labels.")
+    """Register the task of pretraining."""
+    card = _make_card("Fill in hidden parts of a clip; needs no labels.")
     return [TaskSpec(name="reconstruction", task="medvid_encoders.pretrain.task:Reconstruction", card=card)]
 
 
 @hookimpl
 def medvid_losses() -> list[LossSpec]:
-    """The loss of pretraining."""
+    """Register the loss of pretraining."""
     build = "medvid_encoders.pretrain.task:ReconstructionLoss"
-    card = _card("The network's error in reconstructing hidden patches.")
+    card = _make_card("The network's error in reconstructing hidden patches.")
     return [LossSpec(name="reconstruction", tasks=_RECONSTRUCTION, build=build, card=card)]
 
 
 @hookimpl
 def medvid_metrics() -> list[MetricSpec]:
-    """The metric of pretraining."""
-    build, card = "medvid_encoders.pretrain.task:ReconstructionError", _card("Mean squared error of hidden patches.")
+    """Register the metric of pretraining."""
+    build = "medvid_encoders.pretrain.task:ReconstructionError"
+    card = _make_card("Mean squared error of hidden patches.")
     return [
         MetricSpec(name="reconstruction-error", tasks=_RECONSTRUCTION, build=build, higher_is_better=False, card=card)
     ]
@@ -195,11 +201,12 @@ def medvid_metrics() -> list[MetricSpec]:
 
 @hookimpl
 def medvid_commands() -> list[CommandSpec]:
-    """``pretrain`` and ``features``."""
-    card, ahead = _card("train an encoder on videos without labels"), _card("cache a frozen encoder's features")
+    """Register the commands ``pretrain`` and ``features``."""
+    pretrain_card = _make_card("train an encoder on videos without labels")
+    features_card = _make_card("cache a frozen encoder's features")
     return [
-        CommandSpec(name="pretrain", module="medvid_encoders.pretrain.command", card=card),
-        CommandSpec(name="features", module="medvid_encoders.precompute", card=ahead),
+        CommandSpec(name="pretrain", module="medvid_encoders.pretrain.command", card=pretrain_card),
+        CommandSpec(name="features", module="medvid_encoders.precompute", card=features_card),
     ]
 
 

@@ -36,27 +36,29 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``features``."""
+    """Run the ``features`` command."""
     registry = plugins.registry()
-    settled = TrainingRequest.of(arguments).initial_weights()
-    composed = compose(registry, arguments.model, arguments.data, arguments.settings, arguments.config, settled.listed)
-    fill_cache(settled.dry_session(composed))
+    initial_weights = TrainingRequest.of(arguments).initial_weights()
+    config = compose(
+        registry, arguments.model, arguments.data, arguments.settings, arguments.config, initial_weights.listed
+    )
+    fill_cache(initial_weights.dry_session(config))
 
 
 def fill_cache(session: Session) -> None:
-    """Compute the features that a training will read, each process those of its share of the cases.
+    """Compute and cache the features that a training run will read. Each process takes its shard of the cases.
 
     Raises:
-        ConfigError: the model caches none, or hosts do not share the cache. DataError: some cases cannot be read;
-            raised after all others are done.
+        ConfigError: the model caches no features, or hosts do not share the cache.
+        DataError: some cases cannot be read; raised after all others are done.
     """
     accelerator = session.accelerator
     progress = session.progress
     config = session.config
-    windows = replace(
-        session.scorer.windows, clips=session.scorer.clips.adapt_to(session.network.to(accelerator.device).eval())
-    )
-    if not isinstance(features := windows.clips.features, CachedFeatures):
+    network = session.network.to(accelerator.device).eval()
+    windows = replace(session.scorer.windows, clips=session.scorer.clips.adapt_to(network))
+    features = windows.clips.features
+    if not isinstance(features, CachedFeatures):
         raise ConfigError(
             f"{config.model.name} caches no features with these settings. That takes probe or segmenter, with "
             "model.tuning=frozen and a model.cache other than none."
@@ -65,41 +67,51 @@ def fill_cache(session: Session) -> None:
     if session.training_clip_plan.features is None:
         progress.note("training clips are left out: they are augmented, unless augment.preset=none")
     clips = session.build_dataset()
-    scored = [case for part in dict.fromkeys(("val", session.reported_split)) for case in session.data.list_used(part)]
+    evaluation_cases = [
+        case for split in dict.fromkeys(("val", session.reported_split)) for case in session.data.list_used(split)
+    ]
     rank = accelerator.process_index
-    processes = accelerator.num_processes
-    whole = {config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs}
-    failed: dict[str, str] = {}
-    group = create_waiting_group(processes)
-    with progress:
-        for keys in progress.track(_own_keys(session), "training cases"):
-            failed |= {sample["case_id"]: sample["problem"] for key in keys if (sample := clips[key])["problem"]}
-        for case in progress.track(scored[rank::processes], "scored cases"):
+    num_processes = accelerator.num_processes
+    whole_clip_modes = {
+        config.clip.windows > 0 and task_of(output).belongs_to == "clip" for output in session.info.outputs
+    }
+    failures: dict[str, str] = {}
+    group = create_waiting_group(num_processes)
+    with progress:  # reading a clip or a window fills the cache as a side effect
+        for keys in progress.track(_list_clip_keys_of_process(session), "training cases"):
+            for key in keys:
+                sample = clips[key]
+                if sample["problem"]:
+                    failures[sample["case_id"]] = sample["problem"]
+        for case in progress.track(evaluation_cases[rank::num_processes], "scored cases"):
             try:
-                thinned = thin_and_adapt(session.info, case, windows)
-                for whole_clip in whole:
-                    for _chunk in replace(thinned.windows, whole_clip=whole_clip).batches(thinned.video):
+                prepared = thin_and_adapt(session.info, case, windows)
+                for whole_clip in whole_clip_modes:
+                    for _chunk in replace(prepared.windows, whole_clip=whole_clip).batches(prepared.video):
                         pass
             except DataError as error:
-                failed[case.case_id] = str(error)
+                failures[case.case_id] = str(error)
         if accelerator.is_main_process:  # the run ends with this check, which reads a few shifted windows
             depends_on_position(session.network, session.list_cases_to_score(session.reported_split), windows)
-    failed = gather_results(failed, processes, group)
+    failures = gather_results(failures, num_processes, group)
     progress.say(f"kept in  {features.cache.root}")
-    report_failed(failed)
+    report_failed(failures)
 
 
-def _own_keys(session: Session) -> list[list[ClipKey]]:
-    """Return the clips of all epochs for each training case in this process's share; none if they are not cached."""
+def _list_clip_keys_of_process(session: Session) -> list[list[ClipKey]]:
+    """Return the clips of all epochs for each training case in this process's shard; none if they are not cached."""
     accelerator = session.accelerator
     train = session.config.train
     if session.training_clip_plan.features is None:
         return []
     if train.batch_size == "auto":  # not chosen yet: take all clips of all epochs
-        train.batch_size, train.accumulate, train.max_steps = 1, 1, None
-    found = defaultdict(list)
+        train.batch_size = 1
+        train.accumulate = 1
+        train.max_steps = None
+    keys_by_case = defaultdict(list)
     for keys in plan_batches(session.config, session.data.splits["train"], session.items, int(train.batch_size)):
         for key in keys:
-            if (case := session.items[key.item].case) % accelerator.num_processes == accelerator.process_index:
-                found[case].append(key)
-    return list(found.values())
+            case_index = session.items[key.item].case
+            if case_index % accelerator.num_processes == accelerator.process_index:
+                keys_by_case[case_index].append(key)
+    return list(keys_by_case.values())

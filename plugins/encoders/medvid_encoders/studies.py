@@ -1,4 +1,7 @@
-"""``studies``: the videos of a study as one case, with a fixed slot for each clip of each view."""
+"""The data set ``studies``: all videos of a multi-view study (such as an echocardiogram) as a single case.
+
+A study is presented as one long virtual video, with a fixed slot for each clip of each view.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -18,7 +21,7 @@ from medvid_core.tasks import task_of
 from medvid_standard.datasets import ManifestConfig, manifest
 
 TABLE = "studies.csv"
-SHOWN = 224
+PREVIEW_SIZE = 224
 """Side of the frames in reports, in pixels; the encoder reads the videos themselves."""
 
 
@@ -41,7 +44,7 @@ class StudiesConfig(ManifestConfig):
 
 @dataclass(frozen=True)
 class Slot:
-    """A clip of a study: its video, that video's length, and the frames taken."""
+    """One clip of a study: its source video, that video's length in frames, and the indices of the frames taken."""
 
     source: Source
     length: int
@@ -57,16 +60,20 @@ class Study:
     stride: int
     slots: tuple[Slot | None, ...]
 
-    def parts(self, indices: Array) -> Iterator[tuple[Slot, Array, Array]]:
-        """Yield the clips that frames of the study lie in, with a mask of ``indices`` and the frames of its video."""
-        for number, slot in enumerate(self.slots):
-            inside = indices // self.frames == number
-            if slot is not None and inside.any():
-                yield slot, inside, np.array(slot.frames)[indices[inside] % self.frames]
+    def locate_frames(self, indices: Array) -> Iterator[tuple[Slot, Array, Array]]:
+        """Map frame ``indices`` of the study's virtual video to its source videos.
+
+        Yields:
+            Each slot that they touch, a boolean mask of the ``indices`` in it, and their indices in its video.
+        """
+        for slot_index, slot in enumerate(self.slots):
+            in_slot = indices // self.frames == slot_index
+            if slot is not None and in_slot.any():
+                yield slot, in_slot, np.array(slot.frames)[indices[in_slot] % self.frames]
 
 
 def can_read(root: Path) -> bool:
-    """Whether this is a folder with a ``studies.csv`` and no manifest."""
+    """Return whether this is a folder with a ``studies.csv`` and no manifest."""
     return (root / TABLE).is_file() and not manifest.can_read(root)
 
 
@@ -77,23 +84,25 @@ def index(root: Path | None, config: StudiesConfig) -> Index:
         DataError: as for a manifest; or a row names no study, or the rows of a study contradict each other.
         ConfigError: the views are not among those of the table.
     """
-    return _studies(manifest.index(_table(root), config), config, _table(root))
+    return _group_into_studies(manifest.index(_find_table(root), config), config, _find_table(root))
 
 
 def unlabelled(root: Path | None, config: StudiesConfig) -> Index:
     """List the studies to predict on, as `index` does."""
-    return _studies(manifest.unlabelled(_table(root), config), config, _table(root))
+    return _group_into_studies(manifest.unlabelled(_find_table(root), config), config, _find_table(root))
 
 
-def _table(root: Path | None) -> Path | None:
+def _find_table(root: Path | None) -> Path | None:
     return root / TABLE if root is not None and (root / TABLE).is_file() else root
 
 
-def _studies(videos: Index, config: StudiesConfig, table: Path | None) -> Index:
-    if alone := [case.case_id for case in videos.cases if not case.study_id]:
-        raise DataError(f"The column study_id is empty for {few(alone)}. Name the study of every video.")
+def _group_into_studies(videos: Index, config: StudiesConfig, table: Path | None) -> Index:
+    """Turn an index of single videos into an index of studies, after validating the requested views."""
+    without_study = [case.case_id for case in videos.cases if not case.study_id]
+    if without_study:
+        raise DataError(f"The column study_id is empty for {few(without_study)}. Name the study of every video.")
     counts = Counter(case.view for case in videos.cases)
-    known = f"a list of views in the table's column view: {', '.join(filter(None, counts)) or 'it has none'}"
+    requirement = f"a list of views in the table's column view: {', '.join(filter(None, counts)) or 'it has none'}"
     views = tuple(counts if config.views is None else config.views)
     if not views and any(counts):
         all_views = quoted(f"model.views=[{','.join(filter(None, counts))}]")
@@ -101,13 +110,18 @@ def _studies(videos: Index, config: StudiesConfig, table: Path | None) -> Index:
             f"No views of the studies are named. To read a study as one case, give --model probe {all_views}. Any "
             f"model can read each video as a case: dataset=manifest {quoted(f'dataset.root={table}')}"
         )
-    check_setting(any(view in counts for view in views), "model.views", list(views), known)
-    absent = [view for view in views if view not in counts]
-    # other people's data may lack a view; another spelling is a mistake
-    spelt = {view.casefold().strip() for view in counts}
-    check_setting(not any(view.casefold().strip() in spelt for view in absent), "model.views", list(views), known)
+    check_setting(any(view in counts for view in views), "model.views", list(views), requirement)
+    absent_views = [view for view in views if view not in counts]
+    # External data may lack a view, but a name that differs only in case or spaces is a mistake.
+    normalised_views = {view.casefold().strip() for view in counts}
+    check_setting(
+        not any(view.casefold().strip() in normalised_views for view in absent_views),
+        "model.views",
+        list(views),
+        requirement,
+    )
     check_setting(config.stride >= 1, "dataset.stride", config.stride, "at least 1")
-    # without a patient, the study is the group; studies that share a recording are joined
+    # Without a patient id, the study is the unit of splitting. Studies that share a recording are grouped together.
     grouped = (
         replace(case, group_id=case.study_id) if case.group_id == case.case_id else case for case in videos.cases
     )
@@ -115,31 +129,47 @@ def _studies(videos: Index, config: StudiesConfig, table: Path | None) -> Index:
     by_study: dict[str, list[Case]] = {}
     for case in videos.cases:
         by_study.setdefault(case.study_id, []).append(case)
-    empty = {name: "none of the views" for name, own in by_study.items() if all(c.view not in views for c in own)}
-    cases = tuple(_study(name, own, views, config) for name, own in by_study.items() if name not in empty)
-    used = sum(len({slot.source for slot in case.streams["video"].options.slots if slot}) for case in cases)
-    note = f"{used} of {len(videos.cases)} videos are used; " + ", ".join(f"{v}: {counts[v]}" for v in views)
-    lacking = [f"no study has the view {view!r}.{did_you_mean(view, set(counts) - set(views))}" for view in absent]
+    empty_studies = {}
+    cases = []
+    for study_id, study_videos in by_study.items():
+        if any(video.view in views for video in study_videos):
+            cases.append(_build_study_case(study_id, study_videos, views, config))
+        else:
+            empty_studies[study_id] = "none of the views"
+    num_used = sum(len({slot.source for slot in case.streams["video"].options.slots if slot}) for case in cases)
+    view_counts = ", ".join(f"{view}: {counts[view]}" for view in views)
+    note = f"{num_used} of {len(videos.cases)} videos are used; {view_counts}"
+    absent_view_notes = [
+        f"no study has the view {view!r}.{did_you_mean(view, set(counts) - set(views))}" for view in absent_views
+    ]
     outputs = tuple(output for output in videos.outputs if task_of(output).belongs_to == "clip")
-    listed = {path: "" for case in videos.cases for source in case.streams.values() for path in source.paths}
-    found = Index(cases=cases, outputs=outputs, skipped={**videos.skipped, **empty}, left_out=listed)
-    return replace(found, notes=(*videos.notes, note, *lacking))
+    video_paths = {path: "" for case in videos.cases for source in case.streams.values() for path in source.paths}
+    skipped = {**videos.skipped, **empty_studies}
+    study_index = Index(cases=tuple(cases), outputs=outputs, skipped=skipped, left_out=video_paths)
+    return replace(study_index, notes=(*videos.notes, note, *absent_view_notes))
 
 
-def _study(name: str, videos: Sequence[Case], views: tuple[str, ...], config: StudiesConfig) -> Case:
-    """Join the videos of a study; a label need be in only one of its rows."""
+def _build_study_case(name: str, videos: Sequence[Case], views: tuple[str, ...], config: StudiesConfig) -> Case:
+    """Combine the videos of a study into one case. A label needs to be in only one of its rows."""
     targets = {key: value for video in videos for key, value in video.targets.items()}
-    said = {"patient": {video.group_id for video in videos}, "split": {str(video.split) for video in videos}}
-    said |= {key: {str(video.targets[key]) for video in videos if key in video.targets} for key in targets}
-    if differs := [key for key, values in said.items() if len(values) > 1]:
-        raise DataError(f"The rows of study {name} differ in {few(differs)}. Give all rows of a study the same value.")
+    values_by_column = {
+        "patient": {video.group_id for video in videos},
+        "split": {str(video.split) for video in videos},
+    }
+    values_by_column |= {key: {str(video.targets[key]) for video in videos if key in video.targets} for key in targets}
+    conflicting = [key for key, values in values_by_column.items() if len(values) > 1]
+    if conflicting:
+        raise DataError(
+            f"The rows of study {name} differ in {few(conflicting)}. Give all rows of a study the same value."
+        )
     slots: list[Slot | None] = []
     for view in views:
-        own = [video for video in videos if video.view == view][: config.clips]
-        slots += [] if own else [None] * config.clips
-        for number, video in enumerate(own):
-            count = len(range(number, config.clips, len(own)))
-            for frames in segments(video.frames, config.frames, config.stride, count).tolist():
+        view_videos = [video for video in videos if video.view == view][: config.clips]
+        if not view_videos:
+            slots += [None] * config.clips
+        for video_index, video in enumerate(view_videos):
+            num_clips = len(range(video_index, config.clips, len(view_videos)))  # clips are dealt out in turn
+            for frames in spread_clip_indices(video.frames, config.frames, config.stride, num_clips).tolist():
                 slots.append(Slot(video.streams["video"], video.frames, tuple(frames)))
     paths = tuple(dict.fromkeys(path for slot in slots if slot for path in slot.source.paths))
     study = Study(views, config.frames, config.stride, tuple(slots))
@@ -160,25 +190,30 @@ def _study(name: str, videos: Sequence[Case], views: tuple[str, ...], config: St
     )
 
 
-def segments(length: int, frames: int, stride: int, clips: int) -> Array:
-    """Return the frame numbers [clips,frames] of clips spread over a video, as V-JEPA 2 cuts them without chance.
+def spread_clip_indices(length: int, frames: int, stride: int, clips: int) -> Array:
+    """Return the frame indices [clips,frames] of clips spread over a video, as in V-JEPA 2's deterministic sampling.
 
     Clips overlap if the video is short, and repeat its last frame but one if it is shorter than a clip.
     """
-    span, share = frames * stride, length // clips
-    if share > span:
-        first, shift = np.linspace(0, span, frames).clip(max=span - 1), share
+    span = frames * stride
+    segment_length = length // clips
+    if segment_length > span:
+        offsets = np.linspace(0, span, frames).clip(max=span - 1)
+        shift = segment_length
     else:
         end = min(span, length) - 1
-        first = np.concatenate([np.linspace(0, end, end // stride), np.full(frames - end // stride, end)])
-        first, shift = first.clip(max=max(0, end - 1)), max(0, length - span) // max(1, clips - 1)
-    return first.astype(np.int64) + shift * np.arange(clips)[:, None]
+        offsets = np.concatenate([np.linspace(0, end, end // stride), np.full(frames - end // stride, end)])
+        offsets = offsets.clip(max=max(0, end - 1))
+        shift = max(0, length - span) // max(1, clips - 1)
+    return offsets.astype(np.int64) + shift * np.arange(clips)[:, None]
 
 
 def read_study(source: Source, frames: Sequence[int]) -> Array:
     """Read the clips of a study one after another, uint8 [T,224,224,3]; missing views are black."""
-    found = np.zeros((len(frames), SHOWN, SHOWN, 3), np.uint8)
-    for slot, inside, own in source.options.parts(np.asarray(frames)):
-        images = read_images(replace(slot.source, as_recorded=source.as_recorded), own.tolist())
-        found[inside] = [np.asarray(Image.fromarray(image).resize((SHOWN, SHOWN))) for image in images]
-    return found
+    study_frames = np.zeros((len(frames), PREVIEW_SIZE, PREVIEW_SIZE, 3), np.uint8)
+    for slot, in_slot, video_indices in source.options.locate_frames(np.asarray(frames)):
+        images = read_images(replace(slot.source, as_recorded=source.as_recorded), video_indices.tolist())
+        study_frames[in_slot] = [
+            np.asarray(Image.fromarray(image).resize((PREVIEW_SIZE, PREVIEW_SIZE))) for image in images
+        ]
+    return study_frames

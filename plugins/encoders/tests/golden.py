@@ -19,12 +19,12 @@ from medvid_core.data.sampling import window
 from medvid_core.plugins import registry
 from medvid_core.weights import read_state
 from medvid_encoders import answers
-from medvid_encoders.attentive import AttentivePooler, Slots
+from medvid_encoders.attentive import AttentivePooler, ViewClipEmbedding
 from medvid_encoders.backbones import build_encoder
-from medvid_encoders.catalogue import ENCODERS, videomae, vjepa2
-from medvid_encoders.framing import fit, of_probe, sector
+from medvid_encoders.catalogue import ENCODERS, make_videomae_design, make_vjepa2_design
+from medvid_encoders.framing import crop_and_resize, find_sector, of_probe
 from medvid_encoders.importer import translate
-from medvid_encoders.studies import segments
+from medvid_encoders.studies import spread_clip_indices
 
 read, values = partial(read_tensors, __file__, "encoders"), partial(read_values, __file__, "encoders")
 TINY, FULL = 5e-5, 2e-4
@@ -67,7 +67,7 @@ def loaded(design, state, x, target=True):
 
 
 def vjepa_rows():
-    want, state, design = read("vjepa2_tiny"), published("vjepa2_tiny.pt"), vjepa2((32, 3, 2), 64)
+    want, state, design = read("vjepa2_tiny"), published("vjepa2_tiny.pt"), make_vjepa2_design((32, 3, 2), 64)
     for name, shape in {
         "larger": (1, 3, 8, 96, 96),
         "nonsquare": (1, 3, 4, 48, 80),
@@ -113,7 +113,7 @@ def probe_rows():
 
 def study_probe_rows():
     want, state = read("multiview_probe_tiny"), part(published("multiview_probe_tiny.pt"), "classifiers.0.module.")
-    slots = Slots(32, 3, 2, 0.1).eval()
+    slots = ViewClipEmbedding(32, 3, 2, 0.1).eval()
     slots.load_state_dict({key: value for key, value in state.items() if "_embed" in key})
     for name, present in {"all_present": torch.ones(2, 3), "masked": want["present"]}.items():
         tokens, real = slots(stream("multiview.a.tokens", (2, 6, 5, 32), 1.5), present.bool().repeat_interleave(2, 1))
@@ -131,10 +131,15 @@ def videomae_rows():
         (
             "v2",
             "videomaev2",
-            videomae((44, 4, 4), patch_size=14, intermediate_size=192),
+            make_videomae_design((44, 4, 4), patch_size=14, intermediate_size=192),
             clip("videomae.a.v2.input", 2, 3, 4, 56, 56),
         ),
-        ("finetuned", "videomae_finetuned", videomae((48, 4, 3)), clip("videomae.a.ft.input", 2, 3, 8, 64, 64)),
+        (
+            "finetuned",
+            "videomae_finetuned",
+            make_videomae_design((48, 4, 3)),
+            clip("videomae.a.ft.input", 2, 3, 8, 64, 64),
+        ),
     ):
         state = published(f"{file}_tiny.pth")
         design.sizes["num_hidden_layers"] = sum(key.endswith("q_bias") for key in state)
@@ -144,7 +149,7 @@ def videomae_rows():
     yield compare("finetuned tokens", tokens.flatten(1, 2), want["finetuned.tokens_before_norm"], TINY)
     state, x = published("videomae_pretrained_tiny.pth"), clip("videomae.a.pt.input", 2, 3, 16, 32, 32)
     depth, decoder = (sum(key.endswith("q_bias") for key in part(state, side)) for side in ("encoder.", "decoder."))
-    design = replace(videomae((48, depth, 3), (24, decoder, 3)), size=32)
+    design = replace(make_videomae_design((48, depth, 3), (24, decoder, 3)), size=32)
     yield compare("pretrained", run(design, state, x).tokens.flatten(1, 2), want["pretrained.tokens_normed"], TINY)
     whole = loaded(replace(design, backbone="video:VideoMAEWithDecoder"), state, x).network
     yield compare("with decoder", whole.videomae(x).last_hidden_state, want["pretrained.tokens_normed"], TINY)
@@ -258,7 +263,7 @@ def echoprime_preprocess_rows():
     want, video = read("echoprime_preprocess"), read("video")
     rgb = video["echo_rgb"].numpy()
     dicom = np.stack([cv2.cvtColor(image, cv2.COLOR_YUV2RGB) for image in video["echo_ybr"].numpy()])  # as the original
-    dicom = dicom * sector(dicom)[..., None]
+    dicom = dicom * find_sector(dicom)[..., None]
     for name, frame in (("frame0", 0), ("frame_last", -1)):
         yield compare(f"sector, {name}", dicom[frame, ..., ::-1].copy(), want[f"dicom_short.masked_{name}_bgr"], 0)
     for name, images, colours in (
@@ -288,7 +293,7 @@ def vjepa_preprocess_rows():
     yield compare("centre", pixels, want["eval_crop64"], 1)
     yield compare("normalised", x[:, 0], want["eval_crop64.normalised_frame0"], 1e-3)
     for view in range(3):
-        found, _ = fit(rgb, (64, 64), replace(ENCODERS["vjepa2-l"], margin=1), view / 2)
+        found, _ = crop_and_resize(rgb, (64, 64), replace(ENCODERS["vjepa2-l"], margin=1), view / 2)
         yield compare(f"view {view}", found, want[f"eval_3views_{view}"], 1)
 
 
@@ -297,15 +302,15 @@ def videomae_preprocess_rows():
     for segment, frames in enumerate(([0, 14], [18, 32])):
         for crop in range(3):
             name = f"test.segment{segment}.crop{crop}"
-            yield compare(name, fit(rgb[frames], (64, 64), design, crop / 2)[0], want[name], 1)
-    found, _ = fit(rgb[[0, 2, 4, 6, 9, 11, 13, 15]], (64, 64), replace(design, margin=80 / 64))
+            yield compare(name, crop_and_resize(rgb[frames], (64, 64), design, crop / 2)[0], want[name], 1)
+    found, _ = crop_and_resize(rgb[[0, 2, 4, 6, 9, 11, 13, 15]], (64, 64), replace(design, margin=80 / 64))
     yield compare("validation", found, want["validation_16frames"], 1)
 
 
 def segment_rows():
     for case in values("vjepa2_clip_indices")["cases"]:
         asked = [case[key] for key in ("frames", "frames_per_clip", "frame_step", "num_clips")]
-        yield compare(str(asked), segments(*asked), case["indices"], 0)
+        yield compare(str(asked), spread_clip_indices(*asked), case["indices"], 0)
 
 
 _DINOV2 = {"native": (70, 70), "small": (42, 42), "wide": (56, 98)}

@@ -16,7 +16,7 @@ from medvid_core.models.build import model_spec
 from medvid_core.weights import read_state
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS
-from medvid_encoders.framing import Framing, fit, sector
+from medvid_encoders.framing import Framing, crop_and_resize, find_sector
 from medvid_encoders.importer import translate
 
 
@@ -63,12 +63,12 @@ def test_frames_on_which_the_original_echoprime_fails():
     """The sector covers the corner, and the sides differ by one pixel."""
     images = np.zeros((2, 113, 112, 3), np.uint8)
     images[0, :60, :60], images[1, :60, :60], images[:, 100:105, 70:] = 100, 120, 255
-    inside = sector(images)
+    inside = find_sector(images)
     assert inside[20:60, 20:60].all()
     assert not inside[70:].any()
-    assert (sector(images[[0, 1, 0]]) >= inside).all()  # a loop that ends on its first frame
-    assert not sector(images[[0, 1, 0]])[70:].any()
-    assert fit(images, (224, 224), ENCODERS["echoprime"])[1] == (11, 11, 91, 90)
+    assert (find_sector(images[[0, 1, 0]]) >= inside).all()  # a loop that ends on its first frame
+    assert not find_sector(images[[0, 1, 0]])[70:].any()
+    assert crop_and_resize(images, (224, 224), ENCODERS["echoprime"])[1] == (11, 11, 91, 90)
 
 
 def test_a_replaced_cine_gets_its_own_sector(tmp_path, monkeypatch):

@@ -18,10 +18,10 @@ from medvid_core import Case, ConfigError, OutputSpec, Source, create_model
 from medvid_core.data.batches import collate
 from medvid_core.data.loader import load_sample
 from medvid_core.data.sampling import window
-from medvid_encoders.attentive import Slots
-from medvid_encoders.backbones import build_encoder, library
-from medvid_encoders.catalogue import ENCODERS, vjepa2
-from medvid_encoders.features import OnEncoder
+from medvid_encoders.attentive import ViewClipEmbedding
+from medvid_encoders.backbones import build_encoder, import_library
+from medvid_encoders.catalogue import ENCODERS, make_vjepa2_design
+from medvid_encoders.features import EncoderModel
 from medvid_encoders.importer import import_encoder
 
 LABEL = OutputSpec(name="label", task="classification", classes=("a", "b"))
@@ -29,7 +29,7 @@ PHASE = OutputSpec(name="phase", task="frame_classification", classes=("a", "b")
 MASK = OutputSpec(name="mask", task="segmentation", classes=("a",))
 VIT = {"embed_dim": 16, "depth": 1, "num_heads": 2}
 SMALL = {
-    "vjepa2-l": vjepa2((16, 1, 2)).sizes,
+    "vjepa2-l": make_vjepa2_design((16, 1, 2)).sizes,
     "videomae-tiny": {},
     "dinov3-s": VIT,
     "endovit": VIT,
@@ -57,9 +57,9 @@ def case(tmp_path):
 @pytest.fixture
 def encoded(monkeypatch):
     """Grows whenever an encoder runs."""
-    calls, encode = [], OnEncoder.encode
+    calls, encode = [], EncoderModel.encode
     spy = functools.wraps(encode)(lambda self, video: calls.append(1) or encode(self, video))
-    monkeypatch.setattr(OnEncoder, "encode", spy)  # it must pass for medvid's own code
+    monkeypatch.setattr(EncoderModel, "encode", spy)  # it must pass for medvid's own code
     return calls
 
 
@@ -170,7 +170,7 @@ def test_an_image_encoder_with_attention_sees_the_order_of_frames():
 
 def test_hiding_views_keeps_one_that_is_there():
     real = torch.tensor([True, False, True]).repeat(500, 1)
-    _, kept = Slots(4, 3, 1, 0.9)(torch.zeros(500, 3, 1, 4), real)
+    _, kept = ViewClipEmbedding(4, 3, 1, 0.9)(torch.zeros(500, 3, 1, 4), real)
     assert kept.any(1).all()
     assert not kept[:, 1].any()
     assert kept.sum() < 550
@@ -195,7 +195,7 @@ def test_a_broken_torchaudio_is_named(tmp_path, monkeypatch):
     )
     monkeypatch.syspath_prepend(tmp_path)
     with pytest.raises(ConfigError, match=r"pip install .*-U torchaudio"):
-        library("needs_audio")
+        import_library("needs_audio")
 
 
 @pytest.mark.slow

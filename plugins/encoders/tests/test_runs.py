@@ -22,7 +22,7 @@ from medvid_core.training import loop
 from medvid_core.weights import read_state
 from medvid_encoders.backbones import build_encoder
 from medvid_encoders.catalogue import ENCODERS
-from medvid_encoders.features import OnEncoder
+from medvid_encoders.features import EncoderModel
 
 golden = load_module(Path(__file__).with_name("golden.py"))
 
@@ -114,9 +114,9 @@ def test_only_trained_encoders_learn_more_slowly(capsys):
 
 @pytest.mark.slow
 def test_a_run_encodes_each_window_once_and_resumes_to_the_bit(echonet, monkeypatch, refused, capsys):
-    calls, encode, step = [], OnEncoder.encode, loop.train_step
+    calls, encode, step = [], EncoderModel.encode, loop.train_step
     spy = functools.wraps(encode)(lambda self, video: calls.append(len(video)) or encode(self, video))
-    monkeypatch.setattr(OnEncoder, "encode", spy)  # it must pass for medvid's own code
+    monkeypatch.setattr(EncoderModel, "encode", spy)  # it must pass for medvid's own code
     words = (
         "--model",
         "probe",

@@ -35,8 +35,8 @@ class SegResNetConfig:
     blocks_down: tuple[int, ...] = (1, 2, 2, 4)
 
     def __post_init__(self) -> None:
-        fills_groups = self.init_filters > 0 and self.init_filters % 8 == 0
-        check_setting(fills_groups, "model.init_filters", self.init_filters, "a positive multiple of 8")
+        divides_into_norm_groups = self.init_filters > 0 and self.init_filters % 8 == 0
+        check_setting(divides_into_norm_groups, "model.init_filters", self.init_filters, "a positive multiple of 8")
         is_valid = len(self.blocks_down) >= 2 and min(self.blocks_down) > 0
         check_setting(is_valid, "model.blocks_down", self.blocks_down, "two or more positive numbers")
 
@@ -56,8 +56,8 @@ class SwinUNETRConfig:
     use_v2: bool = False
 
     def __post_init__(self) -> None:
-        fills_heads = self.feature_size > 0 and self.feature_size % 12 == 0
-        check_setting(fills_heads, "model.feature_size", self.feature_size, "a positive multiple of 12")
+        divides_into_heads = self.feature_size > 0 and self.feature_size % 12 == 0
+        check_setting(divides_into_heads, "model.feature_size", self.feature_size, "a positive multiple of 12")
         is_valid = len(self.depths) == 4 and min(self.depths) > 0
         check_setting(is_valid, "model.depths", self.depths, "four positive numbers")
 
@@ -79,7 +79,7 @@ class FocalConfig(LossConfig):
 
     Attributes:
         include_background: whether the background counts as a class, if there are several classes.
-        gamma: the larger, the less do easy pixels count.
+        gamma: the focusing exponent; larger values give less weight to easy pixels.
     """
 
     gamma: float = 2.0

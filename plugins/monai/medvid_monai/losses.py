@@ -13,28 +13,28 @@ from medvid_core.data.cases import UNLABELLED
 from medvid_core.losses import segmentation_output
 from medvid_monai.config import LossConfig
 
-_CERTAIN = 30.0
-"""A logit so certain that all pixels of a frame together leave less doubt than MONAI's smoothing term of 1e-5."""
+_SATURATED_LOGIT = 30.0
+"""A logit so large that the residual probability, summed over a frame, is below MONAI's smoothing term of 1e-5."""
 
 
 class FrameLoss:
-    """A loss of MONAI, which is a mean over images, as a sum over the annotated frames and their count.
+    """Adapts a MONAI loss, a mean over images, to medvid's `Loss`: a sum over the annotated frames, and their count.
 
     Args:
-        part: the name under which it is logged.
-        loss_class: MONAI's class. It gets the settings, and the activation that the classes call for.
+        term_name: the name under which the loss is logged.
+        loss_class: MONAI's class. It gets the settings, and sigmoid for one class or softmax for several.
         config: the settings.
-        outputs: those of the data set.
+        outputs: the data set's outputs.
     """
 
     def __init__(
         self,
-        part: str,
+        term_name: str,
         loss_class: Callable[..., Callable[[Tensor, Tensor], Tensor]],
         config: LossConfig,
         outputs: tuple[OutputSpec, ...],
     ) -> None:
-        self.part = part
+        self.term_name = term_name
         self.output = segmentation_output(outputs)
         self.is_binary = len(self.output.classes) == 1
         options = asdict(config)
@@ -48,23 +48,23 @@ class FrameLoss:
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
         """Return the number of annotated frames."""
-        return {self.part: _find_annotated(batch).sum()}
+        return {self.term_name: _find_annotated(batch).sum()}
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
         """Return MONAI's value for the annotated frames, times their number."""
         is_annotated = _find_annotated(batch)
         logits = outputs[self.output.name][is_annotated].float()
         if not len(logits):
-            return {self.part: logits.sum()}
-        # Not all of these losses can ignore pixels. So unlabelled ones become background that is predicted rightly.
+            return {self.term_name: logits.sum()}
+        # Not all of these losses can ignore pixels, so unlabelled pixels become correctly predicted background.
         target = batch["mask"][is_annotated][:, None]
         is_unlabelled = target == UNLABELLED
-        background = torch.full_like(logits[:1, :, :1, :1], -_CERTAIN)
+        background = torch.full_like(logits[:1, :, :1, :1], -_SATURATED_LOGIT)
         if not self.is_binary:
-            background[:, 0] = _CERTAIN
+            background[:, 0] = _SATURATED_LOGIT
         logits = torch.where(is_unlabelled, background, logits)
         target = target.masked_fill(is_unlabelled, 0).float()
-        return {self.part: self.loss(logits, target) * len(logits)}
+        return {self.term_name: self.loss(logits, target) * len(logits)}
 
 
 def _find_annotated(batch: Batch) -> Tensor:

@@ -16,8 +16,8 @@ TOLERANCE_PIXELS = 2.0
 """For the surface Dice, outlines agree if they are at most this far apart."""
 
 
-class Overlap(ClassMetric):
-    """A function of MONAI that compares two sets of masks [T,classes,H,W], and returns a score [T,classes]."""
+class OverlapMetric(ClassMetric):
+    """Wraps a MONAI function that compares two sets of masks [T,classes,H,W], and returns a score [T,classes]."""
 
     def __init__(self, function: Callable[..., Tensor], outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(outputs)
@@ -25,11 +25,11 @@ class Overlap(ClassMetric):
 
     def measure(self, frames: ScoredFrames) -> Tensor:
         """Return the score of each frame and foreground class."""
-        return _call(self.function, frames)
+        return _compute_metric(self.function, frames)
 
 
-class Distance(ClassDistance):
-    """A function of MONAI that measures how far two sets of outlines lie apart."""
+class DistanceMetric(ClassDistance):
+    """Wraps a MONAI function that measures the distance between the boundaries of two sets of masks."""
 
     def __init__(self, function: Callable[..., Tensor], outputs: tuple[OutputSpec, ...]) -> None:
         super().__init__(outputs)
@@ -42,13 +42,13 @@ class Distance(ClassDistance):
         finite and a missed structure still counts as the worst result.
         """
         spacing = frames.spacing or (1.0, 1.0)
-        distances = _call(self.function, frames, spacing=spacing)
+        distances = _compute_metric(self.function, frames, spacing=spacing)
         height, width = frames.mask.shape[1:]
         return distances.clamp(max=math.hypot(height * spacing[0], width * spacing[1]))
 
 
-def _call(function: Callable[..., Tensor], frames: ScoredFrames, **options: object) -> Tensor:
-    """Give a function prediction and annotation as bool [T,classes,H,W], without background and unlabelled pixels."""
+def _compute_metric(function: Callable[..., Tensor], frames: ScoredFrames, **options: object) -> Tensor:
+    """Call a MONAI metric on one-hot masks, bool [T,classes,H,W], without background and unlabelled pixels."""
     classes = torch.tensor(frames.foreground).view(-1, 1, 1)
     predicted = (frames.predicted * frames.valid).cpu()[:, None] == classes
     annotated = frames.mask.cpu()[:, None] == classes
@@ -63,9 +63,9 @@ def _compute_surface_dice(predicted: Tensor, annotated: Tensor, include_backgrou
     return scores
 
 
-build_dice = partial(Overlap, metrics.compute_dice)
-build_iou = partial(Overlap, metrics.compute_iou)
-build_surface_dice = partial(Overlap, _compute_surface_dice)
-build_hausdorff = partial(Distance, metrics.compute_hausdorff_distance)
-build_hd95 = partial(Distance, partial(metrics.compute_hausdorff_distance, percentile=95))
-build_assd = partial(Distance, partial(metrics.compute_average_surface_distance, symmetric=True))
+build_dice = partial(OverlapMetric, metrics.compute_dice)
+build_iou = partial(OverlapMetric, metrics.compute_iou)
+build_surface_dice = partial(OverlapMetric, _compute_surface_dice)
+build_hausdorff = partial(DistanceMetric, metrics.compute_hausdorff_distance)
+build_hd95 = partial(DistanceMetric, partial(metrics.compute_hausdorff_distance, percentile=95))
+build_assd = partial(DistanceMetric, partial(metrics.compute_average_surface_distance, symmetric=True))

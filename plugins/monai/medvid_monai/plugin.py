@@ -1,4 +1,4 @@
-"""What this distribution offers. Imports neither torch nor MONAI."""
+"""Plugin entry point: registers MONAI's networks, losses and metrics. Imports neither torch nor MONAI."""
 
 from medvid_core.hookspecs import hookimpl
 from medvid_core.specs import Candidate, Card, ClipSpec, LossSpec, MetricSpec, ModelSpec, Settings
@@ -25,7 +25,7 @@ _SMALL_SIDES = (96, 128, 160, 192, 224, 256)
 
 @hookimpl
 def medvid_models() -> list[ModelSpec]:
-    """Three baselines, each in three widths. The plan takes the widest that the time budget pays for."""
+    """Register three baselines, each in three widths. The planner picks the widest that fits the time budget."""
     dynunet = _declare_model(
         "DynUNet",
         summary="MONAI's DynUNet, the network of nnU-Net, applied to each frame separately.",
@@ -64,7 +64,7 @@ def medvid_models() -> list[ModelSpec]:
 
 @hookimpl
 def medvid_losses() -> list[LossSpec]:
-    """MONAI's usual losses for masks."""
+    """Register MONAI's common segmentation losses."""
     return [
         _declare_loss("dice", "DiceLoss", "LossConfig"),
         _declare_loss("dice-ce", "DiceCELoss", "LossConfig"),
@@ -77,7 +77,7 @@ def medvid_losses() -> list[LossSpec]:
 
 @hookimpl
 def medvid_metrics() -> list[MetricSpec]:
-    """MONAI's usual metrics of masks."""
+    """Register MONAI's common segmentation metrics."""
     return [
         _declare_metric("dice", "MONAI's Dice, on frames that contain the class."),
         _declare_metric("iou", "MONAI's intersection over union, on frames that contain the class."),

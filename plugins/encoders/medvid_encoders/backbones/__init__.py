@@ -1,4 +1,4 @@
-"""The networks of transformers, timm and torchvision behind one interface."""
+"""A common interface, `Encoder`, for the pretrained networks of transformers, timm and torchvision."""
 
 import importlib
 import re
@@ -13,14 +13,14 @@ from medvid_core.config.settings import check_setting
 from medvid_core.errors import ConfigError
 from medvid_encoders.catalogue import Design
 
-State = dict[str, Tensor]
+StateDict = dict[str, Tensor]
 
 
 class Features(NamedTuple):
-    """What an encoder makes of B windows of frames.
+    """An encoder's output for B windows of frames.
 
     Attributes:
-        tokens: [B,T',N,D], for T' time steps and the N places of `Encoder.grid`, row by row.
+        tokens: [B,T',N,D], for T' time steps and the N positions of `Encoder.grid`, row by row.
         pooled: [B,P], the vector that the encoder's authors use.
     """
 
@@ -33,14 +33,14 @@ class Encoder(nn.Module):
 
     Attributes:
         design: its entry in the catalogue.
-        window: frames that it sees at once.
+        window: number of frames that it processes at once.
         size: height and width of a frame in pixels.
         network: the library's module.
         width: features D of a token.
         pooled_width: features P of the pooled vector.
-        patch: pixels per token along each side; 0 if tokens belong to no place and no frame.
+        patch: pixels per token along each side; 0 if tokens correspond to no position and no frame.
         time_stride: frames per time step.
-        weights_hash: kept by the feature cache until other weights are loaded.
+        weights_hash: a hash of the weights, which the feature cache stores here until other weights are loaded.
         unused: glob patterns of keys in published files that it does not need, with the reason.
     """
 
@@ -54,10 +54,12 @@ class Encoder(nn.Module):
 
     def __init__(self, design: Design, window: int, size: tuple[int, int]) -> None:
         super().__init__()
-        self.design, self.window, self.size = design, window, size
+        self.design = design
+        self.window = window
+        self.size = size
         self.build()
-        fits = not self.patch or not any(side % self.patch for side in size)
-        check_setting(fits, "clip.size", list(size), f"multiples of {self.patch} for this encoder")
+        is_divisible = not self.patch or not any(side % self.patch for side in size)
+        check_setting(is_divisible, "clip.size", list(size), f"multiples of {self.patch} for this encoder")
         check_setting(window % self.time_stride == 0, "model.window", window, f"a multiple of {self.time_stride}")
 
     @property
@@ -69,12 +71,12 @@ class Encoder(nn.Module):
         """Make the network, and set the attributes that describe it."""
         raise NotImplementedError
 
-    def convert(self, state: State) -> State:
-        """Return the tensors of a published file under the names of this module."""
-        return prefixed("network.", state)
+    def convert(self, state: StateDict) -> StateDict:
+        """Rename the keys of a published checkpoint to those of this module."""
+        return add_key_prefix("network.", state)
 
-    def by_step(self, tokens: Tensor) -> Tensor:
-        """[B,T'·N,D] -> [B,T',N,D]."""
+    def split_time_steps(self, tokens: Tensor) -> Tensor:
+        """Split a flat token sequence into time steps: [B,T'·N,D] -> [B,T',N,D]."""
         return tokens.reshape(tokens.shape[0], self.window // self.time_stride, -1, tokens.shape[-1])
 
 
@@ -85,16 +87,16 @@ def build_encoder(design: Design, window: int = 0, size: tuple[int, int] | None 
         ConfigError: it cannot take this window or size, or its library cannot be imported.
     """
     module, name = design.backbone.split(":")
-    kind = getattr(library(f"{__name__}.{module}"), name)
-    encoder: Encoder = kind(design, window or design.window, size or (design.size, design.size))
+    encoder_class = getattr(import_library(f"{__name__}.{module}"), name)
+    encoder: Encoder = encoder_class(design, window or design.window, size or (design.size, design.size))
     return encoder
 
 
-def library(name: str) -> Any:
-    """Import a module that needs transformers, which fails if any library that it finds installed is broken.
+def import_library(name: str) -> Any:
+    """Import a module that needs transformers. That fails if any optional library of transformers is broken.
 
     Raises:
-        ConfigError: with the first cause.
+        ConfigError: the import failed; the message gives the root cause.
     """
     try:
         return importlib.import_module(name)
@@ -102,25 +104,25 @@ def library(name: str) -> Any:
         cause: BaseException = error
         while cause.__cause__ is not None:
             cause = cause.__cause__
-        broken = ["torchaudio"] if "torchaudio" in str(cause).lower() else ["transformers", "peft", "timm"]
+        packages = ["torchaudio"] if "torchaudio" in str(cause).lower() else ["transformers", "peft", "timm"]
         raise ConfigError(
-            f"The encoder's library cannot be imported ({cause}). Try: {install_command('-U', *broken)}"
+            f"The encoder's library cannot be imported ({cause}). Try: {install_command('-U', *packages)}"
         ) from error
 
 
-def prefixed(prefix: str, state: State) -> State:
+def add_key_prefix(prefix: str, state: StateDict) -> StateDict:
     """Return tensors with a prefix before each name."""
     return {prefix + key: value for key, value in state.items()}
 
 
-def renamed(state: State, rules: Mapping[str, str]) -> State:
+def rename_keys(state: StateDict, rules: Mapping[str, str]) -> StateDict:
     """Return tensors under new names; the rules are regular expressions with their replacements, applied in order."""
     for pattern, replacement in rules.items():
         state = {re.sub(pattern, replacement, key): value for key, value in state.items()}
     return state
 
 
-def sines(positions: int, width: int) -> Tensor:
-    """Return the position table of Vaswani et al. (NeurIPS 2017, section 3.5), [positions,width]."""
+def compute_sinusoidal_table(positions: int, width: int) -> Tensor:
+    """Return the sinusoidal position encoding of Vaswani et al. (NeurIPS 2017, section 3.5), [positions,width]."""
     angles = torch.arange(positions)[:, None] * 10_000 ** (-torch.arange(0, width, 2) / width)
     return torch.stack([angles.sin(), angles.cos()], 2).flatten(1)[:, :width]

@@ -8,30 +8,32 @@ from torchvision.models.convnext import CNBlockConfig, ConvNeXt
 from torchvision.models.video import mvit_v2_s, r2plus1d_18
 
 from medvid_core.config.settings import check_setting
-from medvid_encoders.backbones import Encoder, Features, State, renamed, sines
+from medvid_encoders.backbones import Encoder, Features, StateDict, compute_sinusoidal_table, rename_keys
 
 
 class EchoPrime(Encoder):
     """EchoPrime's video encoder (Vukadinovic et al., Nature 2026): MViTv2-S."""
 
-    width, pooled_width, time_stride = 768, 512, 2
+    width = 768
+    pooled_width = 512
+    time_stride = 2
 
     def build(self) -> None:
-        """Refuse any clip but the published one: the network's positions are fixed."""
+        """Build MViTv2-S. Only the published clip size is accepted, because its position embeddings are fixed."""
         check_setting(tuple(self.size) == (224, 224), "clip.size", list(self.size), "[224,224] for EchoPrime")
         check_setting(self.window == 16, "model.window", self.window, "16 for EchoPrime")
         self.network = mvit_v2_s(num_classes=self.pooled_width)
 
     def forward(self, video: Tensor) -> Features:
         """Return the patch tokens after the last norm, and the projected class token."""
-        normed: list[Tensor] = []
-        with self.network.norm.register_forward_hook(lambda module, inputs, output: normed.append(output)):
+        norm_outputs: list[Tensor] = []
+        with self.network.norm.register_forward_hook(lambda module, inputs, output: norm_outputs.append(output)):
             pooled = self.network(video.transpose(1, 2))
-        return Features(self.by_step(normed[0][:, 1:]), pooled)
+        return Features(self.split_time_steps(norm_outputs[0][:, 1:]), pooled)
 
 
 class PanEchoFrames(Encoder):
-    """PanEcho's image network alone, on true frames: ConvNeXt-T."""
+    """PanEcho's image network, ConvNeXt-T, alone. Unlike in `PanEcho`, each input image is one RGB frame."""
 
     unused: ClassVar[Mapping[str, str]] = {"*_head.*": "its own answers", "encoder.t*": "the network over time"}
 
@@ -39,16 +41,17 @@ class PanEchoFrames(Encoder):
         """Make ConvNeXt without its last layer."""
         widths = self.design.sizes.get("widths", (96, 192, 384, 768))
         depths = self.design.sizes.get("depths", (3, 3, 9, 3))
-        self.network = ConvNeXt(list(map(CNBlockConfig, widths, (*widths[1:], None), depths, strict=True)), 0.1)
+        stages = list(map(CNBlockConfig, widths, (*widths[1:], None), depths, strict=True))
+        self.network = ConvNeXt(stages, stochastic_depth_prob=0.1)
         del self.network.classifier[2]
         self.width = self.pooled_width = widths[-1]
 
-    def convert(self, state: State) -> State:
-        """Shorten the original's names."""
-        return renamed(state, {r"^encoder\.encoder\.model\.": "network.", r"^encoder\.": ""})
+    def convert(self, state: StateDict) -> StateDict:
+        """Rename the original's keys to those of this module."""
+        return rename_keys(state, {r"^encoder\.encoder\.model\.": "network.", r"^encoder\.": ""})
 
     def forward(self, video: Tensor) -> Features:
-        """Return the last map, and its normalised mean."""
+        """Return the last feature map as tokens, and its normalised mean."""
         maps = self.network.features(video[:, 0])
         return Features(maps.flatten(2).mT[:, None], self.network.classifier(self.network.avgpool(maps)))
 
@@ -68,19 +71,22 @@ class PanEcho(PanEchoFrames):
     def forward(self, video: Tensor) -> Features:
         """Return the Transformer's tokens, and their mean.
 
-        The original reshapes [B,3,T,H,W] without moving the time axis, so each of its pictures is three successive
-        frames of one colour. The weights were trained like this, and the tokens do not belong to frames.
+        The original reshapes [B,3,T,H,W] without moving the time axis, so each of its images is three successive
+        frames of one colour channel. The weights were trained like this, so the tokens do not correspond to frames.
         """
-        pictures = video.transpose(1, 2).reshape(-1, 3, *video.shape[-2:])
-        sequence = self.network(pictures).view(video.shape[0], self.window, -1)
-        tokens = self.transformer(sequence + sines(self.window, self.width).to(sequence))
+        images = video.transpose(1, 2).reshape(-1, 3, *video.shape[-2:])
+        sequence = self.network(images).view(video.shape[0], self.window, -1)
+        tokens = self.transformer(sequence + compute_sinusoidal_table(self.window, self.width).to(sequence))
         return Features(tokens[:, :, None], tokens.mean(1))
 
 
 class EchoNet(Encoder):
     """EchoNet-Dynamic's network for the ejection fraction (Ouyang et al., Nature 2020): R(2+1)D-18."""
 
-    width, pooled_width, patch, time_stride = 512, 512, 16, 8
+    width = 512
+    pooled_width = 512
+    patch = 16
+    time_stride = 8
     unused: ClassVar[Mapping[str, str]] = {"fc.*": "its own answer"}
 
     def build(self) -> None:
@@ -89,8 +95,8 @@ class EchoNet(Encoder):
         del self.network.avgpool, self.network.fc
 
     def forward(self, video: Tensor) -> Features:
-        """Return the last stage, and its mean."""
+        """Return the last feature map as tokens, and its mean."""
         maps = video.transpose(1, 2)
         for stage in self.network.children():
             maps = stage(maps)
-        return Features(self.by_step(maps.flatten(2).mT), maps.mean((2, 3, 4)))
+        return Features(self.split_time_steps(maps.flatten(2).mT), maps.mean((2, 3, 4)))

@@ -10,17 +10,17 @@ import torch.nn.functional as F
 from timm.models.metaformer import Attention, LayerNorm2dNoBias, LayerNormNoBias, MetaFormer, SepConv
 from torch import Tensor, nn
 
-from medvid_encoders.backbones import Encoder, Features, State
+from medvid_encoders.backbones import Encoder, Features, StateDict
 from medvid_standard.layers import compute_last_maps, create_backbone, dinov2_for_timm
 
 
 class TimmNetwork(Encoder):
-    """Any network of timm, at any size that it takes."""
+    """Any timm network, at any input size that it supports."""
 
     patch = 1
 
     def build(self) -> None:
-        """Make the network without a classifier, and measure its last map."""
+        """Build the network without a classifier, and find the shape of its last feature map with a trial input."""
         self.network = create_backbone(self.design.sizes["model_name"], num_classes=0)
         with torch.no_grad():
             maps, features = compute_last_maps(self.network.eval(), torch.zeros(1, 3, *self.size))
@@ -31,41 +31,41 @@ class TimmNetwork(Encoder):
 
     @property
     def grid(self) -> tuple[int, int]:
-        """Rows and columns of its last map."""
+        """Rows and columns of its last feature map."""
         return self._grid
 
     def forward(self, video: Tensor) -> Features:
-        """Return the last map, and what the network pools from it."""
+        """Return the last feature map as tokens, and the network's pooled vector."""
         maps, features = compute_last_maps(self.network, video[:, 0])
         return Features(maps.flatten(2).mT[:, None], self.network.forward_head(features))
 
 
 class Pyramid(Encoder):
-    """A network that ends in a map at 1/32 of the frame, as SurgeNet's do (Jaspers et al., Med Image Anal 2026)."""
+    """A hierarchical network with output stride 32, such as SurgeNet's (Jaspers et al., Med Image Anal 2026)."""
 
     unused: ClassVar[Mapping[str, str]] = {"head.*": "the head of its pretraining"}
 
-    def build(self, **more: Any) -> None:
+    def build(self, **options: Any) -> None:
         """Make timm's network without a classifier."""
-        self.network = timm.create_model(**{"num_classes": 0, **more, **self.design.sizes})
+        self.network = timm.create_model(**{"num_classes": 0, **options, **self.design.sizes})
         self.width = self.network.num_features
         self.pooled_width = self.network.num_classes or self.width
 
-    def convert(self, state: State) -> State:
-        """Let timm translate the original's names."""
+    def convert(self, state: StateDict) -> StateDict:
+        """Rename the original's keys with the checkpoint filter of the network's module in timm."""
         translate = sys.modules[type(self.network).__module__].checkpoint_filter_fn
         return super().convert(translate(dict(state), self.network))
 
     def forward(self, video: Tensor) -> Features:
-        """Return the last map, and what the network pools from it."""
+        """Return the last feature map as tokens, and the network's pooled vector."""
         maps = self.network.forward_features(video[:, 0])
         return Features(maps.flatten(2).mT[:, None], self.network.forward_head(maps))
 
 
 class CAFormer(Pyramid):
-    """SurgeNetXL."""
+    """CAFormer, the architecture of SurgeNetXL."""
 
-    def build(self, **more: Any) -> None:
+    def build(self, **options: Any) -> None:
         """Use ReLU, with which it was trained, instead of timm's StarReLU."""
         self.network = MetaFormer(
             token_mixers=[SepConv, SepConv, Attention, Attention],
@@ -84,7 +84,7 @@ class EchoCLIP(Pyramid):
     unused: ClassVar[Mapping[str, str]] = {"[!v]*": "the text network"}
 
     def forward(self, video: Tensor) -> Features:
-        """Return the last map, and the frame's embedding at unit length."""
+        """Return the last feature map as tokens, and the frame's L2-normalised embedding."""
         tokens, pooled = super().forward(video)
         return Features(tokens, F.normalize(pooled, dim=1))
 
@@ -94,9 +94,9 @@ class ViT(Pyramid):
 
     unused: ClassVar[Mapping[str, str]] = {"decoder*": "the decoder", "*mask_token": "for pretraining only"}
 
-    def build(self, **more: Any) -> None:
+    def build(self, **options: Any) -> None:
         """Pool by the class token: for DINOv3, timm would take the mean."""
-        super().build(img_size=self.size, global_pool="token", **more)
+        super().build(img_size=self.size, global_pool="token", **options)
         self.patch = self.network.patch_embed.patch_size[0]
 
     def forward(self, video: Tensor) -> Features:
@@ -108,22 +108,22 @@ class ViT(Pyramid):
 class DINOv2(ViT):
     """DINOv2 (Oquab et al., TMLR 2024), with or without registers."""
 
-    def convert(self, state: State) -> State:
-        """Take the names of the original or of transformers, and resample the positions as the original does."""
+    def convert(self, state: StateDict) -> StateDict:
+        """Convert keys from the original's or transformers' layout, and resample positions as the original does."""
         return Encoder.convert(self, dinov2_for_timm(state, self.grid))
 
 
 class DINOv3(ViT):
     """DINOv3 (Siméoni et al., arXiv 2508.10104)."""
 
-    def build(self, **more: Any) -> None:
+    def build(self, **options: Any) -> None:
         """Keep the rotary periods among the weights, as the original does."""
         super().build()
         self.network.rope.register_buffer("periods", self.network.rope.periods)
         for block in self.network.blocks:
             block.attn.qkv_bias_separate = True  # else timm reads the layer's weight, and skips an adapter on it
 
-    def convert(self, state: State) -> State:
-        """Apply the masks of the biases, and take the file's periods: timm drops both."""
+    def convert(self, state: StateDict) -> StateDict:
+        """Apply the checkpoint's bias masks and keep its rotary periods; timm's conversion drops both."""
         masked = {key: value * state[f"{key}_mask"] for key, value in state.items() if f"{key}_mask" in state}
         return super().convert(state | masked) | {"network.rope.periods": state["rope_embed.periods"]}

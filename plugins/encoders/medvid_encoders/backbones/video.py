@@ -9,22 +9,30 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import VideoMAEConfig, VideoMAEForPreTraining, VideoMAEModel, VJEPA2Config, VJEPA2Model
 
-from medvid_encoders.backbones import Encoder, Features, State, prefixed, renamed, sines
+from medvid_encoders.backbones import (
+    Encoder,
+    Features,
+    StateDict,
+    add_key_prefix,
+    compute_sinusoidal_table,
+    rename_keys,
+)
 
 
-def _split_qkv(state: State) -> State:
-    """Cut the joint projections of attention layers into query, key and value."""
-    found = {key: value for key, value in state.items() if ".qkv." not in key}
-    for key in sorted(state.keys() - found.keys()):
-        for name, part in zip(("query", "key", "value"), state[key].chunk(3), strict=True):
-            found[key.replace(".qkv.", f".{name}.")] = part
-    return found
+def _split_qkv(state: StateDict) -> StateDict:
+    """Split the fused qkv projections of attention layers into query, key and value."""
+    split_state = {key: value for key, value in state.items() if ".qkv." not in key}
+    for key in sorted(state.keys() - split_state.keys()):
+        for name, projection in zip(("query", "key", "value"), state[key].chunk(3), strict=True):
+            split_state[key.replace(".qkv.", f".{name}.")] = projection
+    return split_state
 
 
 class VJEPA2(Encoder):
     """V-JEPA 2 (Assran et al., arXiv 2506.09985), without its predictor."""
 
-    patch, time_stride = 16, 2
+    patch = 16
+    time_stride = 2
     unused: ClassVar[Mapping[str, str]] = {"predictor.*": "the predictor", "pos_embed": "positions are rotary"}
 
     def build(self) -> None:
@@ -33,8 +41,8 @@ class VJEPA2(Encoder):
         self.network = VJEPA2Model(config).encoder
         self.width = self.pooled_width = config.hidden_size
 
-    def convert(self, state: State) -> State:
-        """Take the names of the original, or those of transformers."""
+    def convert(self, state: StateDict) -> StateDict:
+        """Convert keys from the original's or transformers' layout."""
         rules = {
             r"^encoder\.": "",
             r"^blocks\.": "layer.",
@@ -42,23 +50,24 @@ class VJEPA2(Encoder):
             r"^norm\.": "layernorm.",
             r"\.attn\.": ".attention.",
         }
-        return super().convert(_split_qkv(renamed(state, rules)))
+        return super().convert(_split_qkv(rename_keys(state, rules)))
 
     def forward(self, video: Tensor) -> Features:
         """Return the tokens after the last norm, and their mean."""
-        (rows, columns), side = self.grid, max(self.grid)
-        places = None
-        if rows != columns:  # the library knows square grids only: use a part of one
+        rows, columns = self.grid
+        side = max(self.grid)
+        position_ids = None
+        if rows != columns:  # transformers supports only square grids, so use the positions in a corner of one
             square = torch.arange(self.window // 2 * side**2, device=video.device).view(-1, side, side)
-            places = square[:, :rows, :columns].reshape(1, -1)
+            position_ids = square[:, :rows, :columns].reshape(1, -1)
         tokens = self.network.embeddings(video)
         for layer in self.network.layer:
-            tokens = layer(tokens, places)[0]
+            tokens = layer(tokens, position_ids)[0]
         tokens = self.network.layernorm(tokens)
-        return Features(self.by_step(tokens), tokens.mean(1))
+        return Features(self.split_time_steps(tokens), tokens.mean(1))
 
 
-_VIDEOMAE = {
+_VIDEOMAE_RENAME_RULES = {
     r"^(encoder\.)?blocks\.": "videomae.encoder.layer.",
     r"^(encoder\.)?patch_embed\.proj": "videomae.embeddings.patch_embeddings.projection",
     r"^encoder\.norm\.": "videomae.layernorm.",
@@ -84,8 +93,8 @@ class VideoMAE(Encoder):
         **dict.fromkeys(("head.*", "classifier.*"), "the classifier"),
     }
 
-    def configure(self) -> Any:
-        """Return the library's settings, with the original's epsilon, and take the sizes from them."""
+    def create_config(self) -> Any:
+        """Return transformers' configuration, with the original's epsilon, and set the size attributes from it."""
         config: Any = VideoMAEConfig(
             image_size=self.size, num_frames=self.window, layer_norm_eps=1e-6, **self.design.sizes
         )
@@ -94,28 +103,32 @@ class VideoMAE(Encoder):
         return config
 
     def build(self) -> None:
-        """Add the norm behind the mean that fine-tuned files have instead of one behind the last layer."""
-        config = self.configure()
+        """Build the network. Fine-tuned checkpoints normalise after mean pooling, not after the last layer."""
+        config = self.create_config()
         self.network = VideoMAEModel(config)
         self.fc_norm = nn.LayerNorm(self.width, eps=1e-6) if config.use_mean_pooling else nn.Identity()
-        self.keep_places(self.network.embeddings, self.width)
+        self.resample_positions(self.network.embeddings, self.width)
 
-    def keep_places(self, owner: Any, width: int) -> None:
-        """Resample the published position table: it counts tokens, so on another grid it would mean other places."""
+    def resample_positions(self, owner: Any, width: int) -> None:
+        """Interpolate the published position encoding to our grid.
+
+        It encodes a token's flat index, which on a grid of another shape would refer to another position.
+        """
         side = self.design.size // self.patch
-        published, wanted = (self.design.window // 2, side, side), (self.window // 2, *self.grid)
-        if wanted != published:
-            table = sines(math.prod(published), width).T.reshape(1, width, *published)
-            owner.position_embeddings = F.interpolate(table, wanted, mode="trilinear").flatten(2).mT
+        published_grid = (self.design.window // 2, side, side)
+        target_grid = (self.window // 2, *self.grid)
+        if target_grid != published_grid:
+            table = compute_sinusoidal_table(math.prod(published_grid), width).T.reshape(1, width, *published_grid)
+            owner.position_embeddings = F.interpolate(table, target_grid, mode="trilinear").flatten(2).mT
 
-    def convert(self, state: State) -> State:
-        """Take the names of the original, or those of transformers."""
-        return _split_qkv(renamed(state, {**_VIDEOMAE, r"^videomae\.": "network."}))
+    def convert(self, state: StateDict) -> StateDict:
+        """Convert keys from the original's or transformers' layout."""
+        return _split_qkv(rename_keys(state, {**_VIDEOMAE_RENAME_RULES, r"^videomae\.": "network."}))
 
     def forward(self, video: Tensor) -> Features:
         """Return the tokens, and their mean."""
         tokens = self.network(video).last_hidden_state
-        return Features(self.by_step(tokens), self.fc_norm(tokens.mean(1)))
+        return Features(self.split_time_steps(tokens), self.fc_norm(tokens.mean(1)))
 
 
 class VideoMAEWithDecoder(VideoMAE):
@@ -125,12 +138,12 @@ class VideoMAEWithDecoder(VideoMAE):
 
     def build(self) -> None:
         """Make encoder and decoder."""
-        config = self.configure()
+        config = self.create_config()
         self.network = VideoMAEForPreTraining(config)
         self.network.decoder.norm.eps = 1e-6
-        self.keep_places(self.network.videomae.embeddings, self.width)
-        self.keep_places(self.network, config.decoder_hidden_size)
+        self.resample_positions(self.network.videomae.embeddings, self.width)
+        self.resample_positions(self.network, config.decoder_hidden_size)
 
-    def convert(self, state: State) -> State:
-        """Take the names of the original, or those of transformers."""
-        return prefixed("network.", _split_qkv(renamed(state, _VIDEOMAE)))
+    def convert(self, state: StateDict) -> StateDict:
+        """Convert keys from the original's or transformers' layout."""
+        return add_key_prefix("network.", _split_qkv(rename_keys(state, _VIDEOMAE_RENAME_RULES)))

@@ -1,1 +1,4 @@
-"""Masked video modelling as a task like any other, so that the usual loop trains, resumes and reports it."""
+"""Self-supervised pretraining by masked video modelling.
+
+It is registered as an ordinary task, so that the usual loop trains, resumes and reports it.
+"""

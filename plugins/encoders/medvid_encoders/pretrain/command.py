@@ -20,14 +20,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``pretrain``."""
+    """Run the ``pretrain`` command."""
     request = TrainingRequest.of(arguments)
     if request.resume is None:
-        read = [word for word in request.settings if word.startswith(("dataset=", "dataset."))]
-        settings = [
-            *(["dataset=unlabelled-videos"] if request.data else []),
-            *(word for word in request.settings if word not in read),
-            *([as_word("dataset.read", read)] if read else []),
-        ]
+        # The data set ``unlabelled-videos`` wraps the user's data set, and gets its settings as ``dataset.read``.
+        dataset_overrides = [override for override in request.settings if override.startswith(("dataset=", "dataset."))]
+        settings = ["dataset=unlabelled-videos"] if request.data else []
+        settings += [override for override in request.settings if override not in dataset_overrides]
+        if dataset_overrides:
+            settings.append(as_word("dataset.read", dataset_overrides))
         request = replace(request, model=request.model or "masked-autoencoder", settings=settings)
     train_or_print(request)

@@ -1,4 +1,4 @@
-"""What pretraining leaves besides the usual files: the weights for other models, and a moving picture."""
+"""Extra outputs of a pretraining run: the encoder's weights for other models, and an animated preview."""
 
 import torch
 from PIL import Image
@@ -11,25 +11,27 @@ from medvid_core.io.files import atomic_write
 from medvid_core.models.build import describe
 from medvid_encoders.pretrain.network import MaskedAutoencoder
 
-SHOWN = 3
-"""Videos in the picture."""
+MAX_PREVIEW_VIDEOS = 3
+"""Maximum number of videos in the preview."""
 
 
 def write_results(scored: Scored) -> None:
-    """Write ``encoder.safetensors``, under the names of transformers, and ``reconstruction.webp``."""
-    model, clips = scored.model, scored.scorer.clips
+    """Write ``encoder.safetensors``, with transformers' parameter names, and ``reconstruction.webp``."""
+    model = scored.model
+    clips = scored.scorer.clips
     if not isinstance(model, MaskedAutoencoder):
         return
-    weights, picture = scored.folder / "encoder.safetensors", scored.folder / "reconstruction.webp"
+    weights_path = scored.folder / "encoder.safetensors"
+    preview_path = scored.folder / "reconstruction.webp"
     header = {"kind": "encoder", **describe(model).to_header()}
-    checkpoint.write(weights, model.encoder.network.state_dict(), header)
-    damaged = {row["case_id"] for row in scored.rows if "problem" in row}
-    cases = [case for case in scored.cases if case.case_id not in damaged][:SHOWN]
+    checkpoint.write(weights_path, model.encoder.network.state_dict(), header)
+    unreadable_ids = {row["case_id"] for row in scored.rows if "problem" in row}
+    cases = [case for case in scored.cases if case.case_id not in unreadable_ids][:MAX_PREVIEW_VIDEOS]
     videos = [clips.read(hide_text(case), *clips.window(case))["video"] for case in cases]
     with torch.no_grad():
-        frames = torch.cat([model.pictures(video.to(scored.scorer.device)) for video in videos], 1)
-    first, *rest = (Image.fromarray(frame) for frame in frames.numpy())
-    with atomic_write(picture) as temporary:
-        first.save(temporary, "webp", save_all=True, append_images=rest, duration=150, loop=0, quality=90)
-    scored.progress.say(f"picture  {picture}")
-    scored.progress.say(f"next     medvid-run --model probe --weights {quoted(weights)} --data LABELLED")
+        frames = torch.cat([model.render_reconstruction(video.to(scored.scorer.device)) for video in videos], 1)
+    first_image, *other_images = (Image.fromarray(frame) for frame in frames.numpy())
+    with atomic_write(preview_path) as temporary:
+        first_image.save(temporary, "webp", save_all=True, append_images=other_images, duration=150, loop=0, quality=90)
+    scored.progress.say(f"picture  {preview_path}")
+    scored.progress.say(f"next     medvid-run --model probe --weights {quoted(weights_path)} --data LABELLED")

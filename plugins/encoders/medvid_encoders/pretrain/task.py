@@ -1,4 +1,7 @@
-"""The task ``reconstruction`` with its loss, metric and data set: the network's one output is its own error."""
+"""The task ``reconstruction`` with its loss, metric and data set.
+
+The network computes its reconstruction error itself and returns it as its only output. Loss and metric just read it.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -25,7 +28,7 @@ OUTPUT = OutputSpec(name="error", task="reconstruction", classes=("error",))
 
 
 class Reconstruction(Task):
-    """Fill in hidden parts of a clip. Every video is its own ground truth."""
+    """Reconstruct the masked patches of a clip. Every video is its own ground truth."""
 
     name = "reconstruction"
     of_cases = False
@@ -38,7 +41,7 @@ class Reconstruction(Task):
         return True
 
     def classes(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return none."""
+        """Return no classes."""
         return ()
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
@@ -50,7 +53,7 @@ class Reconstruction(Task):
         return {f"predicted/{output.name}": float(case.predicted[output.name][0])}
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, None]:
-        """Read the error back."""
+        """Read the error back from a row of the table of cases."""
         return np.array([number(row[f"predicted/{output.name}"])]), np.array(math.nan), None
 
 
@@ -70,7 +73,7 @@ class ReconstructionLoss:
 
 
 class ReconstructionError(CaseMetric):
-    """Mean squared error of the hidden patches, per video, then over all."""
+    """Mean squared error of the masked patches, averaged per video and then over videos."""
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
         """Return the mean over the video's windows."""
@@ -80,21 +83,33 @@ class ReconstructionError(CaseMetric):
 def index(root: Path | str | None, config: UnlabelledConfig) -> Index:
     """List all videos in a folder or table; without one, those of the echo phantom.
 
-    Patients whom the data set reserves for validation or test are left out, so that later results stay honest.
+    Patients in the data set's validation or test split are excluded, so that they do not leak into later evaluations.
 
     Raises:
-        DataError: there are no videos. ConfigError: several data sets know the layout.
+        DataError: there are no videos.
+        ConfigError: several data sets match the layout.
     """
     if isinstance(root, Path) and studies.can_read(root):
-        root = root / studies.TABLE  # as a manifest: every video by itself
+        root = root / studies.TABLE  # read it as a plain manifest, with each video as a case
     if isinstance(root, Path) and not config.read and not datasets_for(registry(), root):
         return replace(listed(root, nested=True), outputs=(OUTPUT,))
     spec, root, settings = compose_data(registry(), None if root is None else str(root), config.read)
-    found: Index = resolve(spec.unlabelled or spec.index)(root, settings)
-    reserved = {case.group_id for case in found.cases if case.split in ("val", "test")}
-    free = [drop_masks(case) for case in found.cases if case.group_id not in reserved]
-    bare = tuple(replace(case, split=None, targets={}, frame_targets={}, points={}) for case in free)
-    notes = (f"{len(reserved)} patient(s) of the data's validation and test parts are left out",) if reserved else ()
+    source_index: Index = resolve(spec.unlabelled or spec.index)(root, settings)
+    held_out_patients = {case.group_id for case in source_index.cases if case.split in ("val", "test")}
+    training_cases = [drop_masks(case) for case in source_index.cases if case.group_id not in held_out_patients]
+    unlabelled_cases = tuple(
+        replace(case, split=None, targets={}, frame_targets={}, points={}) for case in training_cases
+    )
+    notes = (
+        (f"{len(held_out_patients)} patient(s) of the data's validation and test parts are left out",)
+        if held_out_patients
+        else ()
+    )
     return Index(
-        cases=bare, outputs=(OUTPUT,), skipped=found.skipped, notes=notes, paths=found.paths, synthetic=found.synthetic
+        cases=unlabelled_cases,
+        outputs=(OUTPUT,),
+        skipped=source_index.skipped,
+        notes=notes,
+        paths=source_index.paths,
+        synthetic=source_index.synthetic,
     )
