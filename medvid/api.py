@@ -1,4 +1,8 @@
-"""``train``, ``evaluate`` and ``clips`` from Python: what the commands do, with arguments and results of Python."""
+"""The Python API: ``train``, ``evaluate`` and ``clips``.
+
+Each function turns its arguments into the ``key=value`` overrides of the matching command, registers user-defined
+objects (networks, losses, metrics) for the duration of the call, and then runs the same code as the command.
+"""
 
 from __future__ import annotations
 
@@ -34,18 +38,18 @@ from medvid_core.runs.stored import StoredRun
 if TYPE_CHECKING:
     from medvid.training.clips import Clips
 
-type Place = str | os.PathLike[str]
+type PathArgument = str | os.PathLike[str]
 
 
 def train(
     model: Network | str | None = None,
-    data: Place | None = None,
+    data: PathArgument | None = None,
     settings: GivenSettings = None,
     *,
-    out: Place | None = None,
-    resume: Place | None = None,
-    config: Place | None = None,
-    weights: Place | None = None,
+    out: PathArgument | None = None,
+    resume: PathArgument | None = None,
+    config: PathArgument | None = None,
+    weights: PathArgument | None = None,
     source: str | None = None,
     accept_terms: bool = False,
     device: object = None,
@@ -65,10 +69,10 @@ def train(
             data, unless a ``preset`` is set. None: the built-in phantom.
         settings: such as ``{"train.epochs": 20}``, ``{"train": {"epochs": 20}}`` or ``["train.epochs=20"]``.
         out: the run directory; None for a new one under ``runs/``.
-        resume: a stopped run to go on with; ``data`` may say where its data are now.
+        resume: a stopped run to continue; ``data`` may give the new location of its data.
         config: a YAML file of settings, which ``settings`` override.
         weights: to start from: a run, a file, a name from the model's card, or ``"random"``.
-        source: the kind of that file, if its keys do not tell.
+        source: the format of that file, if it cannot be recognised from its keys.
         accept_terms: whether weights that are large or have restricted terms may be downloaded without asking.
         device: ``"auto"``, ``"cpu"``, ``"cuda"``, ``"cuda:1"``, ``"mps"``, or a `torch.device`.
         verbose: whether to print what the command prints. If not, the text is kept as ``printed`` of the result,
@@ -82,8 +86,8 @@ def train(
             ``run``; or objects with observer hooks. `StopTraining` ends the training early. Any other exception
             saves the run, and then reaches you as it is.
         optimizer: a name; or a class, a ``partial`` or a function that takes a list of parameters. Its learning rate
-            and weight decay count, unless your ``settings`` give others.
-        transform: changes each training clip, before the settings under ``augment`` do. It takes and returns
+            and weight decay apply, unless your ``settings`` give others.
+        transform: augments each training clip, before the settings under ``augment`` do. It takes and returns
             ``(video, mask)``, uint8 [T,3,H,W] and [T,H,W], as those of ``torchvision.transforms.v2`` do.
 
     Returns:
@@ -91,51 +95,56 @@ def train(
 
     Raises:
         MedvidError: the data, the settings or the weights cannot be used.
-        KeyboardInterrupt: the run was stopped; the text says how to resume it.
+        KeyboardInterrupt: the run was stopped; the message explains how to resume it.
     """
     options: dict[str, Any] = {
-        "data": as_text("data", data),
-        "config": as_path("config", config),
-        "out": as_path("out", out),
-        "resume": as_path("resume", resume),
-        "weights": as_path("weights", weights),
+        "data": expand_to_text("data", data),
+        "config": expand_to_path("config", config),
+        "out": expand_to_path("out", out),
+        "resume": expand_to_path("resume", resume),
+        "weights": expand_to_path("weights", weights),
         "source": source,
         "yes": accept_terms,
     }
     settings, loss = take_loss(settings, loss)
-    earlier = options["resume"] or options["weights"]
-    bring_earlier = bring_trained if resume else bring_for
+    source_run = options["resume"] or options["weights"]
+    register_from_run = bring_trained if resume else bring_for
     with (
-        bring_earlier(earlier, model) if earlier else bring_model(model) as name,
-        bring_components(loss, metrics, callbacks) as chosen,
-        bring_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as parts,
+        register_from_run(source_run, model) if source_run else bring_model(model) as model_name,
+        bring_components(loss, metrics, callbacks) as component_overrides,
+        bring_optimizer_and_transform(optimizer, transform, settings, options["resume"]) as training_settings,
     ):
-        chosen = [*chosen, *to_words(parts)]
-        # A stopped run has its names already, and needs only the objects.
-        if resume and chosen:
-            _check_components(options["resume"], chosen)
-        options = {"model": None if resume and not isinstance(model, str) else name, **options}
-        words = [*to_words(settings), *(() if resume else chosen)]
-        request = TrainingRequest(settings=words, **options)
-        return run_as_command("train", lambda: runs.train(request), options, words, device, verbose)
+        component_overrides = [*component_overrides, *to_words(training_settings)]
+        overrides = [*to_words(settings)]
+        if not resume:
+            overrides += component_overrides
+        elif component_overrides:
+            # A resumed run has stored the names of its components, and needs only the objects.
+            _check_components(options["resume"], component_overrides)
+        options = {"model": None if resume and not isinstance(model, str) else model_name, **options}
+        request = TrainingRequest(settings=overrides, **options)
+        return run_as_command("train", lambda: runs.train(request), options, overrides, device, verbose)
 
 
-def _check_components(run: Path, chosen: Sequence[str]) -> None:
-    """Refuse to resume a run with components, given as settings, that it was not begun with."""
-    given = parse_overrides(chosen)
-    settings = {key: value for key, value in given.items() if key not in ("metrics", *RATES)}  # those may have been set
+def _check_components(run: Path, component_overrides: Sequence[str]) -> None:
+    """Check that a resumed run is given the same components (loss, metrics, optimiser) that it started with."""
+    component_settings = parse_overrides(component_overrides)
+    # Metrics are checked separately, and the optimiser's rates may have been overridden by settings.
+    settings = {key: value for key, value in component_settings.items() if key not in ("metrics", *RATES)}
     advice = "A resumed run keeps its components. Give those that it began with, or start a new run."
-    check_result(run, Inputs(settings=settings, metrics=given.get("metrics", ()), is_resumed=True, advice=advice))
+    check_result(
+        run, Inputs(settings=settings, metrics=component_settings.get("metrics", ()), is_resumed=True, advice=advice)
+    )
 
 
 def evaluate(
-    run: Place,
-    data: Place | None = None,
+    run: PathArgument,
+    data: PathArgument | None = None,
     settings: GivenSettings = None,
     *,
     split: Literal["train", "val", "test", "all"] | None = None,
     by: str | Sequence[str] = (),
-    out: Place | None = None,
+    out: PathArgument | None = None,
     device: object = None,
     verbose: bool = False,
     model: Network | None = None,
@@ -149,7 +158,7 @@ def evaluate(
             fold is scored on its test cases, and the folds are pooled; on other cases, their mean is scored.
         data: a data set by name, or a folder or file; None for the data of the run.
         settings: as for `train`, but only those that training has not fixed, such as ``metrics`` or ``evaluate.at``.
-        split: which cases; None for ``test`` if the run or the data say which cases these are, else ``all``.
+        split: which cases; None for ``test`` if the run or the data define a test split, else ``all``.
         by: columns by which the result is also broken down, such as ``"vendor"``.
         out: where to write; None for a folder beside the model, with a number if the usual one is taken.
         device: as for `train`.
@@ -163,7 +172,7 @@ def evaluate(
 
     Raises:
         MedvidError: the model, the data or the settings cannot be used.
-        KeyboardInterrupt: the evaluation was stopped; the same call goes on from there.
+        KeyboardInterrupt: the evaluation was stopped; repeating the call resumes it.
     """
     from medvid.experiments.cv.evaluating import EvaluationRequest, evaluate_stored
 
@@ -171,28 +180,36 @@ def evaluate(
         raise ConfigError(f"There is no split {split!r}. Give 'train', 'val', 'test' or 'all'.")
     if callable(run):
         raise ConfigError("run is a module. Give the file of save_model; for a network of your own, add model=.")
-    if (stored := as_path("run", run)) is None:
+    run_path = expand_to_path("run", run)
+    if run_path is None:
         raise ConfigError("run is None. Give a path, or what train() has returned.")
-    name = as_text("data", data)
-    folder = as_path("out", out)
-    words = to_words(settings)
-    columns = list(by) if isinstance(by, Iterable) and not isinstance(by, str) else [] if by is None else [by]
+    data_name = expand_to_text("data", data)
+    folder = expand_to_path("out", out)
+    overrides = to_words(settings)
+    if by is None:
+        columns = []
+    elif isinstance(by, Iterable) and not isinstance(by, str):
+        columns = list(by)
+    else:
+        columns = [by]
     if not all(isinstance(column, str) for column in columns):
         raise ConfigError(f"by={by!r} cannot be used. Give the name of a column, or a list of names.")
-    options = {"run_or_file": stored, "data": name, "split": split, "by": columns, "out": folder}
+    options = {"run_or_file": run_path, "data": data_name, "split": split, "by": columns, "out": folder}
 
-    def work() -> Path:
-        request = EvaluationRequest(stored, name, split, folder, words, columns, numbered=True, precision=precision)
+    def run_evaluation() -> Path:
+        request = EvaluationRequest(
+            run_path, data_name, split, folder, overrides, columns, numbered=True, precision=precision
+        )
         return evaluate_stored(request)
 
-    with bring_trained(stored, model), bring_components(None, metrics) as chosen:
-        words += chosen
-        return run_as_command("evaluate", work, options, words, device, verbose)
+    with bring_trained(run_path, model), bring_components(None, metrics) as metric_overrides:
+        overrides += metric_overrides
+        return run_as_command("evaluate", run_evaluation, options, overrides, device, verbose)
 
 
 def clips(
-    data: Place | None = None,
-    model: Place | Network | None = None,
+    data: PathArgument | None = None,
+    model: PathArgument | Network | None = None,
     settings: GivenSettings = None,
     *,
     split: Literal["train", "val", "test"] = "train",
@@ -200,10 +217,10 @@ def clips(
     transform: Transform | None = None,
     verbose: bool = False,
 ) -> Clips:
-    """Return the clips that training would see, as a PyTorch data set for one's own loop.
+    """Return the clips that training would use, as a PyTorch data set for a custom training loop.
 
-    The data are divided by patient and prepared as in `train`. Nothing is planned from them: a model's name stands for
-    its recipe, unless a ``preset`` is set. For the clips of a planned run, give that run.
+    The data are split by patient and prepared as in `train`. No settings are planned from them: a model's name selects
+    its default recipe, unless a ``preset`` is set. For the clips of a planned run, give that run.
 
     Args:
         data: a data set by name, or a folder or file; None for the data of the run, or else the built-in phantom.
@@ -224,32 +241,40 @@ def clips(
         raise ConfigError(f"There is no split {split!r}. Give 'train', 'val' or 'test'.")
     if model is None:
         raise ConfigError("The clips need a model. Give model='unet', a module or a run. See list_models().")
-    name, words = as_text("data", data), to_words(settings)
-    with _in_python(verbose), bring_optimizer_and_transform(None, transform, settings) as parts:
-        words += to_words(parts)
-        named = os.path.expanduser(model) if isinstance(model, str) else model
-        found = open_clips(name, named, split, words, split == "train" if augment is None else augment)
-    if found._notes:
-        warnings.warn(f"These are not the run's own data: {'; '.join(found._notes)}", stacklevel=2)
-    return found
+    if augment is None:
+        augment = split == "train"
+    data_name = expand_to_text("data", data)
+    overrides = to_words(settings)
+    with _isolate_call(verbose), bring_optimizer_and_transform(None, transform, settings) as training_settings:
+        overrides += to_words(training_settings)
+        model_or_path = os.path.expanduser(model) if isinstance(model, str) else model
+        dataset = open_clips(data_name, model_or_path, split, overrides, augment)
+    if dataset._notes:
+        warnings.warn(f"These are not the run's own data: {'; '.join(dataset._notes)}", stacklevel=2)
+    return dataset
 
 
 def run_as_command(
     command: str,
-    work: Callable[[], Path],
+    action: Callable[[], Path],
     options: Mapping[str, Any],
     settings: Sequence[str],
     device: object,
     verbose: bool,
 ) -> StoredRun:
-    """Do a command's work in its usual surroundings, without disturbing the caller; return what it wrote.
+    """Run ``action`` as the command line would (console, device, processes), and return the run that it wrote.
 
-    A run records the command that would do the same, with these ``options`` and ``settings``.
+    The caller's global state is restored afterwards. The run records the equivalent command line, which is built from
+    ``options`` and ``settings``.
     """
     flags = [f"--{flag}" if value is True else f"--{flag}={value}" for flag, value in options.items() if value]
     arguments = Namespace(**{"command": command, "settings": settings, "from_python": True, **options})
     callback_error: BaseException | None = None
-    with said_once(is_command=False), _in_python(verbose) as lines, on_device(None if device is None else str(device)):
+    with (
+        said_once(is_command=False),
+        _isolate_call(verbose) as captured_lines,
+        on_device(None if device is None else str(device)),
+    ):
         refuse_sharding()
         with (
             record_command_as(["medvid-run", command, *flags, *settings]),
@@ -257,36 +282,37 @@ def run_as_command(
             surround_command(arguments, printer),
         ):
             try:
-                stored = StoredRun(work())
-            except CallbackError as carrier:  # all processes have it, so they can leave together, as after a success
-                callback_error = carrier.error
+                stored = StoredRun(action())
+            except CallbackError as wrapper:  # raised in all processes, so they can shut down together as on success
+                callback_error = wrapper.error
     if callback_error is not None:
         raise callback_error
-    stored.printed = "\n".join(lines)
+    stored.printed = "\n".join(captured_lines)
     return stored
 
 
 @contextmanager
-def _in_python(verbose: bool) -> Iterator[list[str]]:
-    """Keep a call from disturbing the caller's program, and word its errors for Python; yield what it would print."""
+def _isolate_call(verbose: bool) -> Iterator[list[str]]:
+    """Isolate a call from the caller's global state, and reword its errors for Python. Yield its captured output."""
     try:
         with isolated(), ExitStack() as stack:
             stack.callback(release_files)
             yield [] if verbose else stack.enter_context(muted())
-    except StoppedError as error:  # a loop that catches errors and tries the next setting must stop, too
+    except StoppedError as error:  # not an Exception any more, so that a sweep that catches errors stops too
         raise KeyboardInterrupt(in_python(str(error))) from None
     except MedvidError as error:
         error.args = (in_python(str(error)),)
         raise
 
 
-def as_text(name: str, place: Place | None) -> str | None:
-    """Return a name, path or URL as a shell would hand it over."""
-    if not isinstance(place, str | os.PathLike | None):
-        raise ConfigError(f"{name} has the type {type(place).__name__}. Give a text or a path.")
-    return None if place is None else os.path.expanduser(place)
+def expand_to_text(name: str, value: PathArgument | None) -> str | None:
+    """Return the argument called ``name`` (a name, path or URL) as a string, with ``~`` expanded."""
+    if not isinstance(value, str | os.PathLike | None):
+        raise ConfigError(f"{name} has the type {type(value).__name__}. Give a text or a path.")
+    return None if value is None else os.path.expanduser(value)
 
 
-def as_path(name: str, place: Place | None) -> Path | None:
-    """Return a path as a shell would hand it over."""
-    return None if (text := as_text(name, place)) is None else Path(text)
+def expand_to_path(name: str, value: PathArgument | None) -> Path | None:
+    """Return the argument called ``name`` as a path, with ``~`` expanded."""
+    text = expand_to_text(name, value)
+    return None if text is None else Path(text)

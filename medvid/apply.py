@@ -1,4 +1,4 @@
-"""``predict``: take each video along the way that `medvid.prediction` describes, write its files, and show them."""
+"""The ``predict`` command: runs inference (`medvid.prediction`) on each video, and writes its files and reports."""
 
 import math
 import os
@@ -87,15 +87,15 @@ def predict(
     ``<case>/prediction.csv`` and, if frames have values, ``<case>/frames.csv`` have the columns of a run's
     ``cases.csv`` and ``frames.csv``; for masks, they hold areas and other measurements, which ``<case>/areas.svg``
     plots for a video. The first also has the decisions at a calibrated model's thresholds, and any ``cautions``.
-    ``predictions.csv`` has a row for every case, the doubtful ones first. Masks always cover whole frames, with
-    background where the network saw nothing. ``<case>/made.json`` says how the video was adapted to the model, and with
+    ``predictions.csv`` has a row for every case, the unreliable ones first. Masks always cover whole frames, with
+    background outside the network's input. ``<case>/made.json`` records the video's test-time normalisation, and with
     ``clip.fan_crop``, ``<case>/crop.json`` gives the crop in source pixels.
 
-    ``predictions.html`` shows every case with its overlay, its numbers and its cautions. If the model classifies
+    ``predictions.html`` shows every case with its overlay, its numbers and its warnings. If the model classifies
     frames, the page has a timeline, and ``<case>/segments.csv`` lists each `Segment`. If its masks show lesions,
-    ``<case>/lesions.csv`` lists each `Lesion`. What a preprocessor measures joins the row and the page.
+    ``<case>/lesions.csv`` lists each `Lesion`. A preprocessor's measurements are added to the row and the page.
 
-    A command that was stopped goes on where it was if it is repeated: with the same model, settings and videos.
+    A call that was stopped resumes if it is repeated with the same model, settings and videos.
 
     Args:
         model_or_run: a model made by medvid, a run directory, a model file, or anything else that `Predictor.load`
@@ -103,15 +103,16 @@ def predict(
         path: what to predict on: one path or several, which may hold wildcards.
         out: folder to write to.
         video: whether to write ``<case>/overlay.webm`` as well.
-        single_file: whether ``predictions.html`` holds its pictures and videos, so that it can be sent on its own.
+        single_file: whether ``predictions.html`` embeds its images and videos, so that it can be sent on its own.
             It then shows only the cases of ``path``, whatever else ``out`` holds.
         format: the name of a plugin's writer, whose format is written as well.
         overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
         prompts: a file of prompts, for models that take them.
         cache: folder of prepared videos, for models whose videos are prepared; empty: in the user's cache folder.
-        settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how ``path`` is read;
-            ``study.KEY=VALUE`` for how the videos of a study get one answer, in one folder; ``clip.fan_crop=auto`` to
-            crop ultrasound to its sector; ``clip.adapt=false`` to show the videos to the network as they are.
+        settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout of ``path`` is not enough to read it;
+            ``study.KEY=VALUE`` for how the videos of a study are pooled into one prediction, in one folder;
+            ``clip.fan_crop=auto`` to crop ultrasound to its sector; ``clip.adapt=false`` to turn off test-time
+            normalisation.
         progress: shows lines and bars; false: nothing is printed.
         model: for a stored network of your own, what `train` took.
         precision: see `Predictor.load`.
@@ -126,42 +127,50 @@ def predict(
         PluginError: no plugin writes the format.
         ReportError: a prediction could not be shown; all predictions are written nevertheless.
         ConfigError: the overlap does not fit the model's clips, or the model takes no prompts; or several data sets
-            know the layout of ``path``, or a setting does not fit.
+            match the layout of ``path``, or a setting does not fit.
     """
     settings = to_words(settings)
-    of_data = [word for word in settings if not word.startswith("study.")]
-    check_words([word for word in of_data if not word.startswith(CLIP_WORDS)])
-    spec = registry().get(WriterSpec, format) if format else None
+    data_overrides = [override for override in settings if not override.startswith("study.")]
+    check_words([override for override in data_overrides if not override.startswith(CLIP_WORDS)])
+    writer_spec = registry().get(WriterSpec, format) if format else None
     predictor = Predictor.load(model_or_run, progress, model=model, precision=precision)
-    videos = predictor.open(path, settings=of_data, overlap=overlap, cache=cache).by_study(settings)
+    videos = predictor.open(path, settings=data_overrides, overlap=overlap, cache=cache).by_study(settings)
     predictor = videos.predictor  # with the pooling that applies now
     predictor.say("note", videos.notes)
     predictor.say("caution", predictor.cautions())
-    pointed = {} if prompts is None else _read_prompts(videos, prompts)
-    made = {"overlap": overlap, "video": video, "data": list(settings), "prompts": prompts and sha256(Path(prompts))}
-    folders = videos.folders(out, "prediction", made | ({"format": spec.name} if spec else {}))
-    left = folders.left(predictor.accelerator)
-    writer = _build_writer(spec, folders, predictor) if spec else None
-    _say_start(predictor, len(videos.found), len(left.cases))
-    ready = videos.prepare(left.keep_refused())
-    if not pointed:
-        answered = [case for case, _ in ready.cases if not (case.assessment and case.assessment.refusal)]
-        check_positions(predictor, answered, videos.windows)
+    prompts_by_case = {} if prompts is None else _read_prompts(videos, prompts)
+    # Predictions that are already in ``out`` are reused only if they were made with these same options.
+    provenance = {
+        "overlap": overlap,
+        "video": video,
+        "data": list(settings),
+        "prompts": prompts and sha256(Path(prompts)),
+    }
+    if writer_spec:
+        provenance["format"] = writer_spec.name
+    folders = videos.folders(out, "prediction", provenance)
+    pending = folders.left(predictor.accelerator)
+    writer = _build_writer(writer_spec, folders, predictor) if writer_spec else None
+    _log_start(predictor, len(videos.found), len(pending.cases))
+    prepared = videos.prepare(pending.keep_refused())
+    if not prompts_by_case:
+        accepted_cases = [case for case, _ in prepared.cases if not (case.assessment and case.assessment.refusal)]
+        check_positions(predictor, accepted_cases, videos.windows)
     windows = replace(videos.windows, watch=predictor.progress.frames)
-    job = _Job(predictor, windows, pointed, writer, video, _recall_cautions(folders, left))
-    _, unread = folders.write(ready, predictor.accelerator, predictor.progress, job.write, job.measure_loads)
+    job = _PredictionJob(predictor, windows, prompts_by_case, writer, video, _load_earlier_warnings(folders, pending))
+    _, read_errors = folders.write(prepared, predictor.accelerator, predictor.progress, job.write, job.measure_loads)
     predictor.leave_lineage(folders.out)
-    job.finish(Path(out), unread, single_file, {name for _, name in folders.opened.cases})
+    job.finish(Path(out), read_errors, single_file, {name for _, name in folders.opened.cases})
     return [folders.out / name for _, name in folders.opened.cases]
 
 
 @dataclass(frozen=True)
-class _Job:
-    """Writes the predictions of one command, and keeps what is reported at its end.
+class _PredictionJob:
+    """Writes the predictions of one ``predict`` call, and collects the warnings and errors to report at its end.
 
     Attributes:
-        remarks: by case id, those that concern this video alone.
-        failed: the errors of reports that could not show a prediction.
+        remarks: by case id, the warnings and notes about that video, as opposed to those about the model.
+        report_errors: errors raised while rendering reports; the first is re-raised at the end.
     """
 
     predictor: Predictor
@@ -170,11 +179,11 @@ class _Job:
     writer: Writer | None
     video: bool
     remarks: dict[str, list[Remark]]
-    failed: list[ReportError] = field(default_factory=list)
+    report_errors: list[ReportError] = field(default_factory=list)
     observers: Observers = field(default_factory=lambda: Observers(registry()))
 
     def measure_loads(self, cases: Sequence[Case]) -> Sequence[float]:
-        """Return the fraction of a GPU's batch that each case fills. Prompted and assessed videos go alone."""
+        """Return the fraction of a GPU's batch that each case fills. Prompted and assessed videos are not batched."""
         if self.prompts or any(case.assessment for case in cases):
             return [math.inf] * len(cases)
         return measure_loads(self.predictor.abilities, self.predictor.info.outputs, cases, self.windows)
@@ -186,7 +195,7 @@ class _Job:
 
     def _fill_folder(self, case: Case, folder: Path) -> None:
         if assessment := case.assessment:
-            with self._reporting():
+            with self._defer_report_errors():
                 write_assessment(assessment, folder, self.video)
             if assessment.refusal:
                 self._write_refusal(case.case_id, assessment, folder)
@@ -197,137 +206,150 @@ class _Job:
         call_in_network_thread(partial(self._publish, case, predicted))
 
     def _publish(self, case: Case, predicted: Predicted) -> None:
-        """Show a prediction, and give it to the plugins."""
+        """Render a prediction's report, and pass the prediction to the format writer and the observer plugins."""
         self.remarks[case.case_id] = [remark for remark in predicted.prediction.remarks if not remark.of_model]
         self.predictor.say("note", unread_clips(case, predicted.scored))
         if self.writer:
             self.writer.write(predicted)
-        with self._reporting():
+        with self._defer_report_errors():
             show_predicted(predicted)
             self.observers.notify("medvid_predicted", predicted=predicted)
 
     @contextmanager
-    def _reporting(self) -> Iterator[None]:
-        """Keep the error of a report for the end: the prediction is written, and the other videos are waiting."""
+    def _defer_report_errors(self) -> Iterator[None]:
+        """Catch a report's error and keep it for the end, so that the remaining videos are still predicted."""
         try:
             with guard_report("medvid"):
                 yield
         except ReportError as error:
-            self.failed.append(error)
+            self.report_errors.append(error)
 
     def _write_refusal(self, case_id: str, assessment: Assessment, folder: Path) -> None:
-        """Write the row and the card of a video for which the preprocessor allows no answer."""
-        of_model = self.predictor.list_remarks_on_model()
+        """Write the table row and the report card of a video that the preprocessor has rejected."""
+        model_remarks = self.predictor.list_remarks_on_model()
         self.remarks[case_id] = make_remarks("caution", assessment.cautions)
-        make_assessment_card(assessment, of_model).write(folder)
+        make_assessment_card(assessment, model_remarks).write(folder)
         write_json(folder / MADE, {"refusal": assessment.refusal})
-        cautions = " ".join([*map(str, of_model), *assessment.cautions])
+        cautions = " ".join([*map(str, model_remarks), *assessment.cautions])
         write_rows(folder / TABLE, [assessment.row | {"cautions": cautions, "refused": "yes"}])
 
-    def finish(self, out: Path, unread: Mapping[str, str], single_file: bool, own_folders: Set[str]) -> None:
-        """Write what spans all cases, then raise what went wrong on the way.
+    def finish(self, out: Path, read_errors: Mapping[str, str], single_file: bool, case_folders: Set[str]) -> None:
+        """Write the table and the page of all cases, log the warnings, and then raise any deferred error.
 
-        A ``single_file`` is made for sending, so it leaves out what other commands have written beside ``own_folders``.
+        A ``single_file`` page is made for sending, so it shows only this call's ``case_folders``, not earlier results.
         """
-        processes = self.predictor.accelerator
-        waiting = create_waiting_group(processes.num_processes)
-        if processes.is_main_process and (table := write_list(out)):
+        accelerator = self.predictor.accelerator
+        waiting_group = create_waiting_group(accelerator.num_processes)
+        if accelerator.is_main_process and (table := write_list(out)):
             self.predictor.progress.say(f"list     {table}")
             members = [describe(member) for member in self.predictor.members]
-            about = [describe_outputs(self.predictor.info), *describe_training(members)]
+            model_description = [describe_outputs(self.predictor.info), *describe_training(members)]
             rows = list(read_rows(table))
-            shown = [row for row in rows if row["folder"] in own_folders] if single_file else rows
-            with self._reporting():
-                write_gallery(out, shown, unread, about=about, single_file=single_file)
-                if len(shown) < len(rows):  # like the list, this table covers the whole folder
+            shown_rows = [row for row in rows if row["folder"] in case_folders] if single_file else rows
+            with self._defer_report_errors():
+                write_gallery(out, shown_rows, read_errors, about=model_description, single_file=single_file)
+                if len(shown_rows) < len(rows):  # like the list, this table covers the whole folder
                     write_biplane(out, rows)
-        if self.writer and processes.is_main_process:
+        if self.writer and accelerator.is_main_process:
             self.writer.finish()
-        # this waits until all is written: a process that ends with an error ends all
-        remarks = gather_results(self.remarks, processes.num_processes, waiting)
+        # This is also a barrier. Raise only after it: an error in one process would end the others mid-write.
+        remarks = gather_results(self.remarks, accelerator.num_processes, waiting_group)
         merged = merge_remarks(sorted(remarks.items()))
         self.predictor.say("note", [str(remark) for remark in merged if remark.kind in ("note", "caveat")])
         self.predictor.say("caution", [str(remark) for remark in merged if remark.kind == "caution"])
-        if (page := out / "predictions.html").is_file():
+        page = out / "predictions.html"
+        if page.is_file():
             size = f" ({page.stat().st_size / 10**6:.1f} MB, with its pictures and videos)" if single_file else ""
             self.predictor.progress.say(f"page     {page}{size}")
-        report_failed(unread)
-        if self.failed:
-            raise self.failed[0]
+        report_failed(read_errors)
+        if self.report_errors:
+            raise self.report_errors[0]
 
 
 def predict_into(
     folder: Path, predictor: Predictor, case: Case, windows: Windows, prompts: Prompts | None
 ) -> Predicted:
-    """Predict on a prepared case. Its masks go into a folder as they come."""
-    if (masks := masks_of(predictor.info.outputs)) is not None:
+    """Predict on a prepared case. Its masks are streamed to ``folder`` as they are computed."""
+    mask_output = masks_of(predictor.info.outputs)
+    if mask_output is not None:
         blocks = TrackedBlocks(predictor.masks(case, windows, prompts))
-        files, pixels = write_masks(blocks, folder / "masks", masks.classes, name_frames(case))
-        taken = TakenMasks(blocks, pixels, lambda frame: read_mask(files[frame]))
-        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, taken), masks=files)
-    with Worker("medvid-unlike") as worker:  # its few frames may lie far from a keyframe
-        unlike = worker.submit(lambda: unlike_training(predictor.info, case)).result if has_safe_readers(case) else None
-        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, None, unlike), masks=())
+        files, pixels = write_masks(blocks, folder / "masks", mask_output.classes, name_frames(case))
+        written_masks = TakenMasks(blocks, pixels, lambda frame: read_mask(files[frame]))
+        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, written_masks), masks=files)
+    # The out-of-distribution check runs in the background: the few frames it reads may lie far from a keyframe.
+    with Worker("medvid-unlike") as worker:
+        get_ood_result = None
+        if has_safe_readers(case):
+            get_ood_result = worker.submit(lambda: unlike_training(predictor.info, case)).result
+        return Predicted(folder=folder, prediction=predictor.conclude(case, windows, None, get_ood_result), masks=())
 
 
 def _write_tables(predicted: Predicted, info: ModelInfo) -> None:
-    """Write the tables of a case, and how its video was cropped and adapted."""
+    """Write the CSV tables of a case, and the records of its crop and its test-time normalisation."""
     folder = predicted.folder
-    found = predicted.prediction
-    masks = masks_of(info.outputs)
-    if (crop := find_crop(found.case, info.clip_config())) is not None:
-        height, width = image_size(found.case.streams["video"])
-        told = {"fan_crop": info.fan_crop, **crop._asdict(), "source_height": height, "source_width": width}
-        write_json(folder / "crop.json", told)
-    if found.adaptation and found.adaptation.steps:
-        write_json(folder / MADE, {"adaptation": found.adaptation.to_dict()})
-    if segments := [row for timeline in found.timelines for row in timeline.list_rows()]:
+    prediction = predicted.prediction
+    mask_output = masks_of(info.outputs)
+    crop = find_crop(prediction.case, info.clip_config())
+    if crop is not None:
+        height, width = image_size(prediction.case.streams["video"])
+        crop_record = {"fan_crop": info.fan_crop, **crop._asdict(), "source_height": height, "source_width": width}
+        write_json(folder / "crop.json", crop_record)
+    if prediction.adaptation and prediction.adaptation.steps:
+        write_json(folder / MADE, {"adaptation": prediction.adaptation.to_dict()})
+    segments = [row for timeline in prediction.timelines for row in timeline.list_rows()]
+    if segments:
         write_rows(folder / "segments.csv", segments)
-    tables = found.event_tables
-    if masks and masks.lesions:
-        write_rows(folder / Lesion.TABLE, tables.pop(Lesion.TABLE, []), Lesion.list_columns(masks))
+    tables = prediction.event_tables
+    if mask_output and mask_output.lesions:
+        write_rows(folder / Lesion.TABLE, tables.pop(Lesion.TABLE, []), Lesion.list_columns(mask_output))
     for name, rows in tables.items():
         write_rows(folder / name, rows)
-    if masks is None and found.scored:
-        write_frame_table(folder / StoredRun.FRAMES, [found.scored], info.outputs)
-    elif frames := found.frame_rows:
+    if mask_output is None and prediction.scored:
+        write_frame_table(folder / StoredRun.FRAMES, [prediction.scored], info.outputs)
+    elif frames := prediction.frame_rows:
         write_rows(folder / StoredRun.FRAMES, frames)
-    write_rows(folder / TABLE, [found.row])
+    write_rows(folder / TABLE, [prediction.row])
 
 
 def _read_prompts(videos: Videos, file: Path | str) -> Mapping[str, Prompts]:
-    """Read the prompts of each case, and say what is doubtful about them."""
-    pointed = videos.read_prompts(file)
-    notes = {name: own.notes for name, own in pointed.items()}
-    doubted = (replace(case, clips=(), notes=notes.get(case.case_id, ())) for case in videos.found)
-    videos.predictor.say("note", case_notes(doubted))
-    return pointed
+    """Read the prompts of each case, and log any warnings about them."""
+    prompts_by_case = videos.read_prompts(file)
+    notes = {case_id: case_prompts.notes for case_id, case_prompts in prompts_by_case.items()}
+    cases_with_notes = (replace(case, clips=(), notes=notes.get(case.case_id, ())) for case in videos.found)
+    videos.predictor.say("note", case_notes(cases_with_notes))
+    return prompts_by_case
 
 
 def check_positions(predictor: Predictor, cases: Sequence[Case], windows: Windows) -> None:
-    """Make up for the check with shifted windows if the model's training has not made it."""
+    """Warn if predictions depend on a frame's position in its window, unless training has already tested that."""
     if predictor.info.depends_on_position is None and depends_on_position(predictor.abilities, cases, windows):
         predictor.model.medvid = replace(predictor.info, depends_on_position=True)  # type: ignore[assignment]
         predictor.say("caution", [POSITION_CAUTION])
 
 
-def _say_start(predictor: Predictor, cases: int, left: int) -> None:
-    if left < cases:
-        predictor.say("kept", [f"{cases - left} of {counted(cases, 'case')}, predicted earlier with this model"])
+def _log_start(predictor: Predictor, num_cases: int, num_pending: int) -> None:
+    if num_pending < num_cases:
+        predictor.say(
+            "kept", [f"{num_cases - num_pending} of {counted(num_cases, 'case')}, predicted earlier with this model"]
+        )
     for line in card_lines(predictor.device):
         predictor.progress.say(line, "once")
     say_scan(predictor.progress, predictor.scan)
 
 
-def _recall_cautions(folders: CaseFolders, left: Opened) -> dict[str, list[Remark]]:
-    """Return by case id the cautions about single videos whose predictions are kept from an earlier command."""
-    new = {name for _, name in left.cases}
-    kept = {case.case_id: Card.read(folders.out / name, {}) for case, name in folders.opened.cases if name not in new}
-    return {case_id: card.cautions for case_id, card in kept.items()}
+def _load_earlier_warnings(folders: CaseFolders, pending: Opened) -> dict[str, list[Remark]]:
+    """Return by case id the warnings stored with predictions that are reused from an earlier call."""
+    pending_folders = {name for _, name in pending.cases}
+    earlier_cards = {
+        case.case_id: Card.read(folders.out / name, {})
+        for case, name in folders.opened.cases
+        if name not in pending_folders
+    }
+    return {case_id: card.cautions for case_id, card in earlier_cards.items()}
 
 
 def _build_writer(spec: WriterSpec, folders: CaseFolders, predictor: Predictor) -> Writer:
-    """Build the writer of a format, which refuses what it cannot write."""
+    """Build a plugin's writer for an extra output format. The writer rejects requests that it cannot write."""
     request = Request(
         out=folders.out,
         cases=[(case, folders.out / name) for case, name in folders.opened.cases],

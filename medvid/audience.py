@@ -1,6 +1,6 @@
-"""Who reads a message: the user of a command, or a visitor who has dropped one clip on a page.
+"""Adapts messages to their reader: a user of the command line, or a visitor who has uploaded a clip to a web page.
 
-A visitor has no options, settings or manifest. So a message marks such advice with `for_commands` where it is written.
+A visitor cannot change options, settings or manifests. Code that gives such advice wraps it in `for_commands`.
 """
 
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ _is_visitor = ContextVar("is_visitor", default=False)
 
 @contextmanager
 def address_visitor() -> Iterator[None]:
-    """Write the messages that arise in this block for a visitor."""
+    """Word all messages created inside this block for a visitor of a web page."""
     token = _is_visitor.set(True)
     try:
         yield
@@ -21,13 +21,13 @@ def address_visitor() -> Iterator[None]:
 
 
 def for_commands(text: str, for_visitors: str = "") -> str:
-    """Return a part of a message that only serves users of commands or of Python; visitors get the alternative.
+    """Return ``text`` for users of the command line or of Python, and ``for_visitors`` for visitors of a web page.
 
-    Call it when the message arises: a constant of a module is written only once, for whoever comes first.
+    Call it when the message is created, not in a module-level constant, which would be evaluated only once.
     """
     return for_visitors if _is_visitor.get() else text
 
 
 def name_file(noun: str, path: object) -> str:
-    """Return a noun such as ``video`` with the file's path. A visitor has never seen that, and gets only the noun."""
+    """Return a noun such as ``video`` followed by the file's path. Visitors get only the noun: the path is internal."""
     return for_commands(f"{noun} {path}", noun)

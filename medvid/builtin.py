@@ -1,4 +1,4 @@
-"""What the program itself offers, through the same hooks as every plugin."""
+"""The built-in video readers and the lookup of user-defined components, registered like any plugin."""
 
 from medvid.system.packages import how_to_get
 from medvid_core.errors import PluginError
@@ -10,13 +10,26 @@ MEDVID_PLUGIN_API = (2, 4)
 
 @hookimpl
 def medvid_readers() -> list[ReaderSpec]:
-    """Video files, and pictures as the frames of a video."""
-    files = (".mp4", ".m4v", ".mov", ".3gp", ".avi", ".mkv", ".webm", ".wmv", ".flv", ".ogv", ".gif", ".apng")
-    streams = (".mpeg", ".mpg", ".vob", ".ts", ".mts", ".m2ts")  # of cameras, discs and television
+    """Register the readers for video files, and for image files that are the frames of a video."""
+    container_suffixes = (
+        ".mp4",
+        ".m4v",
+        ".mov",
+        ".3gp",
+        ".avi",
+        ".mkv",
+        ".webm",
+        ".wmv",
+        ".flv",
+        ".ogv",
+        ".gif",
+        ".apng",
+    )
+    stream_suffixes = (".mpeg", ".mpg", ".vob", ".ts", ".mts", ".m2ts")  # of cameras, discs and television
     return [
         ReaderSpec(
             name="video",
-            suffixes=(*files, *streams),
+            suffixes=(*container_suffixes, *stream_suffixes),
             module="medvid.media.video",
             card=Card(summary="Video files, which FFmpeg decodes.", code_license="Apache-2.0"),
         ),
@@ -31,10 +44,10 @@ def medvid_readers() -> list[ReaderSpec]:
 
 @hookimpl(trylast=True)
 def medvid_unlisted(kind: str, name: str) -> Spec | None:
-    """Return the spec of a network, loss or metric that a program has brought.
+    """Return the spec of a user-defined network, loss or metric that was passed to the Python API.
 
     Raises:
-        PluginError: the name belongs to one of medvid's packages that is not installed. The text says how to get it.
+        PluginError: the name belongs to one of medvid's packages that is not installed. It names the install command.
     """
     from medvid.own.specs import find_spec
 

@@ -1,4 +1,4 @@
-"""Data sets, losses and metrics by name, for use from Python."""
+"""Factories that list and create data sets, losses and metrics by name, for use from Python."""
 
 from __future__ import annotations
 
@@ -47,27 +47,33 @@ def open_dataset(name_or_path: str | Path, dataset: str = "", **config: Any) -> 
     """Index a data set by name (generated data) or by path (its layout is recognised, or named by ``dataset``).
 
     Raises:
-        ConfigError: no data set can read the path, or a setting is unknown. DataError: nothing usable is in it; or as
-            `medvid.cohort.index.index_dataset`.
+        ConfigError: no data set can read the path, or a setting is unknown.
+        DataError: the path holds no usable case; see also `medvid.cohort.index.index_dataset`.
     """
     registry = plugins.registry()
     path = located(name_or_path)
-    named = registry.get(DatasetSpec, dataset) if dataset else None
+    requested_spec = registry.get(DatasetSpec, dataset) if dataset else None
     root: Path | str | None = path
     if isinstance(path, Path):
-        root = find_root(registry, path, named) if path.exists() or named else None
-    spec = named or (detect_dataset(registry, root) if root else registry.get(DatasetSpec, str(name_or_path)))
+        root = find_root(registry, path, requested_spec) if path.exists() or requested_spec else None
+    if requested_spec:
+        spec = requested_spec
+    elif root:
+        spec = detect_dataset(registry, root)
+    else:
+        spec = registry.get(DatasetSpec, str(name_or_path))
     return index_dataset(spec, root, build_section(spec.config, "dataset", config), given=Path(name_or_path))
 
 
 def create_loss(name: GivenLoss, outputs: Sequence[OutputSpec], **config: Any) -> PlainLoss:
-    """Build a loss by name, for one's own loop: ``loss.mean(model(batch), batch).backward()``.
+    """Build a loss by name, for a custom training loop: ``loss.mean(model(batch), batch).backward()``.
 
-    A list is added up, as in `train`. It is a module, whose parameters are copies of those of its terms. Where several
-    terms have a setting of one name, say whose it is: ``dice={"smooth": 1.0}``.
+    A list of losses is summed, as in `train`. The sum is a module, whose parameters are copies of those of its terms.
+    If several terms have a setting of the same name, nest it under the term's name: ``dice={"smooth": 1.0}``.
 
     Raises:
-        PluginError: no plugin offers it. ConfigError: a bad setting, or a task that it does not do.
+        PluginError: no plugin provides the loss.
+        ConfigError: a setting is invalid, or the loss does not support the task.
     """
     from medvid.own.components import bring_loss
     from medvid.own.loss_sum import build_loss_sum
@@ -83,10 +89,11 @@ def create_loss(name: GivenLoss, outputs: Sequence[OutputSpec], **config: Any) -
 
 
 def create_metric(name: str, outputs: Sequence[OutputSpec]) -> Metric | CaseMetric:
-    """Build a metric by name, for one's own loop: ``metric(model(batch), batch)``.
+    """Build a metric by name, for a custom training loop: ``metric(model(batch), batch)``.
 
     Raises:
-        PluginError: no plugin offers it. ConfigError: a task that it does not do.
+        PluginError: no plugin provides the metric.
+        ConfigError: the metric does not support the task.
     """
     spec = plugins.registry().get(MetricSpec, name)
     outputs = output_specs(outputs)
@@ -100,10 +107,12 @@ def build_metric(spec: MetricSpec, outputs: tuple[OutputSpec, ...]) -> Metric | 
     Raises:
         PluginError: ``MetricSpec.build`` returns something else.
     """
-    wanted = (
+    expected = (
         f"the metric {spec.name!r}: a subclass of medvid_core.Metric for masks, of medvid_core.CaseMetric for anything "
         "else"
     )
-    metric: Metric | CaseMetric = require(call(spec.build, "outputs", outputs), Metric | CaseMetric, spec.build, wanted)
+    metric: Metric | CaseMetric = require(
+        call(spec.build, "outputs", outputs), Metric | CaseMetric, spec.build, expected
+    )
     metric.name = spec.name
     return metric

@@ -1,4 +1,4 @@
-"""Build a model in Python, from random weights or from those that a training could start from."""
+"""`create_model`: builds a network from Python, with random or pretrained weights."""
 
 from collections.abc import Sequence
 from dataclasses import fields
@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import nn
 
-from medvid.api import Place, as_path
+from medvid.api import PathArgument, expand_to_path
 from medvid.own.changes import refuse_idle_change
 from medvid.own.models import bring_model
 from medvid.settings.wording import in_python
@@ -23,7 +23,7 @@ def create_model(
     *,
     outputs: Sequence[OutputSpec],
     preset: str = "",
-    weights: Place | None = None,
+    weights: PathArgument | None = None,
     source: str | None = None,
     accept_terms: bool = False,
     **config: Any,
@@ -34,8 +34,8 @@ def create_model(
         name: as in `list_models`, or a model from `derive`.
         outputs: what it predicts.
         preset: the model's named partial settings, which override its recipe; empty for its full size.
-        weights: a name from the model's card, which is downloaded, a file, or a run. They bring their settings. If the
-            model has a setting of this name, the value goes there instead.
+        weights: a name from the model's card, which is downloaded, a file, or a run. The settings that belong to the
+            weights are applied. If the model has a setting called ``weights``, the value goes there instead.
         source: as for `train`.
         accept_terms: as for `train`.
         config: the model's own settings, which override the preset and those of the weights.
@@ -44,30 +44,33 @@ def create_model(
         The network: maps a video [B,T,C,H,W], or a batch that holds one under ``video``, to a dict of output tensors.
 
     Raises:
-        PluginError: no such model. ConfigError: no such preset or setting, or a task it cannot do.
+        PluginError: there is no such model.
+        ConfigError: there is no such preset or setting, or the model does not support the task.
         CheckpointError: the weights are unknown, were not downloaded, or do not fit.
     """
-    with bring_model(name) as brought:
-        model = str(brought)
-        settings = {field.name for field in fields(resolve(build.model_spec(model).config))}
-        if weights is not None and "weights" in settings:
+    with bring_model(name) as registered_name:
+        model_name = str(registered_name)
+        config_fields = {field.name for field in fields(resolve(build.model_spec(model_name).config))}
+        if weights is not None and "weights" in config_fields:
             config["weights"] = weights
             weights = None
-        if "checkpoint" not in settings and (checkpoint := config.pop("checkpoint", "")):  # the spelling of 0.8.0
+        if "checkpoint" not in config_fields and (checkpoint := config.pop("checkpoint", "")):  # the spelling of 0.8.0
             weights = checkpoint
             preset = preset or "full"
-        if (path := as_path("weights", weights)) in (None, Path(RANDOM)) and not source:
-            network = build.create_model(model, outputs=outputs, preset=preset or "full", **config)
-            refuse_idle_change(network, build.model_spec(model))
+        path = expand_to_path("weights", weights)
+        if path in (None, Path(RANDOM)) and not source:
+            network = build.create_model(model_name, outputs=outputs, preset=preset or "full", **config)
+            refuse_idle_change(network, build.model_spec(model_name))
             return network
-        words = [f"preset={preset}"] if preset else []
-        request = TrainingRequest(model=model, settings=words, weights=path, source=source, yes=accept_terms)
+        overrides = [f"preset={preset}"] if preset else []
+        request = TrainingRequest(model=model_name, settings=overrides, weights=path, source=source, yes=accept_terms)
         try:
-            found = request.find_weights()
-            listed = request.describe_weights(found).listed
-            info = build.planned(model, outputs, preset, config, listed)  # a wrong setting costs no download
-            start = request.fetch_found(found)
-            network, _ = build_from_weights(info, start.weights, start.source)
+            located_weights = request.find_weights()
+            published_weights = request.describe_weights(located_weights).listed
+            # Validate the settings first, so that a mistake does not cost a download.
+            info = build.planned(model_name, outputs, preset, config, published_weights)
+            initial_weights = request.fetch_found(located_weights)
+            network, _ = build_from_weights(info, initial_weights.weights, initial_weights.source)
             refuse_idle_change(network, info.spec)
             return network
         except MedvidError as error:

@@ -1,4 +1,4 @@
-"""Report all faults in some data at once, and each kind of fault only once."""
+"""Collects the errors in a data set, so that they are reported together and similar ones only once."""
 
 import re
 from collections.abc import Callable, Iterator, Mapping
@@ -7,14 +7,14 @@ from contextlib import AbstractContextManager, contextmanager
 from medvid.remarks import merge_remarks
 from medvid_core.errors import DataError, few
 
-MOST_FAULTS = 20
-"""Number of faults that are listed; the rest are counted."""
+MAX_LISTED_ERRORS = 20
+"""Maximum number of errors that are listed; the rest are only counted."""
 
 _PATH_OR_NUMBER = re.compile(r"\S*[/\\]\S*|\S+\.[A-Za-z]\w{1,4}\b|\d+")
 
 
 class SettingNeededError(DataError):
-    """A fault of one case that a setting would mend, for all cases at once."""
+    """An error in one case that a setting would fix, for all cases at once."""
 
     def __init__(self, text: str, setting: str = "") -> None:
         super().__init__(text)
@@ -22,7 +22,7 @@ class SettingNeededError(DataError):
 
 
 def _find_needed_setting(error: BaseException | None) -> str:
-    """Return the setting that mends an error, or the error that it passes on; empty if there is none."""
+    """Return the setting that would fix an error, or an earlier error in its chain; empty if there is none."""
     while error and not isinstance(error, SettingNeededError):
         error = error.__context__
     return error.setting if isinstance(error, SettingNeededError) else ""
@@ -30,44 +30,47 @@ def _find_needed_setting(error: BaseException | None) -> str:
 
 @contextmanager
 def together() -> Iterator[Callable[[], AbstractContextManager[None]]]:
-    """Report all faults in some data at once, not one with every start.
+    """Collect the `DataError` of several checks and raise them as one, so that a user can fix all in one go.
 
     Yields:
-        A context manager for each thing to check. Its `DataError` is kept; the next thing is checked all the same.
+        A function that returns a context manager to wrap around each check. It records the check's `DataError` and
+        lets the next check run.
 
     Raises:
-        DataError: at the end, with the texts of all errors; or only the first, if one setting mends them all.
+        DataError: at the end, with the messages of all errors; or only the first, if one setting fixes them all.
     """
-    found: list[DataError] = []
+    errors: list[DataError] = []
 
     @contextmanager
-    def checked() -> Iterator[None]:
+    def catch_error() -> Iterator[None]:
         try:
             yield
         except DataError as error:
-            found.append(error)
+            errors.append(error)
 
-    yield checked
-    if len(found) == 1:
-        raise found[0]
-    settings = set(map(_find_needed_setting, found))
-    if len(found) > 2 and len(settings) == 1 and all(settings):
-        raise DataError(f"{found[0]} The same setting applies to {len(found) - 1} more cases.")
-    if found:
-        texts = [f"  {error}" for error in found[:MOST_FAULTS]]
-        more = [f"  … and {len(found) - MOST_FAULTS} more"] if len(found) > MOST_FAULTS else []
-        raise DataError("\n".join([f"There are {len(found)} faults in the data:", *texts, *more]))
+    yield catch_error
+    if len(errors) == 1:
+        raise errors[0]
+    needed_settings = set(map(_find_needed_setting, errors))
+    if len(errors) > 2 and len(needed_settings) == 1 and all(needed_settings):
+        raise DataError(f"{errors[0]} The same setting applies to {len(errors) - 1} more cases.")
+    if errors:
+        lines = [f"There are {len(errors)} faults in the data:"]
+        lines += [f"  {error}" for error in errors[:MAX_LISTED_ERRORS]]
+        if len(errors) > MAX_LISTED_ERRORS:
+            lines.append(f"  … and {len(errors) - MAX_LISTED_ERRORS} more")
+        raise DataError("\n".join(lines))
 
 
 def describe_failures(reasons: Mapping[str, str], most: int | None = None) -> list[str]:
     """Return a line for each reason why cases cannot be used, given the reason of each case by its id.
 
     Reasons that differ only in names of files and in numbers share a line, which gives the first as an example. It
-    names all their cases, or at ``most`` so many.
+    names all their cases, or at most ``max_cases``.
     """
-    alike = merge_remarks((case_id, [_PATH_OR_NUMBER.sub("", reason)]) for case_id, reason in reasons.items())
+    groups = merge_remarks((case_id, [_PATH_OR_NUMBER.sub("", reason)]) for case_id, reason in reasons.items())
     lines = []
-    for remark in alike:
+    for remark in groups:
         first, *others = remark.cases
         example = f"{first}: {reasons[first]}"
         names = few(remark.cases, most or len(remark.cases))
@@ -78,17 +81,17 @@ def describe_failures(reasons: Mapping[str, str], most: int | None = None) -> li
 def summarise_failures(reasons: Mapping[str, str]) -> str:
     """Return the first few lines of `describe_failures` as one sentence for an error; only one if they are long."""
     lines = [line.rstrip(".") for line in describe_failures(reasons, most=5)]
-    shown = lines[:3] if len("".join(lines[:3])) < 300 else lines[:1]
-    more = f"; and {len(lines) - len(shown)} more" if len(lines) > len(shown) else ""
-    return "; ".join(shown) + more
+    shown_lines = lines[:3] if len("".join(lines[:3])) < 300 else lines[:1]
+    more = f"; and {len(lines) - len(shown_lines)} more" if len(lines) > len(shown_lines) else ""
+    return "; ".join(shown_lines) + more
 
 
-def report_failed(failed: Mapping[str, str]) -> None:
-    """Refuse to end in silence if videos could not be read.
+def report_failed(reasons_by_case: Mapping[str, str]) -> None:
+    """Raise an error if any videos could not be read, so that they are not skipped silently.
 
     Raises:
         DataError: with the reason for each.
     """
-    if failed:
-        reasons = "\n".join(f"  {line}" for line in describe_failures(failed))
-        raise DataError(f"{len(failed)} case(s) could not be read and are left out:\n{reasons}")
+    if reasons_by_case:
+        reasons = "\n".join(f"  {line}" for line in describe_failures(reasons_by_case))
+        raise DataError(f"{len(reasons_by_case)} case(s) could not be read and are left out:\n{reasons}")

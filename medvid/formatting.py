@@ -1,4 +1,7 @@
-"""Put numbers, lists and the names of metrics into words, for tables, pages and the console."""
+"""Formatting of numbers, lists and metric names for tables, web pages and the console.
+
+A metric's key is ``metric`` or ``metric/submetric``, where the submetric is a class or a statistic: ``dice/lv``.
+"""
 
 import math
 import re
@@ -6,8 +9,8 @@ from collections.abc import Sequence
 from typing import Any
 
 UNDEFINED = "–"
-_MEASURED = {"longitudinal-strain": "Longitudinal strain", "atrial-volume": "Atrial volume"}
-_NAMES = {
+_MEASUREMENT_NAMES = {"longitudinal-strain": "Longitudinal strain", "atrial-volume": "Atrial volume"}
+_METRIC_NAMES = {
     "mae": "MAE",
     "grade-mae": "MAE in grades",
     "mae-low": "MAE, low values",
@@ -26,7 +29,7 @@ _NAMES = {
     "instant-f1": "F1 of instants",
     "segmental-f1-foreground": "F1 of bouts",
     "pck": "PCK",
-    **{metric: f"{quantity} error" for metric, quantity in _MEASURED.items()},
+    **{metric: f"{quantity} error" for metric, quantity in _MEASUREMENT_NAMES.items()},
     "events-found": "Share of events found",
     "false-alarms": "False alarms an hour",
     "false-alarm-time": "Share of normal time under alarm",
@@ -39,11 +42,16 @@ _NAMES = {
     "hausdorff": "Hausdorff distance",
     "recall-absent-zero": "Recall, 0 for absent classes",
 }
-_CAPITALS = {
-    **{"auroc": "AUROC", "ap": "AP", "rmse": "RMSE", "f1": "F1"},
-    **{"hd95": "HD95", "asd": "ASD", "assd": "ASSD"},
+_ABBREVIATIONS = {
+    "auroc": "AUROC",
+    "ap": "AP",
+    "rmse": "RMSE",
+    "f1": "F1",
+    "hd95": "HD95",
+    "asd": "ASD",
+    "assd": "ASSD",
 }
-_PARTS = {
+_SUBMETRIC_NAMES = {
     "bland-altman": {"bias": "Bias", "lower": "Limits of agreement, lower", "upper": "Limits of agreement, upper"},
     "ece": {"intercept": "Calibration intercept", "slope": "Calibration slope"},
     "frame-auroc": {"per-video": "Frame AUROC within videos"},
@@ -58,14 +66,14 @@ _PARTS = {
     "edit-score": {"segment-ratio": "Predicted segments for each true one"},
     "detection-delay": {"seconds": "Detection delay, seconds", "missed": "Detection delay, share missed"},
 }
-_FROM_MASKS = {
+_EJECTION_FRACTION_FORMULAS = {
     "ejection-fraction": "",
     "ejection-fraction-area-length": "by area and length",
     "ejection-fraction-camus": "by CAMUS's formula",
 }
-_PHASES = {"ed": "end diastole", "es": "end systole"}
-_QUANTITIES = {"edv": "EDV", "esv": "ESV"}
-_AGREEMENT = {
+_CARDIAC_PHASES = {"ed": "end diastole", "es": "end systole"}
+_VOLUME_NAMES = {"edv": "EDV", "esv": "ESV"}
+_AGREEMENT_STATISTICS = {
     "rmse": "RMSE",
     "lower": "limits of agreement, lower",
     "upper": "limits of agreement, upper",
@@ -73,8 +81,8 @@ _AGREEMENT = {
 }
 
 
-_CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
-"""Characters that steer a terminal or the direction of writing: all control characters but tab and line feed."""
+_CONTROL_CHARACTERS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""Characters that control a terminal or the text direction: all control characters but tab and line feed."""
 
 
 def number(value: float, digits: int = 3) -> str:
@@ -83,7 +91,8 @@ def number(value: float, digits: int = 3) -> str:
         return UNDEFINED
     if value and (abs(value) < 0.5 * 10**-digits or abs(value) >= 1e5):
         return f"{value:.2g}"
-    return f"{value:.{digits if abs(value) < 100 else 1}f}"
+    decimals = digits if abs(value) < 100 else 1
+    return f"{value:.{decimals}f}"
 
 
 def with_deviation(value: float, deviation: float) -> str:
@@ -98,76 +107,85 @@ def in_brackets(value: float, low: float, high: float) -> str:
 
 def metric_name(name: str) -> str:
     """Return a metric's readable name: ``dice`` → ``Dice``; ``dice/lv`` → ``Dice, lv``."""
-    metric, _, part = name.partition("/")
-    if metric in _FROM_MASKS:
-        return _from_masks(_FROM_MASKS[metric], part.split("/") if part else [])
-    if metric in _MEASURED and part:
-        return f"{_MEASURED[metric]}, {_AGREEMENT.get(part, part)}"
-    if part in _PARTS.get(metric, {}):
-        return _PARTS[metric][part]
-    if metric == "auroc-below" and part.isdigit():
-        return f"AUROC, true value below {part}"
-    if metric == "mae-low" and part.startswith("below-"):
-        return f"MAE, true value below {part.removeprefix('below-')}"
-    if metric.startswith("segmental-f1") and part.isdigit():
-        return f"{metric_name(metric)}, {part} % overlap"
-    of, _, phase = metric.rpartition("-")
-    at_phase = of and phase in _PHASES
-    shown = f"{metric_name(of)} at {_PHASES[phase]}" if at_phase else _NAMES.get(metric) or _in_words(metric)
-    return f"{shown}, {part.replace('/', ', ')}" if part else shown
+    metric, _, submetric = name.partition("/")
+    if metric in _EJECTION_FRACTION_FORMULAS:
+        return _name_ejection_fraction(_EJECTION_FRACTION_FORMULAS[metric], submetric.split("/") if submetric else [])
+    if metric in _MEASUREMENT_NAMES and submetric:
+        return f"{_MEASUREMENT_NAMES[metric]}, {_AGREEMENT_STATISTICS.get(submetric, submetric)}"
+    if submetric in _SUBMETRIC_NAMES.get(metric, {}):
+        return _SUBMETRIC_NAMES[metric][submetric]
+    if metric == "auroc-below" and submetric.isdigit():
+        return f"AUROC, true value below {submetric}"
+    if metric == "mae-low" and submetric.startswith("below-"):
+        return f"MAE, true value below {submetric.removeprefix('below-')}"
+    if metric.startswith("segmental-f1") and submetric.isdigit():
+        return f"{metric_name(metric)}, {submetric} % overlap"
+    base_metric, _, phase = metric.rpartition("-")
+    if base_metric and phase in _CARDIAC_PHASES:
+        label = f"{metric_name(base_metric)} at {_CARDIAC_PHASES[phase]}"
+    else:
+        label = _METRIC_NAMES.get(metric) or _prettify_name(metric)
+    return f"{label}, {submetric.replace('/', ', ')}" if submetric else label
 
 
 def name_quantity(name: str, suffix: str = "") -> str:
     """Return what a metric measures, followed by ``suffix``: ``ejection-fraction/edv`` → ``EDV``."""
-    metric, *parts = name.split("/")
-    if metric in _FROM_MASKS:
-        return _from_masks(_FROM_MASKS[metric], parts, suffix)
-    return (_MEASURED.get(name) or metric_name(name)) + suffix
+    metric, *qualifiers = name.split("/")
+    if metric in _EJECTION_FRACTION_FORMULAS:
+        return _name_ejection_fraction(_EJECTION_FRACTION_FORMULAS[metric], qualifiers, suffix)
+    return (_MEASUREMENT_NAMES.get(name) or metric_name(name)) + suffix
 
 
-def _from_masks(formula: str, parts: list[str], suffix: str = " error") -> str:
-    """Return ``EDV, bias, biplane`` for the parts ``biplane``, ``edv``, ``bias`` of an ejection fraction from masks.
+def _name_ejection_fraction(formula: str, qualifiers: list[str], suffix: str = " error") -> str:
+    """Name an ejection fraction metric: the qualifiers ``biplane``, ``edv``, ``bias`` give ``EDV, bias, biplane``.
 
-    Where no part names a statistic, ``suffix`` follows the quantity.
+    If no qualifier names a statistic, ``suffix`` follows the quantity.
     """
-    what = next((_QUANTITIES[part] for part in parts if part in _QUANTITIES), "EF")
-    planes = ["biplane"] if "biplane" in parts else []
-    rest = "".join(part for part in parts if part != "biplane" and part not in _QUANTITIES)
-    said = _AGREEMENT.get(rest, rest)
-    return ", ".join([what + suffix if not rest else f"{what}, {said}", *planes, *([formula] if formula else [])])
+    quantity = next((_VOLUME_NAMES[key] for key in qualifiers if key in _VOLUME_NAMES), "EF")
+    statistic = "".join(key for key in qualifiers if key != "biplane" and key not in _VOLUME_NAMES)
+    labels = [quantity, _AGREEMENT_STATISTICS.get(statistic, statistic)] if statistic else [quantity + suffix]
+    if "biplane" in qualifiers:
+        labels.append("biplane")
+    if formula:
+        labels.append(formula)
+    return ", ".join(labels)
 
 
-def _in_words(metric: str) -> str:
+def _prettify_name(metric: str) -> str:
     """Return ``Balanced accuracy`` for ``balanced-accuracy``: abbreviations in capitals, words as words."""
     words = metric.replace("_", "-").split("-")
-    first, *rest = [_CAPITALS.get(word, word) for word in words]
+    first, *rest = [_ABBREVIATIONS.get(word, word) for word in words]
     return " ".join([first[:1].upper() + first[1:], *rest])
 
 
-def shortened(text: object, most: int = 20) -> str:
+def shortened(text: object, max_length: int = 20) -> str:
     """Return a text on one line, with a limited number of characters."""
     line = " ".join(str(text).split())
-    return line if len(line) <= most else f"{line[: most - 1]}…"
+    return line if len(line) <= max_length else f"{line[: max_length - 1]}…"
 
 
 def duration(seconds: float) -> str:
-    """Return seconds in the two largest units."""
+    """Format a duration in its two largest units, such as ``2 h 5 min``."""
     if math.isnan(seconds):
         return UNDEFINED
     if seconds < 60:
         return f"{seconds:.1f} s"
-    minutes, rest = divmod(round(seconds), 60)
+    minutes, seconds_left = divmod(round(seconds), 60)
     hours, minutes_left = divmod(minutes, 60)
-    return f"{hours} h {minutes_left} min" if hours else f"{minutes} min {rest} s"
+    return f"{hours} h {minutes_left} min" if hours else f"{minutes} min {seconds_left} s"
 
 
-def joined(parts: Sequence[str]) -> str:
+def joined(items: Sequence[str]) -> str:
     """Return ``a``, ``a and b``, ``a, b and c``."""
-    return parts[0] if len(parts) == 1 else f"{', '.join(parts[:-1])} and {parts[-1]}" if parts else ""
+    if not items:
+        return ""
+    if len(items) == 1:
+        return items[0]
+    return f"{', '.join(items[:-1])} and {items[-1]}"
 
 
 def as_float(value: Any) -> float:
-    """Return a number, NaN for anything else."""
+    """Convert a value to float, or return NaN if that is not possible."""
     try:
         return float(value)
     except TypeError, ValueError:
@@ -181,9 +199,8 @@ def counted(count: int, noun: str) -> str:
 
 
 def printable(text: object) -> str:
-    """Return a text whose control characters are spelt out, as ``\\x1b``.
+    """Return a text with its control characters escaped, as in ``\\x1b``.
 
-    Names of files, classes and cases may come from others: in a terminal they could clear the screen, or show a false
-    line.
+    Names of files, classes and cases are untrusted: unescaped, they could clear the terminal or fake a line of output.
     """
-    return _CONTROLS.sub(lambda found: ascii(found[0])[1:-1], str(text))
+    return _CONTROL_CHARACTERS.sub(lambda match: ascii(match[0])[1:-1], str(text))

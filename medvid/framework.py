@@ -1,4 +1,4 @@
-"""The public names of the core, for ``__init__.pyi``: lazy_loader takes only relative imports."""
+"""Re-exports the public names of `medvid_core` for ``__init__.pyi``, since lazy_loader takes only relative imports."""
 
 from typing import TYPE_CHECKING
 

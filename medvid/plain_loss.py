@@ -1,4 +1,8 @@
-"""A loss in one's own training loop."""
+"""A mixin that makes a plugin's loss convenient to use in a custom training loop.
+
+A `Loss` returns a sum and a count for each of its terms, so that it can be averaged correctly over processes.
+`PlainLoss.mean` reduces these to the scalar that an ordinary PyTorch loop expects.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +21,8 @@ if TYPE_CHECKING:
     from medvid_core.data.cases import Batch
 
 
-class _Sums(dict[str, "Tensor"]):
-    """The sums of a loss's parts."""
+class _TermSums(dict[str, "Tensor"]):
+    """The sum of each loss term. Calling ``backward`` on it, a likely mistake, raises a helpful error."""
 
     def backward(self) -> NoReturn:
         raise ConfigError("loss(outputs, batch) returns the sum of each part. Call loss.mean(outputs, batch) instead.")
@@ -34,41 +38,43 @@ class PlainLoss:
 
     @staticmethod
     def of(loss: Loss, name: str, outputs: tuple[OutputSpec, ...]) -> PlainLoss:
-        """Add these methods to a loss that was built under a name, for some outputs."""
+        """Mix this class into a loss instance in place. ``name`` and ``outputs`` are those it was built with."""
         try:
-            object.__setattr__(loss, "__class__", _mixed(type(loss)))
+            object.__setattr__(loss, "__class__", _make_mixed_class(type(loss)))
         except TypeError:  # a function, or an object with slots
             return PlainLoss.of(_Holder(loss), name, outputs)
         vars(loss)["_built_as"] = name, outputs
         return cast(PlainLoss, loss)
 
     def mean(self, outputs: Mapping[str, Tensor], batch: Batch) -> Tensor:
-        """Return the scalar that training minimises: each part's sum over its count, added up.
+        """Return the scalar that training minimises: each term's sum divided by its count, added up.
 
         Args:
             outputs: what the model returned.
-            batch: what it was given, with the annotation.
+            batch: the model's input, with the annotation.
         """
-        sums, counts = self(outputs, batch), self.counts(batch)
-        parts = check_loss_parts(self._built_as[0], sums, counts)
-        return cast("Tensor", sum(part / counts[name].where(counts[name] > 0, 1) for name, part in parts.items()))
+        sums = self(outputs, batch)
+        counts = self.counts(batch)
+        term_sums = check_loss_parts(self._built_as[0], sums, counts)
+        term_means = (total / counts[term].where(counts[term] > 0, 1) for term, total in term_sums.items())
+        return cast("Tensor", sum(term_means))
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return what each part is averaged over, see `Loss`."""
+        """Return the number of elements that each term is averaged over, see `Loss`."""
         return cast(Loss, super()).counts(handmade(batch))
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the sum of each part, see `Loss`. Raises ConfigError for other arguments, or swapped ones."""
+        """Return the sum of each term, see `Loss`. Raises ConfigError for invalid or swapped arguments."""
         name, specs = self._built_as
         batch = check_arguments(f"The loss {name!r}", specs, outputs, batch)
-        return _Sums(cast(Loss, super()).__call__(outputs, batch))
+        return _TermSums(cast(Loss, super()).__call__(outputs, batch))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _blank, (type(self).__bases__[1],), vars(self)  # the mixed class cannot be imported by name
 
 
 class _Holder:
-    """Stands in for a loss whose class cannot be extended."""
+    """A wrapper for a loss whose class cannot be replaced, such as a plain function."""
 
     def __init__(self, loss: Loss) -> None:
         self.loss = loss
@@ -81,9 +87,11 @@ class _Holder:
 
 
 @functools.cache
-def _mixed(own: type) -> type:
-    return own if issubclass(own, PlainLoss) else type(own.__name__, (PlainLoss, own), {})
+def _make_mixed_class(loss_class: type) -> type:
+    """Return a subclass of ``loss_class`` with `PlainLoss` mixed in."""
+    return loss_class if issubclass(loss_class, PlainLoss) else type(loss_class.__name__, (PlainLoss, loss_class), {})
 
 
-def _blank(own: type) -> object:
-    return object.__new__(_mixed(own))
+def _blank(loss_class: type) -> object:
+    """Create an uninitialised instance of the mixed class, for unpickling. Pickles refer to this function by name."""
+    return object.__new__(_make_mixed_class(loss_class))

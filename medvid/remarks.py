@@ -1,4 +1,4 @@
-"""Gather the remarks of many cases."""
+"""Deduplication of the warnings and notes (`Remark`) of many cases."""
 
 from collections.abc import Iterable
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""``cross_validate``, ``compare`` and ``export`` with the arguments and results of Python."""
+"""The Python API for experiments with several runs, ``cross_validate`` and ``compare``, and for ``export``."""
 
 import os
 import re
@@ -11,7 +11,7 @@ from typing import Any
 
 from accelerate.utils import patch_environment
 
-from medvid.api import Place, as_path, as_text, run_as_command
+from medvid.api import PathArgument, expand_to_path, expand_to_text, run_as_command
 from medvid.experiments.compare.experiment import CompareOptions, train_and_compare
 from medvid.experiments.cv import cv
 from medvid.experiments.cv.options import CvOptions
@@ -32,10 +32,10 @@ from medvid_core.specs import CommandSpec, Row, load_module
 
 def cross_validate(
     model: Network | str | None = None,
-    data: Place | None = None,
+    data: PathArgument | None = None,
     settings: GivenSettings = None,
     *,
-    out: Place,
+    out: PathArgument,
     folds: int | None = None,
     final: bool = False,
     loss: GivenLoss | None = None,
@@ -43,50 +43,54 @@ def cross_validate(
     callbacks: Sequence[object] = (),
     optimizer: GivenOptimizer | None = None,
     transform: Transform | None = None,
-    weights: Place | None = None,
+    weights: PathArgument | None = None,
     accept_terms: bool = False,
     device: object = None,
     verbose: bool = False,
 ) -> StoredRun:
     """Train on all folds but one, test on that one, and pool the results, as ``medvid-run cv`` does.
 
-    There are 5 ``folds`` unless you say otherwise, and ``final`` then trains a model on all cases. Folds that ``out``
-    already holds are kept. The other arguments are those of `train`.
+    There are 5 ``folds`` by default. With ``final``, a model is then also trained on all cases. Folds that ``out``
+    already holds are reused. The other arguments are those of `train`.
 
     Returns:
-        The cross-validation with its pooled ``summary``. As a model, it stands for the mean of its folds.
+        The cross-validation with its pooled ``summary``. Used as a model, it is the ensemble mean of its folds.
     """
     settings, loss = take_loss(settings, loss)
     with (
-        bring_for(weights, model, _as_folder(out)) if weights else bring_model(model, out=_as_folder(out)) as chosen,
-        bring_components(loss, metrics, callbacks, _as_folder(out)) as words,
-        bring_optimizer_and_transform(optimizer, transform, settings, _as_folder(out)) as parts,
+        bring_for(weights, model, _require_folder(out))
+        if weights
+        else bring_model(model, out=_require_folder(out)) as model_name,
+        bring_components(loss, metrics, callbacks, _require_folder(out)) as component_overrides,
+        bring_optimizer_and_transform(optimizer, transform, settings, _require_folder(out)) as training_settings,
     ):
         request = TrainingRequest(
-            model=chosen,
-            data=as_text("data", data),
-            settings=[*to_words(settings), *words, *to_words(parts)],
-            weights=as_path("weights", weights),
+            model=model_name,
+            data=expand_to_text("data", data),
+            settings=[*to_words(settings), *component_overrides, *to_words(training_settings)],
+            weights=expand_to_path("weights", weights),
             yes=accept_terms,
-            out=_as_folder(out),
+            out=_require_folder(out),
         )
-        options = CvOptions(folds=None if folds is None else _as_integer("folds", folds), final=bool(final))
+        options = CvOptions(folds=None if folds is None else _require_integer("folds", folds), final=bool(final))
         flags: dict[str, object] = {
-            "model": chosen,
+            "model": model_name,
             "data": request.data,
             "folds": options.folds,
             "final": options.final,
+            "weights": request.weights,
+            "yes": accept_terms,
+            "out": request.out,
         }
-        flags |= {"weights": request.weights, "yes": accept_terms, "out": request.out}
-        work = partial(cv.cross_validate, request, options)
-        return run_as_command("cv", work, flags, request.settings, device, verbose)
+        action = partial(cv.cross_validate, request, options)
+        return run_as_command("cv", action, flags, request.settings, device, verbose)
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """The folder that `compare` has written. A notebook shows its tables, and so does ``print``.
+    """The result of `compare`: its output folder. A notebook shows its tables, and so does ``print``.
 
-    ``printed`` is the text that the call has not shown. It says how many runs were reused.
+    ``printed`` is the call's captured console output, which includes how many runs were reused.
     """
 
     path: Path
@@ -108,19 +112,19 @@ class Comparison:
     _repr_markdown_ = __str__
 
 
-type Contestant = Network | Place | Sequence[Place] | tuple[Network | str, GivenSettings]
+type ComparisonEntry = Network | PathArgument | Sequence[PathArgument] | tuple[Network | str, GivenSettings]
 """A row of `compare`: a model, a model with its own settings, a finished run, or the runs of several seeds."""
 
 
 def compare(
-    models: Sequence[Network | Place] | Mapping[str, Contestant],
-    data: Place | None = None,
+    models: Sequence[Network | PathArgument] | Mapping[str, ComparisonEntry],
+    data: PathArgument | None = None,
     settings: GivenSettings = None,
     *,
-    out: Place,
+    out: PathArgument,
     folds: int | None = None,
     seeds: int = 1,
-    weights: Place | None = None,
+    weights: PathArgument | None = None,
     loss: GivenLoss | None = None,
     metrics: Sequence[Function] = (),
     callbacks: Sequence[object] = (),
@@ -142,26 +146,31 @@ def compare(
     """
     settings, loss = take_loss(settings, loss)
     with ExitStack() as stack:
-        words = stack.enter_context(bring_components(loss, metrics, callbacks, _as_folder(out)))
-        parts = stack.enter_context(bring_optimizer_and_transform(optimizer, transform, settings, _as_folder(out)))
-        runs, rows = _sort_rows(models, bool(data), _as_folder(out), stack, settings)
-        if (parts or callbacks) and not rows:
+        component_overrides = stack.enter_context(bring_components(loss, metrics, callbacks, _require_folder(out)))
+        training_settings = stack.enter_context(
+            bring_optimizer_and_transform(optimizer, transform, settings, _require_folder(out))
+        )
+        runs, rows = _partition_rows(models, bool(data), _require_folder(out), stack, settings)
+        if (training_settings or callbacks) and not rows:
             raise ConfigError("Finished runs are not trained again. Omit optimizer, transform and callbacks.")
-        if "optimizer.lr" in parts:
-            _refuse_borrowed_rates(rows)
+        if "optimizer.lr" in training_settings:
+            _reject_inherited_learning_rate(rows)
         if loss is not None and not rows:
             raise ConfigError("Finished runs were trained with their own loss. Omit loss, or give models to train.")
-        given = [*to_words(settings), *words, *to_words(parts)]
+        overrides = [*to_words(settings), *component_overrides, *to_words(training_settings)]
         request = TrainingRequest(
-            data=as_text("data", data), settings=given, weights=as_path("weights", weights), yes=accept_terms
+            data=expand_to_text("data", data),
+            settings=overrides,
+            weights=expand_to_path("weights", weights),
+            yes=accept_terms,
         )
         options = CompareOptions(
             runs=runs,
             models=rows,
-            folds=None if folds is None else _as_integer("folds", folds),
-            seeds=_as_integer("seeds", seeds),
+            folds=None if folds is None else _require_integer("folds", folds),
+            seeds=_require_integer("seeds", seeds),
         )
-        folder = _as_folder(out)
+        folder = _require_folder(out)
         flags: dict[str, object] = {
             "models": ",".join(f"{row.name}={row.model}".removeprefix("=") for row in rows),
             "data": request.data,
@@ -171,14 +180,14 @@ def compare(
             "yes": accept_terms,
             "out": folder,
         }
-        named = [f"{name}={path}".removeprefix("=") for name, paths in runs.items() for path in paths]
-        work = partial(train_and_compare, request, options, folder)
-        stored = run_as_command("compare", work, flags, [*named, *given], device, verbose)
+        run_arguments = [f"{name}={path}".removeprefix("=") for name, paths in runs.items() for path in paths]
+        action = partial(train_and_compare, request, options, folder)
+        stored = run_as_command("compare", action, flags, [*run_arguments, *overrides], device, verbose)
         return Comparison(stored.path, stored.printed)
 
 
-def _refuse_borrowed_rates(rows: Sequence[Row]) -> None:
-    """Refuse a row that names one of medvid's optimisers, but would inherit the learning rate of the program's."""
+def _reject_inherited_learning_rate(rows: Sequence[Row]) -> None:
+    """Reject a row that selects a built-in optimiser but would inherit the learning rate of a user-defined one."""
     for row in rows:
         if "optimizer.name" in row.settings and "optimizer.lr" not in row.settings:
             raise ConfigError(
@@ -187,24 +196,27 @@ def _refuse_borrowed_rates(rows: Sequence[Row]) -> None:
             )
 
 
-def _sort_rows(
-    models: object, has_data: bool, out: Path, stack: ExitStack, shared: GivenSettings
+def _partition_rows(
+    models: object, has_data: bool, out: Path, stack: ExitStack, shared_settings: GivenSettings
 ) -> tuple[dict[str, list[Path]], list[Row]]:
-    """Return the finished runs by the name of their row, and the rows to train; ``stack`` keeps their models."""
+    """Separate the entries into finished runs, by the name of their row, and rows that must be trained.
+
+    User-defined models and losses stay registered until ``stack`` is closed.
+    """
     if not isinstance(models, list | tuple | Mapping):
         raise ConfigError("The models are not a list. Give [run, other_run], or {'Vivim': 'vivim', 'Ours': build}.")
     if isinstance(models, Mapping) and not all(isinstance(name, str) and re.search(r"\w", name) for name in models):
         raise ConfigError(f"The rows {list(models)} are not all named. Give each a text with a letter or a digit.")
 
-    def is_run(thing: object) -> bool:
-        return isinstance(thing, os.PathLike) or (isinstance(thing, str) and not has_data and Path(thing).is_dir())
+    def is_run(value: object) -> bool:
+        return isinstance(value, os.PathLike) or (isinstance(value, str) and not has_data and Path(value).is_dir())
 
-    def bring_row(name: str, model: Network | str) -> str:
+    def register_row_model(name: str, model: Network | str) -> str:
         return str(stack.enter_context(bring_model(model, out=out, row=runs_of(out, name) if name else None)))
 
     def read_row_settings(name: str, settings: Mapping[str, Any]) -> dict[str, Any]:
         row = runs_of(out, name) if name else None
-        remaining, loss = take_loss(stack.enter_context(bring_for_row(settings, shared, out, row)))
+        remaining, loss = take_loss(stack.enter_context(bring_for_row(settings, shared_settings, out, row)))
         overrides = parse_overrides(to_words(remaining))
         if loss is not None:
             overrides["loss.name"] = stack.enter_context(bring_loss(loss, out, row))
@@ -212,39 +224,43 @@ def _sort_rows(
 
     runs: dict[str, list[Path]] = {}
     rows = []
-    for name, given in models.items() if isinstance(models, Mapping) else (("", model) for model in models):
-        match given if isinstance(given, list | tuple) else [given]:
-            case [*parts] if parts and all(map(is_run, parts)):
-                runs.setdefault(name, []).extend(Path(run).expanduser() for run in parts)
+    named_entries = list(models.items()) if isinstance(models, Mapping) else [("", model) for model in models]
+    for name, entry in named_entries:
+        match entry if isinstance(entry, list | tuple) else [entry]:
+            case [*paths] if paths and all(map(is_run, paths)):
+                runs.setdefault(name, []).extend(Path(run).expanduser() for run in paths)
             case [model] if model is not None:
-                rows.append(Row(name, {}, bring_row(name, model)))
-            case [model, Mapping() as own] if model is not None and not is_run(model):
-                rows.append(Row(name, read_row_settings(name, own), bring_row(name, model)))
+                rows.append(Row(name, {}, register_row_model(name, model)))
+            case [model, Mapping() as row_settings] if model is not None and not is_run(model):
+                rows.append(Row(name, read_row_settings(name, row_settings), register_row_model(name, model)))
             case _:
-                raise ConfigError(f"{given!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
+                raise ConfigError(f"{entry!r} is not a row. Give a model, (model, {{settings}}), or finished runs.")
     return runs, rows
 
 
-def export(run: Place, out: Place = "export", *, model: Network | None = None, verbose: bool = False) -> Path:
+def export(
+    run: PathArgument, out: PathArgument = "export", *, model: Network | None = None, verbose: bool = False
+) -> Path:
     """Write a trained model as ONNX, as ``medvid-run export`` does, and return the folder. It needs medvid-deploy.
 
     A network of your own needs its ``model`` again, as `train` took it.
     """
-    source = str(as_text("run", run))
+    source = str(expand_to_text("run", run))
     command = plugins.registry().get(CommandSpec, "export")  # its error names the package to install
-    folder = _as_folder(out)
+    folder = _require_folder(out)
     work = partial(load_module(command.module).export_model, Path(source), folder)
     with bring_trained(source, model), patch_environment(WORLD_SIZE=1):  # a script may call it in one process
         return run_as_command("export", work, {"out": folder}, [source], None, verbose).path
 
 
-def _as_folder(out: Place) -> Path:
-    if (folder := as_path("out", out)) is None:
+def _require_folder(out: PathArgument) -> Path:
+    folder = expand_to_path("out", out)
+    if folder is None:
         raise ConfigError("out is None. Give the folder to write to.")
     return folder
 
 
-def _as_integer(name: str, value: object) -> int:
+def _require_integer(name: str, value: object) -> int:
     if isinstance(value, bool) or not str(value).removeprefix("-").isdecimal():
         raise ConfigError(f"{name}={value!r} cannot be used. Give an integer.")
     return int(str(value))

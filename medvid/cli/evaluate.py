@@ -35,7 +35,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``evaluate``."""
+    """Run the ``evaluate`` command."""
     from medvid.experiments.cv.evaluating import EvaluationRequest, evaluate_stored
 
     request = EvaluationRequest(

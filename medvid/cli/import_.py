@@ -43,7 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``import``."""
+    """Run the ``import`` command: find the model for the weights, load them strictly, and write a model file."""
     from medvid.hub.published import find
     from medvid.own.fingerprints import fingerprint_trained_model
     from medvid.runs.weights import weights_named
@@ -55,29 +55,34 @@ def run(arguments: argparse.Namespace) -> None:
     from medvid_core.weights import MisfitError
 
     settings = parse_overrides(arguments.settings)
-    stray = [key for key in settings if not key.startswith("model.")]
-    if stray:
-        raise ConfigError(f"import takes the model's own settings only (model.…), not {stray[0]!r}.")
+    other_keys = [key for key in settings if not key.startswith("model.")]
+    if other_keys:
+        raise ConfigError(f"import takes the model's own settings only (model.…), not {other_keys[0]!r}.")
     out: Path = arguments.out
-    _require_free(out)
+    _require_new_file(out)
     registry = plugins.registry()
     models = [model_spec(arguments.model)] if arguments.model else list(registry.specs(ModelSpec))
-    # an encoder that several list goes to its own model
+    # If several models list the same encoder's weights, prefer the encoder's own model.
     models.sort(key=lambda spec: (bool(spec.base), "encoder" not in spec.importers))
-    found = find(models, arguments.weights, arguments.source)
-    file = found.listed.file if found.listed else ""
-    listing = (spec for spec in models if any((w.file, w.source) == (file, found.source) for w in spec.card.weights))
-    spec = models[0] if arguments.model else next(listing, None)
+    weights = find(models, arguments.weights, arguments.source)
+    file = weights.listed.file if weights.listed else ""
+    listing_models = (
+        spec
+        for spec in models
+        if any((listed.file, listed.source) == (file, weights.source) for listed in spec.card.weights)
+    )
+    spec = models[0] if arguments.model else next(listing_models, None)
     if spec is None:
-        raise ConfigError(f"No installed model lists weights with the keys of {found.path}. Name one with --model.")
+        raise ConfigError(f"No installed model lists weights with the keys of {weights.path}. Name one with --model.")
     task = arguments.task or spec.tasks[0]
-    name = arguments.output or ("mask" if task_named(task).belongs_to == "pixel" else "label")
-    output = OutputSpec(name=name, task=task, classes=tuple(arguments.classes.split(",")))
-    own = {key.removeprefix("model."): value for key, value in settings.items()}
-    info = planned(registry.name_of("model", spec), (output,), arguments.preset, own, found.listed)
-    info = replace(info, weights=info.weights or weights_named(found.path.name))
-    model, path = build_model(info), found.fetch(arguments.yes)
-    source = found.source or _kind_of(path, spec, info)
+    output_name = arguments.output or ("mask" if task_named(task).belongs_to == "pixel" else "label")
+    output = OutputSpec(name=output_name, task=task, classes=tuple(arguments.classes.split(",")))
+    model_settings = {key.removeprefix("model."): value for key, value in settings.items()}
+    info = planned(registry.name_of("model", spec), (output,), arguments.preset, model_settings, weights.listed)
+    info = replace(info, weights=info.weights or weights_named(weights.path.name))
+    model = build_model(info)
+    path = weights.fetch(arguments.yes)
+    source = weights.source or _detect_source(path, spec, info)
     try:
         report = import_weights(model, path, source)
     except MisfitError as error:
@@ -88,33 +93,37 @@ def run(arguments: argparse.Namespace) -> None:
     out.parent.mkdir(parents=True, exist_ok=True)
     remove_abandoned(out.parent)
     with alone(out.with_name(f".{out.name}.lock")):
-        _require_free(out)  # another import may have written it meanwhile
+        _require_new_file(out)  # another import may have written it meanwhile
         save_model(model, out, {"imported": {"file": path.name, "source": source}, **fingerprints})
     print(printable("\n".join([f"model    {info.name}", *weights_lines(info.weights), report.text()])))
     print(f"wrote {out}")
 
 
-def _kind_of(path: Path, spec: ModelSpec, info: ModelInfo) -> str:
-    """Return the importer that loads most of a file; if none takes it, the usual one, which will say why.
+def _detect_source(path: Path, spec: ModelSpec, info: ModelInfo) -> str:
+    """Return the importer that loads the most entries of a file.
+
+    If none can load it, return the default importer, whose error will then explain the mismatch.
 
     Raises:
         ConfigError: several load the same number of entries.
     """
     from medvid_core.models.build import build_model, import_weights
 
-    usual = "upstream" if "upstream" in spec.importers else next(iter(spec.importers), "upstream")
-    loaded = {}
+    default_source = "upstream" if "upstream" in spec.importers else next(iter(spec.importers), "upstream")
+    num_loaded = {}
     for source in spec.importers:
         with contextlib.suppress(MedvidError):
-            loaded[source] = len(import_weights(build_model(info), path, source).loaded)
-    best = [source for source, count in loaded.items() if count == max(loaded.values())]
-    if not best or "upstream" in best:
-        return usual
-    if len(best) > 1:
-        raise ConfigError(f"{path} may be of the kind {' or '.join(best)}. Say which, for example: --source {best[0]}")
-    return best[0]
+            num_loaded[source] = len(import_weights(build_model(info), path, source).loaded)
+    best_sources = [source for source, count in num_loaded.items() if count == max(num_loaded.values())]
+    if not best_sources or "upstream" in best_sources:
+        return default_source
+    if len(best_sources) > 1:
+        raise ConfigError(
+            f"{path} may be of the kind {' or '.join(best_sources)}. Say which, for example: --source {best_sources[0]}"
+        )
+    return best_sources[0]
 
 
-def _require_free(out: Path) -> None:
+def _require_new_file(out: Path) -> None:
     if out.exists():
         raise ConfigError(f"{out} exists already. Choose another --out.")

@@ -1,4 +1,4 @@
-"""Parse the command line and hand over to a sub-command."""
+"""Entry point of ``medvid-run``: parses the command line, runs a sub-command, and turns errors into exit codes."""
 
 import argparse
 import atexit
@@ -26,16 +26,16 @@ from medvid_core.errors import MedvidError, PluginError, StoppedError, did_you_m
 from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import CommandSpec, load_module
 
-_OWN = {
+_BUILTIN_COMMANDS = {
     "train": "train, evaluate and report a model (the default command)",
     "evaluate": "score a trained model on a data set",
     "predict": "predict on videos with a trained model",
     "import": "convert weights published elsewhere",
     "plugins": "list what is installed, and what failed to load",
 }
-"""The core's commands, each a module beside this one. All others come from plugins (hook ``medvid_commands``)."""
+"""The built-in commands, each a module beside this one. All others come from plugins (hook ``medvid_commands``)."""
 
-JOBS = {
+COMMAND_GROUPS = {
     "train and use a model": ("train", "predict", "evaluate", "report"),
     "prepare data": ("data", "data collect", "data pack", "annotate", "preprocess", "features"),
     "examine and compare models": ("cv", "compare", "calibrate", "explain", "board", "cardiobench"),
@@ -43,7 +43,12 @@ JOBS = {
     "deploy a model": ("serve", "stream", "export", "push"),
     "check the installation": ("doctor", "plugins"),
 }
-"""The commands of medvid's own packages by job, common ones first; those that are not installed are left out."""
+"""The grouping of medvid's commands in ``--help``, common ones first. Those that are not installed are omitted."""
+
+_EXIT_USER_ERROR = 2
+# A shell reports a process that a signal has ended as 128 + the signal's number.
+_EXIT_SIGINT = 130
+_EXIT_SIGPIPE = 141
 
 EPILOG = """examples:
   medvid-run --model vivim                               the built-in phantom, small preset
@@ -56,33 +61,39 @@ EPILOG = """examples:
 
 def commands() -> dict[str, tuple[str, str]]:
     """Return the module and the summary of every command, by its unique name."""
-    own = {name: (f"medvid.cli.{name}{'_' * iskeyword(name)}", summary) for name, summary in _OWN.items()}
+    command_table = {}
+    for name, summary in _BUILTIN_COMMANDS.items():
+        module = f"{name}_" if iskeyword(name) else name  # ``import`` is in import_.py
+        command_table[name] = f"medvid.cli.{module}", summary
     registry = plugins.registry()
     for entry in registry.provided["command"]:
         spec = entry.spec
         assert isinstance(spec, CommandSpec)
-        name = entry.full_name if spec.name in _OWN else registry.name_of("command", spec)
-        own[name] = spec.module, spec.card.summary
-    return own
+        name = entry.full_name if spec.name in _BUILTIN_COMMANDS else registry.name_of("command", spec)
+        command_table[name] = spec.module, spec.card.summary
+    return command_table
 
 
-def _list_commands(summaries: Mapping[str, str]) -> str:
-    """Return the commands with their summaries, by job. An action such as ``data pack`` follows its command."""
-    groups = {job: [name for name in names if name in summaries] for job, names in JOBS.items()}
-    job_of = {name: job for job, names in JOBS.items() for name in names}
+def _format_command_list(summaries: Mapping[str, str]) -> str:
+    """Format the commands and their summaries in groups. A plugin's ``data xyz`` joins the group of ``data``."""
+    groups = {title: [name for name in names if name in summaries] for title, names in COMMAND_GROUPS.items()}
+    title_by_command = {name: title for title, names in COMMAND_GROUPS.items() for name in names}
     for name in summaries:
-        if name not in job_of:
-            groups.setdefault(job_of.get(name.partition(" ")[0], "from other plugins"), []).append(name)
+        if name not in title_by_command:
+            parent_command = name.partition(" ")[0]
+            title = title_by_command.get(parent_command, "from other plugins")
+            groups.setdefault(title, []).append(name)
     width = max(map(len, summaries))
-    return "\n\n".join(
-        "\n".join([f"{job}:", *(f"  {name:<{width}}  {summaries[name]}".rstrip() for name in names)])
-        for job, names in groups.items()
-        if names
-    )
+    sections = []
+    for title, names in groups.items():
+        if names:
+            lines = [f"  {name:<{width}}  {summaries[name]}".rstrip() for name in names]
+            sections.append("\n".join([f"{title}:", *lines]))
+    return "\n\n".join(sections)
 
 
-class Once(argparse.Action):
-    """Store a value, and refuse a second one: of two folders, one would be left out without a word."""
+class StoreOnce(argparse.Action):
+    """Store an option's value, and reject a repeated option. argparse would silently keep only the last value."""
 
     def __call__(
         self,
@@ -93,14 +104,14 @@ class Once(argparse.Action):
     ) -> None:
         """Store the value of an option or a positional argument."""
         if option_string and getattr(namespace, self.dest, self.default) != self.default:
-            several = " To train on several folders, list their clips in one table." if self.dest == "data" else ""
-            parser.error(f"{option_string} is given twice.{several}")
+            advice = " To train on several folders, list their clips in one table." if self.dest == "data" else ""
+            parser.error(f"{option_string} is given twice.{advice}")
         setattr(namespace, self.dest, values)
 
 
 def build_parser() -> argparse.ArgumentParser:
     """Return the parser of ``--help`` and ``--version``."""
-    summaries = _list_commands({name: summary for name, (_, summary) in commands().items()})
+    summaries = _format_command_list({name: summary for name, (_, summary) in commands().items()})
     parser = argparse.ArgumentParser(
         prog="medvid-run",
         usage="%(prog)s [-h] [--version] COMMAND ...",
@@ -118,17 +129,19 @@ def build_command_parser(name: str) -> argparse.ArgumentParser:
     Raises:
         PluginError: its module cannot be imported.
     """
-    known = commands()
-    command = load_module(known[name][0])
+    available_commands = commands()
+    command = load_module(available_commands[name][0])
     parser = argparse.ArgumentParser(
         prog=f"medvid-run {name}",
         description=command.__doc__,
-        epilog="\n".join(f"See also: medvid-run {each}" for each in known if each.startswith(f"{name} ")),
+        epilog="\n".join(
+            f"See also: medvid-run {other}" for other in available_commands if other.startswith(f"{name} ")
+        ),
         formatter_class=argparse.RawDescriptionHelpFormatter,
         suggest_on_error=True,
     )
     parser.add_argument("--strict-plugins", action="store_true", help="stop if any plugin failed to load")
-    parser.register("action", None, Once)
+    parser.register("action", None, StoreOnce)
     command.add_arguments(parser)
     with suppress(argparse.ArgumentError):  # a plugin's command may have a --verbose of its own
         parser.add_argument("--verbose", action="store_true", help="show every detail, as MEDVID_VERBOSE=1 does")
@@ -136,82 +149,84 @@ def build_command_parser(name: str) -> argparse.ArgumentParser:
     return parser
 
 
-def parse(words: Sequence[str]) -> argparse.Namespace:
-    """Parse a command line. Without a command, it is that of ``train``.
+def parse(argv: Sequence[str]) -> argparse.Namespace:
+    """Parse a command line. If it names no command, the command is ``train``.
 
     Raises:
         MedvidError: there is no such command, or its package is not installed.
     """
-    known = commands()
-    if not words or (words[0] == "help" and "help" not in known):
-        words = [*words[1:], "--help"]
-    for length in (2, 1):  # such as "data pack", and "data"
-        name = " ".join(words[:length])
-        if name in known:
-            return _parse_command(name, words[length:])
+    available_commands = commands()
+    if not argv or (argv[0] == "help" and "help" not in available_commands):
+        argv = [*argv[1:], "--help"]
+    for num_words in (2, 1):  # such as "data pack", and "data"
+        name = " ".join(argv[:num_words])
+        if name in available_commands:
+            return _parse_command(name, argv[num_words:])
         if advice := how_to_get("command", name):
             raise MedvidError(advice)
-    if words[0] in ("-h", "--help", "--version"):
-        return build_parser().parse_args(words)
-    if words[0].isalpha():  # neither an option nor a setting
-        raise MedvidError(f"no command {words[0]!r}; there are {', '.join(known)}.{did_you_mean(words[0], known)}")
-    return _parse_command("train", words)
+    if argv[0] in ("-h", "--help", "--version"):
+        return build_parser().parse_args(argv)
+    if argv[0].isalpha():  # neither an option nor a setting
+        suggestion = did_you_mean(argv[0], available_commands)
+        raise MedvidError(f"no command {argv[0]!r}; there are {', '.join(available_commands)}.{suggestion}")
+    return _parse_command("train", argv)
 
 
-def _parse_command(name: str, words: Sequence[str]) -> argparse.Namespace:
+def _parse_command(name: str, argv: Sequence[str]) -> argparse.Namespace:
     """Parse settings and options in any order, unless the command has arguments for which argparse cannot do that."""
     parser = build_command_parser(name)
     if any(action.nargs in (argparse.PARSER, argparse.REMAINDER) for action in parser._actions):
-        return parser.parse_args(words)
-    return parser.parse_intermixed_args(words)
+        return parser.parse_args(argv)
+    return parser.parse_intermixed_args(argv)
 
 
 def main(argv: Sequence[str] | None = None) -> None:
     """Run the command; exits with 0, or with 2 after an error the user can fix."""
-    if argv is None:  # the process is the command's own
+    if argv is None:  # started as a program, not called from Python
         return _run_as_process()
-    words = list(argv)
+    command_line = list(argv)
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             # Windows would give a pipe or file its code page, which lacks the letters of many paths
-            is_free = not stream.isatty() and not os.environ.get("PYTHONIOENCODING")
-            stream.reconfigure(encoding="utf-8" if is_free else None, errors="backslashreplace")
+            can_set_encoding = not stream.isatty() and not os.environ.get("PYTHONIOENCODING")
+            stream.reconfigure(encoding="utf-8" if can_set_encoding else None, errors="backslashreplace")
     out = None
-    usual_program = StoredRun.program
-    StoredRun.program = find_program(words)
+    previous_program = StoredRun.program
+    StoredRun.program = find_program(command_line)
     try:
         with said_once(is_command=True):
             with redirect_stderr(sys.stderr if is_first_on_host() else io.StringIO()):
-                arguments = parse(words)
+                arguments = parse(command_line)
             out = getattr(arguments, "out", None)
             _run_command(arguments)
         sys.stdout.flush()
     except MedvidError as error:
-        what = "" if isinstance(error, StoppedError) else "error: "
-        print(printable(f"medvid-run: {what}{error}"), file=sys.stderr)
-        sys.exit(2)
+        prefix = "" if isinstance(error, StoppedError) else "error: "
+        print(printable(f"medvid-run: {prefix}{error}"), file=sys.stderr)
+        sys.exit(_EXIT_USER_ERROR)
     except Exception as error:
-        if isinstance(error, OSError) and _is_closed_pipe(error):  # what reads our output, such as head, is done
+        if isinstance(error, OSError) and _is_closed_pipe(error):  # the reader of our output, such as head, has exited
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # else Python reports it again at exit
-            sys.exit(141)  # as a shell counts a process ended by SIGPIPE
+            sys.exit(_EXIT_SIGPIPE)
         if not trouble(error):
             raise
         unfinished = f" {out} is unfinished." if out and not getattr(error, "filename", None) else ""
         print(printable(f"medvid-run: error: {trouble(error)}, and repeat the command.{unfinished}"), file=sys.stderr)
-        sys.exit(2)
+        sys.exit(_EXIT_USER_ERROR)
     except KeyboardInterrupt:
-        sys.exit(130)
+        sys.exit(_EXIT_SIGINT)
     finally:
-        StoredRun.program = usual_program
+        StoredRun.program = previous_program
 
 
 def _run_as_process() -> None:
-    is_own = is_own_process()
-    if is_own:
+    """Run the command in ``sys.argv``. If the process runs nothing else, tune garbage collection and exit quickly."""
+    owns_process = is_own_process()
+    if owns_process:
         collect_seldom()
     with watch_command():
         main(sys.argv[1:])
-    if is_own:
+    if owns_process:
         skip_teardown()
 
 
@@ -219,15 +234,15 @@ def _run_as_process() -> None:
 def watch_command() -> Iterator[None]:
     """Make sure that this process ends on Ctrl-C and SIGTERM, even if Python would wait for a blocked thread.
 
-    The watch ends with the enclosed command, unless a signal has arrived. An interactive session is never ended.
+    The watchdog ends with the enclosed command, unless a signal has arrived. An interactive session is never ended.
     """
     if hasattr(sys, "ps1"):  # as with %run in a notebook
         yield
         return
     watchdog = Watchdog()
 
-    def interrupt(number: int, frame: object) -> None:
-        if all(earlier != signal.SIGINT for earlier, _ in watchdog.signals):  # else it is already stopping
+    def interrupt(signal_number: int, frame: object) -> None:
+        if all(received != signal.SIGINT for received, _ in watchdog.signals):  # else it is already stopping
             raise KeyboardInterrupt
 
     if os.getpid() == 1 or is_killed_soon():  # the first process of a container ignores signals that have no handler
@@ -238,14 +253,14 @@ def watch_command() -> Iterator[None]:
     finally:
         if watchdog.signals:  # at its exit, Python waits for threads
             Watchdog().__enter__().take_over(watchdog.signals[0][0], watchdog.patience_s)
-    if is_one_of_several():  # only here is it certain that none will fail later, as a script could
+    if is_one_of_several():  # only a command is certain to be finished here; a script could still fail later
         from medvid.system.groups import leave_groups
 
         atexit.register(leave_groups, have_all_finished=True)
 
 
 def _run_command(arguments: argparse.Namespace) -> None:
-    from medvid.system.console import open_console  # --help need not wait for these
+    from medvid.system.console import open_console  # imported late, to keep --help fast
     from medvid.training.scaling.launch import surround_command
 
     if arguments.strict_plugins:
@@ -260,8 +275,8 @@ def _run_command(arguments: argparse.Namespace) -> None:
 
 
 def _is_closed_pipe(error: OSError) -> bool:
-    """Tell whether the error comes from output that nobody reads any more."""
-    if sys.platform == "win32" and error.errno == errno.EINVAL:  # Windows says only "Invalid argument", so try again
+    """Return whether the error was caused by writing to a closed pipe."""
+    if sys.platform == "win32" and error.errno == errno.EINVAL:  # Windows reports only "Invalid argument", so probe
         try:
             os.write(sys.stdout.fileno(), b"\n")
         except OSError:
@@ -269,7 +284,7 @@ def _is_closed_pipe(error: OSError) -> bool:
     return isinstance(error, BrokenPipeError)
 
 
-def require_healthy(loaded: plugins.Registry) -> None:
+def require_healthy(registry: plugins.Registry) -> None:
     """Raise the problems of all plugins as one error (``--strict-plugins``)."""
-    if loaded.problems:
-        raise PluginError("\n".join(str(problem) for problem in loaded.problems))
+    if registry.problems:
+        raise PluginError("\n".join(str(problem) for problem in registry.problems))

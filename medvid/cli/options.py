@@ -1,4 +1,4 @@
-"""Options that several commands share, those of plugins included. Imports no torch."""
+"""Command-line options that several commands share, including those of plugins. Does not import torch."""
 
 import argparse
 from collections.abc import Callable
@@ -9,10 +9,10 @@ from typing import Literal
 def add_options(
     parser: argparse.ArgumentParser, *names: Literal["run", "path", "device", "weights", "training", "precision"]
 ) -> None:
-    """Add options that medvid's own commands have, in the order of their names.
+    """Add groups of standard options to a command's parser, in the given order.
 
     Args:
-        parser: of a command.
+        parser: the command's parser.
         names: ``run``: a trained model, as ``arguments.run_or_file``. ``path``: videos to read, as ``arguments.path``
             and ``arguments.settings``. ``device``: ``--device``, which takes effect by itself. ``weights``:
             ``--weights``, ``--source`` and ``--yes``. ``training``: all options of ``train``. `TrainingRequest.of`
@@ -23,13 +23,13 @@ def add_options(
 
 
 def add_run(parser: argparse.ArgumentParser) -> None:
-    """Add where the trained model is."""
-    what = "a run directory, a model file, or the folder of a cross-validation (cv)"
-    parser.add_argument("run_or_file", metavar="RUN|FILE|DIR", type=Path, help=what)
+    """Add the positional argument for a trained model."""
+    help_text = "a run directory, a model file, or the folder of a cross-validation (cv)"
+    parser.add_argument("run_or_file", metavar="RUN|FILE|DIR", type=Path, help=help_text)
 
 
 def add_path(parser: argparse.ArgumentParser) -> None:
-    """Add what is read, and the settings that say how."""
+    """Add the positional arguments for the input videos and their data set settings."""
     parser.add_argument(
         "path",
         metavar="PATH",
@@ -45,7 +45,7 @@ def add_path(parser: argparse.ArgumentParser) -> None:
 
 
 def add_device(parser: argparse.ArgumentParser) -> None:
-    """Add ``--device``; the command needs to do nothing else."""
+    """Add ``--device``. medvid applies it before the command runs, so the command need not read it."""
     parser.add_argument(
         "--device",
         dest="medvid_device",  # a plugin's command may have a --device of its own

@@ -26,8 +26,8 @@ from medvid_core.plugins import Registry
 from medvid_core.specs import ModelSpec
 
 TEMPLATE = Path(__file__).parents[1] / "template"
-DERIVED = TEMPLATE / "derived"
-_NAME = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
+DERIVED_TEMPLATE = TEMPLATE / "derived"
+_PLUGIN_NAME_PATTERN = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -49,38 +49,35 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="as JSON")
 
 
-def _plural(kind: str) -> str:
+def _pluralise(kind: str) -> str:
     return f"{kind}es" if kind.endswith("s") else f"{kind}s"
 
 
-def describe(registry: Registry) -> dict[str, Any]:
-    """Return everything as plain data."""
-    return {
-        "plugins": registry.distributions,
-        **{
-            _plural(kind): [
-                {
-                    "name": entry.spec.name,
-                    "full_name": entry.full_name,
-                    "version": entry.version,
-                    "tasks": list(getattr(entry.spec, "tasks", ())),
-                    "summary": entry.spec.card.summary,
-                }
-                for entry in entries
-            ]
-            for kind, entries in registry.provided.items()
-        },
-        "problems": [
-            {"distribution": problem.distribution, "stage": problem.stage, "cause": problem.cause}
-            for problem in registry.problems
-        ],
-    }
+def describe_registry(registry: Registry) -> dict[str, Any]:
+    """Return the installed plugins, their components and their loading problems as JSON-serialisable data."""
+    listing: dict[str, Any] = {"plugins": registry.distributions}
+    for kind, entries in registry.provided.items():
+        listing[_pluralise(kind)] = [
+            {
+                "name": entry.spec.name,
+                "full_name": entry.full_name,
+                "version": entry.version,
+                "tasks": list(getattr(entry.spec, "tasks", ())),
+                "summary": entry.spec.card.summary,
+            }
+            for entry in entries
+        ]
+    listing["problems"] = [
+        {"distribution": problem.distribution, "stage": problem.stage, "cause": problem.cause}
+        for problem in registry.problems
+    ]
+    return listing
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``plugins``."""
+    """Run the ``plugins`` command."""
     if arguments.action == "new":
-        _write(arguments.name, arguments.base or "")
+        _create_plugin(arguments.name, arguments.base or "")
         return
     if arguments.base:
         raise ConfigError(
@@ -92,7 +89,7 @@ def run(arguments: argparse.Namespace) -> None:
     if arguments.name:
         raise ConfigError(f"list takes no name. To write a plugin: medvid-run plugins new {quoted(arguments.name)}")
     registry = plugins.registry()
-    listing = describe(registry)
+    listing = describe_registry(registry)
     if arguments.json:
         print(json.dumps(listing, indent=2))
         return
@@ -110,7 +107,7 @@ def _print_names(registry: Registry) -> None:
     table = Table.grid(Column(style="bold"), Column(overflow="fold"), padding=(0, 2))
     for kind, entries in registry.provided.items():
         names = sorted(registry.name_of(kind, entry.spec) for entry in entries)
-        table.add_row(_plural(kind), printable(", ".join(names)) or "none")
+        table.add_row(_pluralise(kind), printable(", ".join(names)) or "none")
     Console(markup=False, emoji=False, highlight=False).print(table)
     print("\nAdd --verbose to see what each one does, and which package it comes from.")
 
@@ -118,30 +115,35 @@ def _print_names(registry: Registry) -> None:
 def _print_summaries(registry: Registry, listing: dict[str, Any]) -> None:
     """Print a line for each component."""
     for kind in registry.provided:
-        print(_plural(kind))
-        rows = [(e["name"], e["full_name"].partition("/")[0], e["summary"]) for e in listing[_plural(kind)]]
-        wide, wider = (max((len(row[column]) for row in rows), default=0) for column in (0, 1))
+        print(_pluralise(kind))
+        rows = [
+            (component["name"], component["full_name"].partition("/")[0], component["summary"])
+            for component in listing[_pluralise(kind)]
+        ]
+        name_width = max((len(name) for name, _, _ in rows), default=0)
+        distribution_width = max((len(distribution) for _, distribution, _ in rows), default=0)
         for name, distribution, summary in rows or [("none", "", "")]:
-            print(f"  {name:<{wide}}  {distribution:<{wider}}  {summary}".rstrip())
+            print(f"  {name:<{name_width}}  {distribution:<{distribution_width}}  {summary}".rstrip())
 
 
-def _write(name: str | None, base: str) -> None:
-    """Write a plugin, and say how to go on."""
+def _create_plugin(name: str | None, base: str) -> None:
+    """Write a new plugin from the template, and print the next steps."""
     if not name:
         raise ConfigError("The new plugin has no name. Type: medvid-run plugins new NAME")
-    home = write_plugin(name, Path(), base)
-    model = home.name.removeprefix("medvid-")
+    package_folder = write_plugin(name, Path(), base)
+    model = package_folder.name.removeprefix("medvid-")
     content = (
         f"{base} with an example of a change"
         if base
         else "a model, a data set, a loss and a metric that work as they are"
     )
-    print(f"{home}/ holds {content}. Go on with:")
-    print(" ", install_command("-e", f"./{home}[test]"))
+    print(f"{package_folder}/ holds {content}. Go on with:")
+    print(" ", install_command("-e", f"./{package_folder}[test]"))
     print(f"  medvid-run --model {quoted(model)}")
-    print(f"  pytest --medvid-plugin {quoted(home.name)}")
-    part = "change" if base else "network"
-    print(f"The {part} is in {quoted(home / home.name.replace('-', '_') / f'{part}.py')}.")
+    print(f"  pytest --medvid-plugin {quoted(package_folder.name)}")
+    module_name = "change" if base else "network"
+    module_path = package_folder / package_folder.name.replace("-", "_") / f"{module_name}.py"
+    print(f"The {module_name} is in {quoted(module_path)}.")
 
 
 def write_plugin(name: str, folder: Path, base: str = "") -> Path:
@@ -149,39 +151,44 @@ def write_plugin(name: str, folder: Path, base: str = "") -> Path:
 
     Args:
         name: what the model will be called.
-        folder: where to.
+        folder: the parent folder of the new package.
         base: an installed model. If it is given, the package holds only a model that is derived from it.
 
     Returns:
         The folder of the package.
 
     Raises:
-        ConfigError: the name is not valid, or its folder exists. PluginError: there is no such base.
+        ConfigError: the name is not valid, or its folder exists.
+        PluginError: the base model is not installed.
     """
-    short = name.lower().replace("_", "-").removeprefix("medvid-")
-    if not _NAME.fullmatch(short):
+    short_name = name.lower().replace("_", "-").removeprefix("medvid-")
+    if not _PLUGIN_NAME_PATTERN.fullmatch(short_name):
         raise ConfigError(f"{name!r} cannot name a plugin: use letters and digits, joined by '-', such as aorta-flow.")
-    home = folder / f"medvid-{short}"
-    if home.exists():
-        raise ConfigError(f"{home} exists. Choose another name, or remove it.")
-    words = {"medvid_pulse": f"medvid_{short.replace('-', '_')}", "pulse": short}
-    sources = {path: file for path, file in _list_files(TEMPLATE).items() if DERIVED not in file.parents}
+    package_folder = folder / f"medvid-{short_name}"
+    if package_folder.exists():
+        raise ConfigError(f"{package_folder} exists. Choose another name, or remove it.")
+    # The template is a working plugin called "pulse". Its names are replaced in all paths and file contents.
+    replacements = {"medvid_pulse": f"medvid_{short_name.replace('-', '_')}", "pulse": short_name}
+    sources = {path: file for path, file in _list_files(TEMPLATE).items() if DERIVED_TEMPLATE not in file.parents}
     if base:
         registry = plugins.registry()
-        if short in registry.names("model"):
-            raise ConfigError(f"An installed model is called {short!r}. Choose another name, such as {short}-2.")
-        offered = registry.find("model", derive(base, name=short, change="medvid_pulse.change:change").base)
-        words["unet"] = registry.name_of("model", offered.spec)
-        words["medvid-standard>=0.10"] = f"{offered.distribution}>={offered.version.partition('+')[0]}"
-        sources = {path: sources[path] for path in ("pyproject.toml", "medvid_pulse/__init__.py")} | _list_files(
-            DERIVED
-        )
-    fill_in = partial(re.compile("|".join(map(re.escape, words))).sub, lambda match: words[match[0]])
+        if short_name in registry.names("model"):
+            raise ConfigError(
+                f"An installed model is called {short_name!r}. Choose another name, such as {short_name}-2."
+            )
+        derived_spec = derive(base, name=short_name, change="medvid_pulse.change:change")
+        base_entry = registry.find("model", derived_spec.base)
+        replacements["unet"] = registry.name_of("model", base_entry.spec)
+        replacements["medvid-standard>=0.10"] = f"{base_entry.distribution}>={base_entry.version.partition('+')[0]}"
+        shared_sources = {path: sources[path] for path in ("pyproject.toml", "medvid_pulse/__init__.py")}
+        sources = shared_sources | _list_files(DERIVED_TEMPLATE)
+    placeholders = re.compile("|".join(map(re.escape, replacements)))
+    fill_in = partial(placeholders.sub, lambda match: replacements[match[0]])
     for path, source in sources.items():
-        target = home / fill_in(path)
+        target = package_folder / fill_in(path)
         target.parent.mkdir(parents=True, exist_ok=True)
         target.write_text(fill_in(source.read_text("utf-8")), encoding="utf-8")
-    return home
+    return package_folder
 
 
 def _list_files(template: Path) -> dict[str, Path]:

@@ -36,13 +36,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``predict``."""
+    """Run the ``predict`` command."""
     from medvid.apply import predict
 
-    others = [word for word in arguments.settings if "=" not in word or os.path.exists(word)]
+    # argparse puts every positional argument after the first path among the settings, further paths included.
+    extra_paths = [argument for argument in arguments.settings if "=" not in argument or os.path.exists(argument)]
     predict(
         arguments.run_or_file,
-        [arguments.path, *others] if others else arguments.path,
+        [arguments.path, *extra_paths] if extra_paths else arguments.path,
         arguments.out,
         video=not arguments.no_video,
         single_file=arguments.single_file,
@@ -50,6 +51,6 @@ def run(arguments: argparse.Namespace) -> None:
         overlap=arguments.overlap,
         prompts=arguments.prompts,
         cache=arguments.cache or "",
-        settings=[word for word in arguments.settings if word not in others],
+        settings=[argument for argument in arguments.settings if argument not in extra_paths],
         precision=arguments.precision,
     )

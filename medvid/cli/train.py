@@ -18,5 +18,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> None:
-    """Carry out ``train``."""
+    """Run the ``train`` command."""
     train_or_print(TrainingRequest.of(arguments))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from medvid.cli.main import JOBS, commands
+from medvid.cli.main import COMMAND_GROUPS, commands
 from medvid_core import plugins
 from medvid_core.plugins import Provided
 from medvid_core.remedies import for_path
@@ -27,7 +27,7 @@ def test_help_lists_every_command_once_by_job(medvid, capsys, words):
     assert next(iter(groups.items())) == ("train and use a model:", ["train", "predict", "evaluate", "report"])
     assert sorted(name for names in groups.values() for name in names) == sorted(commands())
     ours = {each.spec.name for each in plugins.registry().provided["command"] if each.spec.card.code_license}
-    assert ours <= {name for names in JOBS.values() for name in names}
+    assert ours <= {name for names in COMMAND_GROUPS.values() for name in names}
 
 
 def test_help_lists_the_commands_of_others_and_none_that_is_missing(medvid, capsys, monkeypatch):
