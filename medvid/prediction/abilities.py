@@ -1,7 +1,7 @@
-"""What a network can do beyond ``forward``.
+"""Detect the optional capabilities of a network beyond ``forward``, such as streaming or tracking.
 
-Only this module and `medvid_core.optional_methods`, which has the methods for training, look for the members that
-`ModelSpec` lists.
+`ModelSpec` lists the optional methods and attributes of a network. Only this module (for inference) and
+`medvid_core.optional_methods` (for training) look them up.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,13 +19,16 @@ from medvid_core.inference.cutting import PlainWindows
 from medvid_core.models.info import ModelInfo
 from medvid_core.optional_methods import find_methods
 
-LIVE, SINGLE_FRAMES = ":live", ":single-frames"
-"""After the name of an output that a network revises: its values from the frames so far, and from each frame alone."""
+LIVE = ":live"
+"""Suffix for an output that the network revises afterwards: its causal values, from the frames so far."""
+
+SINGLE_FRAMES = ":single-frames"
+"""Suffix for an output that the network revises afterwards: its values from each frame alone."""
 
 
 @dataclass(frozen=True)
-class _Stepping:
-    """Whether a network can take a video step by step. Only a trial tells, so it is made when first asked for."""
+class _StreamingProbe:
+    """Tests whether a network can process a video frame by frame. The test runs the network, so it is done lazily."""
 
     network: Any
 
@@ -48,28 +51,28 @@ class _Stepping:
 
 @dataclass(frozen=True)
 class Abilities:
-    """What a model can do. Of an ensemble, the first network speaks for all.
+    """The optional capabilities of a model. An ensemble has those of its first network.
 
-    The record holds while the model keeps its layers. Its weights and its description may change.
+    The record stays valid while the model keeps its layers. Its weights and its `ModelInfo` may change.
 
     Attributes:
         model: a network, or an ensemble.
         network: that network, or the first of the ensemble.
-        folds: those of each network of an ensemble; empty for a single network.
-        temporal_stage: the layer that corrects the masks of single frames along a video; None if there is none.
-        stepping: what `is_causal` and `has_state` rest on.
-        is_tracker: whether it follows objects through a whole video with a memory of its own, see `Tracking`.
-        revises_answers: whether it revises the answers of all frames once a recording has ended.
+        folds: the capabilities of each network of an ensemble; empty for a single network.
+        temporal_stage: the temporal refinement layer, which corrects per-frame masks along a video; None if absent.
+        streaming_probe: the lazy test behind `is_causal` and `has_state`.
+        is_tracker: whether it tracks objects through a whole video with an internal memory, see `Tracking`.
+        revises_answers: whether it revises the predictions of all frames once a recording has ended.
         scores_error: whether its anomaly score is an error that training minimises on normal videos.
         is_pretrained: whether it loads published weights by itself.
-        other_info: a description that takes the place of the model's own.
+        other_info: if set, `info` returns it instead of the model's `ModelInfo`.
     """
 
     model: nn.Module
     network: Any
     folds: tuple[Abilities, ...]
     temporal_stage: Any
-    stepping: _Stepping
+    streaming_probe: _StreamingProbe
     is_tracker: bool
     revises_answers: bool
     scores_error: bool
@@ -78,73 +81,75 @@ class Abilities:
 
     @property
     def info(self) -> ModelInfo | None:
-        """The model's present description; None for a baseline."""
+        """The model's current `ModelInfo`; None for a baseline."""
         info = self.other_info or getattr(self.model, "medvid", None)
         return info if isinstance(info, ModelInfo) else None
 
     @property
     def members(self) -> list[Abilities]:
-        """Those of each network of an ensemble, or else these."""
+        """The capabilities of each network of an ensemble; ``[self]`` for a single network."""
         return list(self.folds) or [self]
 
     @property
     def has_idle_stage(self) -> bool:
         """Whether a temporal stage has no effect, because it is not trained yet or was dropped."""
-        return not all(stage.strength for stage in self._all_stages)
+        return not all(stage.strength for stage in self._all_temporal_stages)
 
     @cached_property
-    def _all_stages(self) -> tuple[Any, ...]:
+    def _all_temporal_stages(self) -> tuple[Any, ...]:
         """The temporal stages at any depth, and of every fold."""
         stages = (getattr(layer, "temporal_stage", None) for layer in self.model.modules())
         return tuple(stage for stage in stages if hasattr(stage, "strength"))
 
     @cached_property
     def late_layers(self) -> tuple[str, ...]:
-        """The names of the layers that learn in ``after_training``; an empty one stands for the whole network."""
+        """The names of the layers that are fitted in ``after_training``; an empty name means the whole network."""
         layers = self.network.named_modules()
         return tuple(name for name, layer in layers if find_methods(layer).after_training is not None)
 
     @cached_property
     def attribution_layers(self) -> dict[str, str]:
         """The name of the layer for Grad-CAM, by stream."""
-        named = getattr(self.network, "attribution_layer", None) or {}
-        return {"video": named} if isinstance(named, str) else dict(named)
+        layer_names = getattr(self.network, "attribution_layer", None) or {}
+        return {"video": layer_names} if isinstance(layer_names, str) else dict(layer_names)
 
     @cached_property
     def remembers_patients(self) -> bool:
-        """Whether its weights hold features of single patients."""
+        """Whether its weights contain features of individual patients, as a memory bank does."""
         return any(getattr(layer, "remembers_patients", False) for layer in self.model.modules())
 
     @cached_property
     def has_frame_encoder(self) -> bool:
-        """Whether all pixels pass through its module ``frames``, which remembers only the previous frame."""
+        """Whether all pixels pass through its submodule ``frames``, whose only state is the previous frame."""
         encoder = getattr(self.network, "frames", None)
-        is_known = isinstance(encoder, nn.Module) and hasattr(encoder, "remember") and not is_changed(encoder)
-        return is_known and not getattr(encoder, "probe_stride", 0)
+        is_unmodified_encoder = (
+            isinstance(encoder, nn.Module) and hasattr(encoder, "remember") and not is_changed(encoder)
+        )
+        return is_unmodified_encoder and not getattr(encoder, "probe_stride", 0)
 
     @cached_property
     def is_causal(self) -> bool:
-        """Whether it can take a video step by step, without any later frame."""
-        return bool(self.info and self.info.spec.streaming and self.stepping.is_possible)
+        """Whether it can process a video frame by frame, without looking at later frames."""
+        return bool(self.info and self.info.spec.streaming and self.streaming_probe.is_possible)
 
     @property
     def has_state(self) -> bool:
-        """Whether it remembers anything from step to step."""
-        return self.is_causal and self.stepping.has_state
+        """Whether it carries a recurrent state from one frame to the next."""
+        return self.is_causal and self.streaming_probe.has_state
 
-    def carry_to(self, copy: nn.Module) -> Abilities:
-        """Return the record of a shallow copy of the model, which has the same layers and a description of its own."""
-        networks = list_members(copy)
-        folds = tuple(fold.carry_to(networks[number]) for number, fold in enumerate(self.folds))
-        return replace(self, model=copy, network=networks[0], folds=folds)
+    def rebind_to(self, model_copy: nn.Module) -> Abilities:
+        """Return these capabilities for a shallow copy of the model, which has the same layers but its own info."""
+        networks = list_members(model_copy)
+        folds = tuple(fold.rebind_to(networks[index]) for index, fold in enumerate(self.folds))
+        return replace(self, model=model_copy, network=networks[0], folds=folds)
 
     def collect_left_out_scores(self) -> dict[str, Any]:
-        """Return, by output, the training videos that layers have scored without having learnt from their patients."""
-        of_layers = (getattr(layer, "left_out_scores", {}) for layer in self.network.modules())
-        return {name: cases for scores in of_layers for name, cases in scores.items()}
+        """Return, by output, the scores that layers gave to training videos while their patients were held out."""
+        scores_by_layer = (getattr(layer, "left_out_scores", {}) for layer in self.network.modules())
+        return {name: cases for scores in scores_by_layer for name, cases in scores.items()}
 
     def collect_onnx_translations(self) -> dict[Callable[..., Any], Callable[..., Any]]:
-        """Return how the operators of its layers are written in ONNX. Only methods count, not submodules."""
+        """Return the ONNX translations of its layers' operators. Only methods count, not submodules of that name."""
         layers: Iterator[Any] = self.model.modules()
         tables = (
             layer.onnx_translations() for layer in layers if callable(getattr(type(layer), "onnx_translations", None))
@@ -152,17 +157,17 @@ class Abilities:
         return {operator: translation for table in tables for operator, translation in table.items()}
 
     def carries_state(self, windows: PlainWindows) -> bool:
-        """Whether its state passes from window to window. It cannot if windows overlap, or some are left out."""
+        """Return whether its state passes from window to window. It cannot if windows overlap or are skipped."""
         overlaps = windows.clip.overlap and not self.revises_answers  # such a network has no seams between its windows
-        return not overlaps and _shows_all_frames(windows) and self.has_state
+        return not overlaps and _predicts_every_frame(windows) and self.has_state
 
     def uses_temporal_stage(self, windows: PlainWindows) -> bool:
-        """Whether a temporal stage follows the whole video."""
-        return self.temporal_stage is not None and _shows_all_frames(windows)
+        """Return whether a temporal stage refines the masks along the whole video."""
+        return self.temporal_stage is not None and _predicts_every_frame(windows)
 
 
 def find_abilities(model: nn.Module | Abilities) -> Abilities:
-    """Look at a network, or at an ensemble. A record that was found earlier is returned as it is."""
+    """Inspect a network or an ensemble. Capabilities that were already detected are returned unchanged."""
     if isinstance(model, Abilities):
         return model
     networks = list_members(model)
@@ -173,7 +178,7 @@ def find_abilities(model: nn.Module | Abilities) -> Abilities:
         network=network,
         folds=tuple(map(find_abilities, networks)) if isinstance(model, Ensemble) else (),
         temporal_stage=stage if hasattr(stage, "follow_video") else None,
-        stepping=_Stepping(network),
+        streaming_probe=_StreamingProbe(network),
         is_tracker=hasattr(network, "track_video"),
         revises_answers=hasattr(network, "revise_answers") and has_exact_steps(network),
         scores_error=bool(getattr(network, "scores_error", False)),
@@ -181,5 +186,5 @@ def find_abilities(model: nn.Module | Abilities) -> Abilities:
     )
 
 
-def _shows_all_frames(windows: PlainWindows) -> bool:
+def _predicts_every_frame(windows: PlainWindows) -> bool:
     return windows.clip.blend == "mean" and not windows.only

@@ -1,4 +1,4 @@
-"""How one video is brought into the form of a model's training videos."""
+"""The record of a video's test-time normalisation: how it was changed to resemble a model's training videos."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -12,19 +12,22 @@ from medvid_core.cases import Case, Point, Sample, Source, replace_fields
 
 @dataclass(frozen=True, kw_only=True)
 class Adaptation:
-    """What the network sees in place of a video, and how to get back. Without arguments, it changes nothing.
+    """The normalised streams that the network gets in place of a video, and the geometry to map results back.
+
+    Without arguments, it is the identity.
 
     Attributes:
-        steps: what is done, each in words that continue "The video was …".
-        streams: the sources that replace the video's own, with as many frames.
+        steps: the applied operations, each as a phrase that continues "The video was …".
+        streams: the sources that replace the video's streams, with the same number of frames.
         matrix: the two rows of the affine map from a pixel (x, y, 1) of the video to the pixels of these streams. It is
-            empty if they have the video's own pixels; only then does ``clip.fan_crop`` apply.
+            empty if the geometry is unchanged; only then does ``clip.fan_crop`` apply.
         source_size: the height and width of the video; needed with ``matrix``.
         outline: the corners (x, y) of the polygon in the video outside which masks are background; empty for none.
-        clip: values for ``stride`` and ``size`` that replace the model's own.
-        stretches: if the picture changes, an adaptation for each stretch of the video, in order. Masks and points are
-            then predicted as if each stretch were a video. The other attributes serve whatever needs the whole video.
-        frames: for one of these, the frames of its stretch. Its streams hold only these, and must replace all others.
+        clip: values for ``stride`` and ``size`` that override the model's settings.
+        stretches: if the image changes during the video (depth, zoom, layout), one adaptation per temporal segment, in
+            order. Masks and points are then predicted as if each segment were a separate video. The other attributes
+            are used for outputs that need the whole video.
+        frames: for the adaptation of one segment, its frames. Its streams hold only these, and must replace all others.
     """
 
     steps: tuple[str, ...] = ()
@@ -38,30 +41,40 @@ class Adaptation:
 
     @property
     def summary(self) -> str:
-        """The steps as a list in words; empty if there are none."""
+        """The steps as one phrase, such as "a, b and c"; empty if there are none."""
         return joined(self.steps)
 
     def shorten(self, video: Case) -> Case:
-        """Return the video with the length, times and frame numbers of this stretch. `apply` adds the pictures."""
-        part = slice(self.frames.start, self.frames.stop)
-        kept = {"times_s": video.times_s[part], "source_frames": video.source_frames[part] or tuple(self.frames)}
-        return replace_fields(video, frames=len(self.frames), frame_targets={}, **kept) if self.frames else video
+        """Return the video with the length, times and frame numbers of this segment. `apply` adds the images."""
+        if not self.frames:
+            return video
+        segment = slice(self.frames.start, self.frames.stop)
+        return replace_fields(
+            video,
+            frames=len(self.frames),
+            frame_targets={},
+            times_s=video.times_s[segment],
+            source_frames=video.source_frames[segment] or tuple(self.frames),
+        )
 
     def apply(self, video: Case) -> Case:
-        """Return the video as the network sees it. Its masks and points are dropped, since they may no longer fit."""
+        """Return the normalised video. Its annotated masks and points are dropped, since they may no longer align."""
         if not self.streams:
             return video
         return replace_fields(video, streams={**video.streams, **self.streams}, labelled=(), points={})
 
     def locate(self, sample: Sample) -> Sample:
-        """Return a sample of the adapted video whose ``affine`` and ``source_size`` refer to the video itself."""
+        """Return a sample of the normalised video with ``affine`` and ``source_size`` relative to the original."""
         if not self.matrix or "affine" not in sample:
             return sample
         affine = sample["affine"] @ torch.tensor([*self.matrix, (0, 0, 1)], dtype=torch.float32)
         return sample | {"affine": affine, "source_size": torch.tensor(self.source_size)}
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain data for a record. The streams are left out, since their paths may name a patient."""
+        """Return plain data for a JSON record. The streams are omitted, since their paths may name a patient."""
         data = {name: getattr(self, name) for name in ("steps", "matrix", "source_size", "outline", "clip")}
-        stretches = [{"first_frame": each.frames.start, **each.to_dict()} for each in self.stretches]
-        return data | ({"stretches": stretches} if stretches else {})
+        if self.stretches:
+            data["stretches"] = [
+                {"first_frame": segment.frames.start, **segment.to_dict()} for segment in self.stretches
+            ]
+        return data

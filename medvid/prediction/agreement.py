@@ -1,8 +1,11 @@
-"""How the measurements in a model's masks agree with those in drawn masks, on patients whom it has not learnt from.
+"""Bias of a model's measurements against those from manual masks, on held-out patients (Bland-Altman analysis).
 
-A test does not count as a check if it has phantoms, prompts, mapped classes, model-labelled masks, scribbles or
-patients who were seen without labels, or if the folder or the pseudonym key of an earlier run is missing. An area is
-checked as a mean over the drawn frames, which does not prove its change over time.
+A *check* is the result for one measurement: the number of ``patients``, the mean ``bias``, and the ``margin``, which is
+half the width of the bias's 95 % confidence interval.
+
+An evaluation does not count as a check if it used phantoms, prompts, mapped classes, model-labelled masks, scribbles or
+patients who were trained on without labels, or if the folder or the pseudonym key of an earlier run is missing. An area
+is checked as a mean over the annotated frames, which does not validate its change over time.
 """
 
 import math
@@ -24,24 +27,24 @@ from medvid_core.models.build import describe
 from medvid_core.runs.stored import StoredRun
 
 Agreement = Mapping[str, Mapping[str, float]]
-"""See `ModelInfo.agreement`."""
+"""The check of each measurement, by name. See `ModelInfo.agreement`."""
 
-ENOUGH_PATIENTS = 20
+MIN_CHECKED_PATIENTS = 20
 """Errors of the ejection fraction scatter by about 8 points, so this many patients give its bias to within 4."""
 
 TOLERATED_BIAS = 4.0
-"""In points of an ejection fraction, and in percent of a volume or an area."""
+"""A larger bias gives a warning. In percentage points of an ejection fraction, and in percent of a volume or area."""
 
-GRAVE_BIAS = 5.0
-"""In the same units. A value of the heart is withheld if the whole 95 % interval of its bias lies beyond this."""
+WITHHOLDING_BIAS = 5.0
+"""A cardiac value is withheld if the whole 95 % interval of its bias lies beyond this. Units as `TOLERATED_BIAS`."""
 
-_FROM_EJECTION_FRACTION = ("edv_ml", "esv_ml", "ejection_fraction_sd_percent", "ejection_fraction_spread")
-"""These are withheld with a biased ejection fraction, which the two volumes would give again."""
+_TIED_TO_EJECTION_FRACTION = ("edv_ml", "esv_ml", "ejection_fraction_sd_percent", "ejection_fraction_spread")
+"""These are withheld together with a biased ejection fraction, which could be recomputed from the two volumes."""
 
 _TOLERATED_FLAWS = (Flaw.UNTESTED_CLASSES, Flaw.SKIPPED_CASES)
-"""These only make a check smaller. With any other flaw, patients may not be new, or masks are not fully drawn."""
+"""These only reduce a check's size. With any other, patients may not be held out, or masks not fully annotated."""
 
-_OF_VENTRICLE = {
+_CARDIAC_MEASUREMENTS = {
     "ejection_fraction_percent": ("ejection-fraction", "ejection fraction"),
     "edv_ml": ("ejection-fraction/edv", "end-diastolic volume"),
     "esv_ml": ("ejection-fraction/esv", "end-systolic volume"),
@@ -55,74 +58,85 @@ _OF_VENTRICLE = {
 
 
 def find_biases(agreement: Agreement, *, biplane: bool = False) -> dict[str, str]:
-    """Return by column why a measurement is withheld. Two views share the biases of one, and may have their own."""
+    """Return, by column, why a measurement is withheld. Biplane values also inherit the biases of a single view."""
     reasons = {}
-    for name in _OF_VENTRICLE:
+    for name in _CARDIAC_MEASUREMENTS:
         check = agreement.get(name, {})
-        is_proven = abs(check.get("bias", 0)) - check.get("margin", math.inf) > GRAVE_BIAS
-        if is_proven and (biplane or not name.startswith("biplane/")):
+        is_significant = abs(check.get("bias", 0)) - check.get("margin", math.inf) > WITHHOLDING_BIAS
+        if is_significant and (biplane or not name.startswith("biplane/")):
             reasons[name.removeprefix("biplane/")] = f"on {_describe_bias(name, check)}"
     if reason := reasons.get("ejection_fraction_percent"):
-        return dict.fromkeys(_FROM_EJECTION_FRACTION, reason) | reasons
+        return dict.fromkeys(_TIED_TO_EJECTION_FRACTION, reason) | reasons
     return reasons
 
 
 def _describe_bias(name: str, check: Mapping[str, float]) -> str:
     bias = check["bias"]
-    amount = f"{abs(bias):.0f} {'points' if _is_in_points(name) else '%'} too {'high' if bias > 0 else 'low'}"
+    unit = "points" if _is_in_points(name) else "%"
+    direction = "high" if bias > 0 else "low"
+    amount = f"{abs(bias):.0f} {unit} too {direction}"
     return f"{check.get('patients', 0):.0f} other patients, the {_get_title(name)} was {amount} on average"
 
 
 def _get_title(name: str) -> str:
-    return _OF_VENTRICLE[name][1] if name in _OF_VENTRICLE else name.replace("/", " of ", 1)
+    return _CARDIAC_MEASUREMENTS[name][1] if name in _CARDIAC_MEASUREMENTS else name.replace("/", " of ", 1)
 
 
 def warn_of_measurements(agreement: Agreement, names: Iterable[str]) -> list[str]:
-    """Say which of the named measurements are unchecked, and which are clearly biased. Other names are ignored."""
-    unchecked, biased = [], []
-    for name in (name for name in names if name in _OF_VENTRICLE or name.startswith("area/")):
+    """Return warnings for the named measurements that are unchecked or clearly biased. Other names are ignored."""
+    unchecked = []
+    biased = []
+    for name in names:
+        if name not in _CARDIAC_MEASUREMENTS and not name.startswith("area/"):
+            continue
         check = agreement.get(name, {})
-        if _count_checked_patients(check) < ENOUGH_PATIENTS:
+        if _count_checked_patients(check) < MIN_CHECKED_PATIENTS:
             unchecked.append(_get_title(name))
         if _is_biased(check):
             biased.append(f"On {_describe_bias(name, check)}.")
     if not unchecked:
         return biased
-    reason = f"Not checked on enough other patients (a check needs {ENOUGH_PATIENTS})"
+    reason = f"Not checked on enough other patients (a check needs {MIN_CHECKED_PATIENTS})"
     return [*biased, f"{reason}, so possibly biased: {', '.join(unchecked)}."]
 
 
-def recall_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -> Agreement:
+def collect_agreement(model: nn.Module, runs: Sequence[StoredRun], home: Path) -> Agreement:
     """Return for each measurement its latest check that has enough patients or finds a bias, or else its largest.
 
     Args:
-        model: its file may hold a check.
-        runs: those whose test cases speak for the model.
-        home: the folder in which to look for evaluations of these very weights. One that blended its windows in
-            another way does not count, nor does one that turned off the temporal stage or the adapting of videos.
+        model: its file may contain checks.
+        runs: the runs whose test cases count as checks of the model.
+        home: the folder in which to look for evaluations of exactly these weights. An evaluation is ignored if it
+            blended its windows differently, or turned off the temporal stage or test-time normalisation.
     """
     info = describe(model)
-    checks = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
-    evaluations, own_hash = [], ""
+    agreements = [info.agreement, measure_agreement([run for run in runs if run.is_run])]
+    dated_agreements = []
+    model_hash = ""  # computed only if needed, since it reads all weights
     summaries = (*home.glob(f"*/{StoredRun.SUMMARY}"), *home.glob(f"*/stated/{StoredRun.SUMMARY}"))
-    for folder in (StoredRun(file.parent) for file in summaries):
-        if (check := measure_agreement([folder])) and not (info.form and folder.record.get("adapt") is False):
-            own_hash = own_hash or weights_hash(model)
-            if folder.record.get("weights_hash") == own_hash and folder.record.get("blend", info.blend) == info.blend:
-                evaluations.append((str(folder.record.get("finished")), check))
-    checks += [check for _, check in sorted(evaluations, key=lambda each: each[0])]
-    chosen: dict[str, Mapping[str, float]] = {}
-    for name, own in (entry for check in checks for entry in check.items()):
-        most_patients = _count_checked_patients(chosen.get(name, {}))
-        if own.get("patients", 0) >= min(ENOUGH_PATIENTS, most_patients):
-            chosen[name] = own
-        elif _is_biased(own):
-            chosen[name] = {**own, "most_patients": most_patients}
-    return chosen
+    for summary in summaries:
+        folder = StoredRun(summary.parent)
+        agreement = measure_agreement([folder])
+        if not agreement or (info.form and folder.record.get("adapt") is False):
+            continue
+        model_hash = model_hash or weights_hash(model)
+        if folder.record.get("weights_hash") == model_hash and folder.record.get("blend", info.blend) == info.blend:
+            dated_agreements.append((str(folder.record.get("finished")), agreement))
+    agreements += [agreement for _, agreement in sorted(dated_agreements, key=lambda dated: dated[0])]
+
+    selected: dict[str, Mapping[str, float]] = {}
+    for agreement in agreements:
+        for name, check in agreement.items():
+            max_patients = _count_checked_patients(selected.get(name, {}))
+            if check.get("patients", 0) >= min(MIN_CHECKED_PATIENTS, max_patients):
+                selected[name] = check
+            elif _is_biased(check):
+                selected[name] = {**check, "most_patients": max_patients}
+    return selected
 
 
 def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
-    """Return the agreement in the tables of runs or evaluations, taken together. A damaged one counts as no check."""
+    """Compute the checks from the pooled tables of runs or evaluations. A damaged folder is skipped."""
     pairs: dict[str, dict[str, list[tuple[float, float]]]] = {}
     for folder in folders:
         with suppress(MedvidError, OSError, KeyError, TypeError, ValueError, AttributeError):  # a model needs no record
@@ -130,16 +144,19 @@ def measure_agreement(folders: Sequence[StoredRun]) -> Agreement:
                 pairs.setdefault(name, {}).setdefault(patient, []).append((true, predicted))
     agreement = {}
     for name, by_patient in pairs.items():
-        if (count := len(by_patient)) >= FEWEST_PATIENTS:
-            truths, predictions = np.array([np.mean(own, axis=0) for own in by_patient.values()]).T
-            errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
-            bias, margin = errors.mean(), stdtrit(count - 1, 0.975) * errors.std(ddof=1) / math.sqrt(count)
-            agreement[name] = {"patients": count, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
+        count = len(by_patient)
+        if count < FEWEST_PATIENTS:
+            continue
+        truths, predictions = np.array([np.mean(patient_pairs, axis=0) for patient_pairs in by_patient.values()]).T
+        errors = (predictions - truths) * (1 if _is_in_points(name) else 100 / truths.mean())
+        bias = errors.mean()
+        margin = stdtrit(count - 1, 0.975) * errors.std(ddof=1) / math.sqrt(count)  # Student's t, 95 % two-sided
+        agreement[name] = {"patients": count, "bias": round(float(bias), 1), "margin": round(float(margin), 1)}
     return agreement
 
 
 def _count_checked_patients(check: Mapping[str, float]) -> float:
-    """Return the size of a check, or that of the larger one which it has replaced because it found a bias."""
+    """Return the number of patients in a check, or in the larger check that it replaced because it found a bias."""
     return check.get("most_patients", check.get("patients", 0))
 
 
@@ -154,15 +171,15 @@ def _is_in_points(name: str) -> bool:
 def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
     """Yield the name, the patient, and the true and the predicted value of each measurement that counts as a check."""
     stated = folder.record.get("stated", {})
-    if not (stated or (folder / StoredRun.PIXELS).is_file()) or not _is_fair_test(folder):
+    if not (stated or (folder / StoredRun.PIXELS).is_file()) or not _is_valid_check(folder):
         return
-    learnt = set(folder.record["dataset"].get("learnt_by_the_run", ()))
-    rows = {row["case_id"]: row for row in folder.table() if row["case_id"] not in learnt}
+    training_case_ids = set(folder.record["dataset"].get("learnt_by_the_run", ()))
+    rows = {row["case_id"]: row for row in folder.table() if row["case_id"] not in training_case_ids}
     if stated:
-        yield from _read_stated(folder, list(rows.values()))
+        yield from _read_reported_pairs(folder, list(rows.values()))
         return
     for row in rows.values():
-        for name, (column, _) in _OF_VENTRICLE.items():
+        for name, (column, _) in _CARDIAC_MEASUREMENTS.items():
             true, predicted = (float(row.get(f"{column}/{side}") or math.nan) for side in ("true", "predicted"))
             if math.isfinite(true + predicted):
                 yield name, row["group_id"], true, predicted
@@ -172,26 +189,40 @@ def _read_pairs(folder: StoredRun) -> Iterator[tuple[str, str, float, float]]:
     for case_id in (case_id for case_id in confusions if case_id in rows):
         classes = [line["true"] for line in confusions[case_id]]
         pixels = np.array([[int(line[f"pixels/{label}"]) for label in classes] for line in confusions[case_id]])
-        for label, drawn, found in zip(classes[1:], pixels.sum(1)[1:], pixels.sum(0)[1:], strict=True):
-            if drawn:  # shares of the picture, so that neither long videos nor large ones weigh more
-                yield f"area/{label}", rows[case_id]["group_id"], drawn / pixels.sum(), found / pixels.sum()
+        for label, true_area, predicted_area in zip(classes[1:], pixels.sum(1)[1:], pixels.sum(0)[1:], strict=True):
+            if true_area:  # as fractions of all pixels, so that long or large videos do not weigh more
+                yield (
+                    f"area/{label}",
+                    rows[case_id]["group_id"],
+                    true_area / pixels.sum(),
+                    predicted_area / pixels.sum(),
+                )
 
 
-def _read_stated(folder: StoredRun, rows: Sequence[Mapping[str, str]]) -> Iterator[tuple[str, str, float, float]]:
-    """Yield the pairs of a comparison with stated values.
+def _read_reported_pairs(
+    folder: StoredRun, rows: Sequence[Mapping[str, str]]
+) -> Iterator[tuple[str, str, float, float]]:
+    """Yield the pairs from a comparison with reference values that the data set reports (``stated``).
 
-    Those of another method prove nothing: CAMUS has its own formula, and a stated strain comes from speckle tracking.
+    Values from another method are skipped: CAMUS uses its own formula, and reported strain comes from speckle tracking.
     """
-    for stated, name in folder.record["stated"].items() if folder.record["dataset"]["name"] != "camus" else ():
+    if folder.record["dataset"]["name"] == "camus":
+        return
+    for column, name in folder.record["stated"].items():
         for row in rows:
-            true, predicted = (float(row.get(f"{side}/{stated}") or math.nan) for side in ("true", "predicted"))
-            if name in _OF_VENTRICLE and name != "longitudinal_strain_percent" and math.isfinite(true + predicted):
-                is_biplane = row.get("biplane") and f"biplane/{name}" in _OF_VENTRICLE
-                yield f"biplane/{name}" if is_biplane else name, row["group_id"], true, predicted
+            true, predicted = (float(row.get(f"{side}/{column}") or math.nan) for side in ("true", "predicted"))
+            if (
+                name in _CARDIAC_MEASUREMENTS
+                and name != "longitudinal_strain_percent"
+                and math.isfinite(true + predicted)
+            ):
+                is_biplane = row.get("biplane") and f"biplane/{name}" in _CARDIAC_MEASUREMENTS
+                measurement = f"biplane/{name}" if is_biplane else name
+                yield measurement, row["group_id"], true, predicted
 
 
-def _is_fair_test(folder: StoredRun) -> bool:
-    """Whether real patients were held out, and the model's own classes were scored, unprompted, against drawn masks."""
+def _is_valid_check(folder: StoredRun) -> bool:
+    """Return whether real, held-out patients were scored against manual masks, without prompts or a class mapping."""
     record = folder.record
     if folder.is_run:
         settings: Mapping[str, Any] = read_config_file(folder / StoredRun.CONFIG)

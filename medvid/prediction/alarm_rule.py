@@ -1,4 +1,4 @@
-"""When anomaly scores raise an alarm. The rule needs no later frame, so that a stream can follow it too."""
+"""The threshold rule that turns anomaly scores into alarms. It is causal, so it also works on a live stream."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -16,16 +16,16 @@ HOLD_S = 0.999
 
 UNSUPPORTED = "the left-out normal video cannot support the wanted rate of false alarms"
 
-_ENOUGH_PATIENTS = 10
+_MIN_RELIABLE_PATIENTS = 10
 
 
 @dataclass(frozen=True)
 class AlarmRule:
-    """The score above which a frame raises an alarm, and the rate that so many left-out patients support.
+    """An alarm threshold, with the false alarm rate that was estimated for it on ``patients`` held-out patients.
 
-    A rule is not armed if that rate is higher than was wanted. It is then scored, but predictions raise no alarm.
-    Model files up to release 0.8.0 do not say whether a user chose their threshold, and may be watching patients, so
-    they stay armed.
+    A rule is not armed if that rate is higher than the requested one. It is then still evaluated, but predictions raise
+    no alarm. Model files up to release 0.8.0 do not record whether a user chose their threshold, and may be in use for
+    monitoring patients, so they stay armed.
     """
 
     threshold: float
@@ -48,7 +48,7 @@ class AlarmRule:
         return np.abs(times_s - latest_s) < HOLD_S, float(latest_s[-1])  # the clock of a stream may jump back
 
     def describe(self) -> str:
-        """Say what raises an alarm, and how many false ones to expect."""
+        """Describe what raises an alarm, and how many false alarms to expect."""
         rule = f"A score above {self.threshold:.4g} raises an alarm."
         if not self.is_armed:
             rule = f"No alarm is raised, because {UNSUPPORTED}. Predictions list the most unusual moments instead."
@@ -58,12 +58,13 @@ class AlarmRule:
         if self.false_alarms_per_hour >= 3600:  # alarms cannot follow each other faster
             return f"{rule} Too little normal video of a known frame rate was left out to say how often it is false."
         rate = f"In normal video, expect false alarms at a rate of up to {self.false_alarms_per_hour:g} an hour."
-        doubt = f" It may be far higher, since it was measured on fewer than {_ENOUGH_PATIENTS} patients."
-        return f"{rule} {rate}{doubt * (self.patients < _ENOUGH_PATIENTS)}"
+        if self.patients < _MIN_RELIABLE_PATIENTS:
+            rate += f" It may be far higher, since it was measured on fewer than {_MIN_RELIABLE_PATIENTS} patients."
+        return f"{rule} {rate}"
 
 
 def describe_alarms(info: ModelInfo) -> Iterator[str]:
-    """Yield a note for each output of anomalies: its rule, or how to get one."""
+    """Yield a note for each anomaly output: its alarm rule, or how to get one."""
     for output in info.outputs:
         if rule := AlarmRule.find(info.alarms, output.name):
             yield f"{output.name}: {rule.describe()}"

@@ -1,4 +1,4 @@
-"""The masks of a video, which come in blocks of a few frames, and what is known once all have come."""
+"""Blocks of predicted masks. The pipeline yields a few frames at a time, so that memory does not grow with a video."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
@@ -20,45 +20,48 @@ from medvid_core.metrics.pixels import count_values
 
 @dataclass(frozen=True)
 class FrameBlock(MaskBlock):
-    """Some finished frames of a case, with what was done to them and found in them.
+    """The class probabilities of a few consecutive frames, with the results of post-processing.
 
     Attributes:
-        adaptation: what was done to the video for the network. It is already undone in the probabilities.
-        quality: in the last block of a video, the estimate for all its masks; None if there is none.
-        detections: by frame, the highest threshold [K,h,w] at which each piece of a lesion stays, with an ``affine``.
-            It lies in each pixel's likeliest class of lesions, and is -1 in the faint pixels that connect fragments.
-        tracks: a `Track` for each lesion that the masks show. They are complete once the last block has come.
+        adaptation: the test-time normalisation of the video. The probabilities are already mapped back from it.
+        quality: in the last block of a video, the estimated quality of all its masks; None if there is no estimate.
+        detections: by frame, a map [K,h,w] with its ``affine``. For each connected component of a lesion, it holds the
+            highest threshold at which the component is kept. The value lies in each pixel's most probable lesion class,
+            and is -1 in the low-probability pixels that connect fragments.
+        tracks: a `Track` for each lesion in the masks. They are complete only after the last block.
     """
 
     adaptation: Adaptation = field(default_factory=Adaptation, kw_only=True)
     quality: Quality | None = field(default=None, kw_only=True)
     tracks: Sequence[Any] = field(default=(), kw_only=True)
 
-    def classes(self, place: int) -> Array:
-        """Return the class of each pixel of one of these frames, uint8 [H,W], in source pixels."""
+    def classes(self, index: int) -> Array:
+        """Return the label map of the frame at an index in this block, uint8 [H,W], at the source resolution."""
         if is_on_gpu(self.probabilities):
-            ((masks, _),) = enlarge_masks(replace(self, probabilities=self.probabilities[place, None]))
+            ((masks, _),) = enlarge_masks(replace(self, probabilities=self.probabilities[index, None]))
             return np.array(masks[0])
-        return classes_at_source(self.probabilities[place], self.affine, self.source_size)
+        return classes_at_source(self.probabilities[index], self.affine, self.source_size)
 
     def masks(self) -> Iterator[tuple[int, Array]]:
-        """Yield number and `classes` [H,W] of each frame; few are resampled at a time, so that large videos fit."""
+        """Yield each frame's number and label map [H,W]. Few are resampled at a time, so that large videos fit."""
         for frame, mask, _ in self.count_masks():
             yield frame, np.array(mask) if is_on_gpu(self.probabilities) else mask
 
     def count_masks(self) -> Iterator[tuple[int, Array, Integers]]:
-        """Yield number, `classes`, and the pixels of each class [K]. A GPU's masks hold pinned memory: keep copies."""
+        """Yield each frame's number, label map and class pixel counts [K]. GPU masks are pinned: copy to keep them."""
         if is_on_gpu(self.probabilities):
-            counted = (pair for masks, pixels in enlarge_masks(self) for pair in zip(masks, pixels, strict=True))
+            masks_with_counts = (
+                pair for masks, pixels in enlarge_masks(self) for pair in zip(masks, pixels, strict=True)
+            )
         else:
             masks = map(self.classes, range(len(self.frames)))
-            counted = ((mask, count_values(mask, max(2, self.probabilities.shape[1]))) for mask in masks)
-        for frame, (mask, pixels) in zip(self.frames, counted, strict=True):
+            masks_with_counts = ((mask, count_values(mask, max(2, self.probabilities.shape[1]))) for mask in masks)
+        for frame, (mask, pixels) in zip(self.frames, masks_with_counts, strict=True):
             yield frame, mask, pixels
 
     @cached_property
     def summary(self) -> list[FrameSummary]:
-        """What each frame shows, in the pixels of the network."""
+        """Per-frame statistics of the masks, at the network's resolution."""
         if is_on_gpu(self.probabilities):
             return list(map_on_cores(summarise_frame, self._read_reduced()))
         return [summarise_frame(reduce_maps(maps)) for maps in np.asarray(self.probabilities)]
@@ -68,7 +71,7 @@ class FrameBlock(MaskBlock):
         return begin_reducing(self.probabilities)
 
     def begin_summary(self) -> FrameBlock:
-        """Queue a GPU's part of the `summary`, so that reading it will not wait for later kernels. Return the block."""
+        """Queue the GPU work for `summary` now, so that reading it does not wait for later kernels. Return self."""
         if is_on_gpu(self.probabilities):
             _ = self._read_reduced
         return self
@@ -76,7 +79,7 @@ class FrameBlock(MaskBlock):
 
 @dataclass
 class TrackedBlocks:
-    """Passes the blocks of a video on, and keeps the adaptation, the quality and the tracks that the last one has."""
+    """Iterates over a video's blocks, and keeps the adaptation, quality and tracks of the latest one."""
 
     blocks: Iterable[FrameBlock]
     adaptation: Adaptation = field(default_factory=Adaptation)
@@ -85,5 +88,7 @@ class TrackedBlocks:
 
     def __iter__(self) -> Iterator[FrameBlock]:
         for block in self.blocks:
-            self.adaptation, self.quality, self.tracks = block.adaptation, block.quality, block.tracks
+            self.adaptation = block.adaptation
+            self.quality = block.quality
+            self.tracks = block.tracks
             yield block

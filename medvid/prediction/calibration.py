@@ -23,8 +23,8 @@ class Decision:
     Attributes:
         output: its name.
         label: a class (against all others), a label, or ``>grade``, as in the columns ``p/<output>/<label>``.
-        rule: by which the threshold was chosen, in words, such as ``sensitivity at least 0.95``.
-        threshold: the calibrated probability from which the finding counts as present.
+        rule: the criterion by which the threshold was chosen, such as ``sensitivity at least 0.95``.
+        threshold: the calibrated probability at or above which the finding counts as present.
         probability: of this case, calibrated.
     """
 
@@ -41,7 +41,7 @@ class Decision:
 
     @property
     def answer(self) -> str:
-        """The decision in a word."""
+        """``positive`` or ``negative``."""
         return "positive" if self.positive else "negative"
 
     @property
@@ -54,20 +54,26 @@ class Decision:
     def all_for(cls, info: ModelInfo, predicted: Mapping[str, Any]) -> tuple[Decision, ...]:
         """Return the decisions at the thresholds that ``calibrate`` chose; none for a model without thresholds.
 
-        Each finding has one for every rule, first for the sensitivity that the user asked for.
+        Each finding has one decision per rule; the rule with the requested sensitivity comes first.
 
         Args:
             info: the model.
             predicted: by output, the calibrated probabilities [K] of a case, as in `ScoredCase.predicted`.
         """
-        return tuple(
-            cls(output=output.name, label=label, rule=rule, threshold=threshold, probability=p)
-            for output in info.outputs
-            if output.name in predicted
-            for label, rules in info.thresholds(output).items()
-            if not math.isnan(p := float(predicted[output.name][task_of(output).labels(output).index(label)]))
-            for rule, threshold in rules.items()
-        )
+        decisions = []
+        for output in info.outputs:
+            if output.name not in predicted:
+                continue
+            for label, rules in info.thresholds(output).items():
+                label_index = task_of(output).labels(output).index(label)
+                probability = float(predicted[output.name][label_index])
+                if math.isnan(probability):
+                    continue
+                decisions += [
+                    cls(output=output.name, label=label, rule=rule, threshold=threshold, probability=probability)
+                    for rule, threshold in rules.items()
+                ]
+        return tuple(decisions)
 
     def __str__(self) -> str:
         return f"{self.label}: {self.answer} at the threshold {self.threshold:.3g} ({self.rule})"
@@ -80,25 +86,30 @@ def calibrated(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Te
     return {fit.output: fit.apply(outputs[fit.output], predicted[fit.output]) for fit in fits}
 
 
-def add_calibrated(info: ModelInfo | None, before: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def add_calibrated(info: ModelInfo | None, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return all predictions, calibrated as far as possible, and the replaced ones as ``NAME:uncalibrated``."""
-    after = calibrated(info, before) if info else {}
-    return {**before, **after} | {name + UNCALIBRATED: before[name] for name in after}
+    calibrated_values = calibrated(info, predicted) if info else {}
+    return {**predicted, **calibrated_values} | {name + UNCALIBRATED: predicted[name] for name in calibrated_values}
 
 
 def correct_for_class_weights(info: ModelInfo, predicted: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Divide the odds by `ModelInfo.class_weights`. This comes last, so that it changes no decision."""
-    found = dict(predicted)
-    for output, end in itertools.product(info.outputs, ("", PoolingSpec.OF_CLIPS)):
-        if output.name + end in predicted and (weights := info.class_weights.get(output.name)):
-            found[output.name + WEIGHTED + end] = predicted[output.name + end]
-            logits = task_of(output).logits(predicted[output.name + end].double())
-            found[output.name + end] = task_of(output).activate(logits - logits.new_tensor(weights).log())
-    return found
+    """Undo the prior shift of a class-weighted loss, by dividing the odds by `ModelInfo.class_weights`.
+
+    The uncorrected probabilities are kept as ``NAME:weighted``. This step comes last, so that it changes no decision.
+    """
+    corrected = dict(predicted)
+    for output, suffix in itertools.product(info.outputs, ("", PoolingSpec.OF_CLIPS)):
+        name = output.name + suffix
+        weights = info.class_weights.get(output.name)
+        if name in predicted and weights:
+            corrected[output.name + WEIGHTED + suffix] = predicted[name]
+            logits = task_of(output).logits(predicted[name].double())
+            corrected[name] = task_of(output).activate(logits - logits.new_tensor(weights).log())
+    return corrected
 
 
 def uncalibrated(model: nn.Module) -> nn.Module:
     """Return the model without its calibration and its correction for class weights; the parameters are shared."""
-    plain = copy.copy(model)
-    plain.medvid = replace(describe(model), calibration=(), class_weights={})  # type: ignore[assignment]
-    return plain
+    model_copy = copy.copy(model)
+    model_copy.medvid = replace(describe(model), calibration=(), class_weights={})  # type: ignore[assignment]
+    return model_copy

@@ -1,4 +1,4 @@
-"""A folder of results for each video. A command that was stopped goes on with the videos that have none."""
+"""One folder of results per video, written atomically, so that an interrupted command can resume."""
 
 import math
 import os
@@ -36,7 +36,7 @@ from medvid_core.plugins import registry
 from medvid_core.runtime.processes import create_waiting_group, gather_results
 
 MADE = "made.json"
-"""In each folder of results: from what, by which model and with which settings they were made."""
+"""In each folder of results: the inputs, the model and the settings that produced them."""
 
 _DIFFERENCES = {
     "model": " by another model",
@@ -45,64 +45,68 @@ _DIFFERENCES = {
     "truth": " made before its annotation was changed",
     "settings": " made with other settings",
 }
-"""What is recorded beside results, and in words how others differ from it."""
+"""For each key of the provenance record, the phrase for an error message if its value differs."""
 
 
 @dataclass(frozen=True)
 class CaseFolders:
-    """Where a command writes its results.
+    """The output folders of a command, one per video.
 
     Attributes:
-        out: holds a folder for each video.
-        what: one such folder holds, such as ``prediction``.
-        made: by which model and with which settings: see `made_by`.
-        opened: the videos, before any preparation.
-        code: `fingerprint_model` of the model, since a module in memory may have been edited since an earlier call.
+        out: the parent of these folders.
+        result_kind: what messages call the contents of one folder, such as ``prediction``.
+        made: the model, versions and settings: see `made_by`.
+        opened: the videos, before any preprocessing.
+        code_fingerprint: from `fingerprint_model`, as a module in memory may have been edited since an earlier call.
     """
 
     out: Path
-    what: str
+    result_kind: str
     made: Mapping[str, Any]
     opened: Opened
-    code: Mapping[str, Any]
+    code_fingerprint: Mapping[str, Any]
 
     def left(self, accelerator: Accelerator) -> Opened:
-        """Return the videos without those whose results this very command wrote before it was stopped.
+        """Return the videos that still need results, skipping those that an identical earlier command finished.
 
-        What killed commands have left behind is removed.
+        Scratch folders of killed commands are removed.
 
         Raises:
-            DataError: there are other results under the same name: nothing is overwritten, and this is said at once
-                rather than hours later.
+            DataError: different results exist under the same name. Nothing is overwritten, and the error is raised
+                before the work starts rather than hours later.
         """
         check_processes_have_same_data(accelerator, [video for case, _ in self.opened.cases for video in case.videos])
-        there = from_main(accelerator, self._there)
-        return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in there])
+        finished = from_main(accelerator, self._find_finished)
+        return replace(self.opened, cases=[(case, name) for case, name in self.opened.cases if name not in finished])
 
-    def _there(self) -> set[str]:
+    def _find_finished(self) -> set[str]:
         """Return the names of the folders that need not be written again."""
         if self.out.exists() and not self.out.is_dir():
             raise DataError(f"{self.out} is a file; it must be a folder. Choose another --out.")
         remove_abandoned(self.out)
-        there = {name: self._difference(case, name) for case, name in self.opened.cases if (self.out / name).exists()}
-        others = [name for name, difference in there.items() if difference is not None]
-        if others:
-            article = "an" if self.what[0] in "aeiou" else "a"
-            more = f" The same is true of {len(others) - 1} more." if len(others) > 1 else ""
+        differences = {
+            name: self._describe_difference(case, name)
+            for case, name in self.opened.cases
+            if (self.out / name).exists()
+        }
+        conflicts = [name for name, difference in differences.items() if difference is not None]
+        if conflicts:
+            article = "an" if self.result_kind[0] in "aeiou" else "a"
+            more = f" The same is true of {len(conflicts) - 1} more." if len(conflicts) > 1 else ""
             raise DataError(
-                f"{self.out / others[0]} already holds {article} {self.what}{there[others[0]]}.{more} "
-                "Choose another --out."
+                f"{self.out / conflicts[0]} already holds {article} {self.result_kind}{differences[conflicts[0]]}."
+                f"{more} Choose another --out."
             )
-        return set(there)
+        return set(differences)
 
-    def _difference(self, case: Case, name: str) -> str | None:
-        """Return in words how existing results differ from those that would be written; None if they do not."""
+    def _describe_difference(self, case: Case, name: str) -> str | None:
+        """Describe how existing results differ from those that would be written; None if they do not."""
         record = read_json(self.out / name / MADE)
         if not record:
             return ""
-        mine = self._record(case)
-        difference = next((words for key, words in _DIFFERENCES.items() if record.get(key) != mine[key]), None)
-        if difference is None and differ_as_models(record, self.code):
+        expected = self._build_record(case)
+        difference = next((text for key, text in _DIFFERENCES.items() if record.get(key) != expected[key]), None)
+        if difference is None and differ_as_models(record, self.code_fingerprint):
             return " made before the network was edited"
         if difference is None and self._find_files(case).differ_from(record):
             return " made before the video's files were changed"
@@ -113,9 +117,9 @@ class CaseFolders:
         uses_fans = self.opened.windows.clips.config.fan_crop in ("mask", "auto")
         return CaseFiles(case, *(fan_mask(video) for video in case.videos if uses_fans))
 
-    def _record(self, case: Case) -> dict[str, Any]:
+    def _build_record(self, case: Case) -> dict[str, Any]:
         truth = hash_of([case.targets, case.frame_targets, case.history])  # tables hold it beside what is predicted
-        return {**self.made, **self.code, "video": video_fingerprint(case), "truth": truth}
+        return {**self.made, **self.code_fingerprint, "video": video_fingerprint(case), "truth": truth}
 
     def write(
         self,
@@ -125,63 +129,66 @@ class CaseFolders:
         write: Callable[[Case, Path], None],
         measure_loads: Callable[[Sequence[Case]], Sequence[float]] | None = None,
     ) -> tuple[list[Path], dict[str, str]]:
-        """Write a folder for each video, each process its share; a folder gets its name once it is complete.
+        """Write one folder per video, sharded over the processes. A folder gets its final name once it is complete.
 
         Args:
-            opened: the videos, prepared.
+            opened: the videos, after preprocessing.
             accelerator: the processes.
             progress: shows a bar.
             write: fills the folder of a case. What it puts into ``made.json`` is kept.
-            measure_loads: gives the loads for `run_in_groups`, if ``write`` may run for several cases at once.
+            measure_loads: returns the loads for `run_in_groups`, if ``write`` may run for several cases at once.
 
         Returns:
-            The folders this process wrote, and the reason for each video that no process can read.
+            The folders that this process wrote, and the error message for each unreadable video of any process.
 
         Raises:
-            DataError: another command has written such a folder meanwhile. StoppedError: the user
-                stops the command.
+            DataError: another command has written such a folder meanwhile.
+            StoppedError: the user interrupts the command.
         """
-        failed, folders = dict(opened.failed), list[Path]()
+        failed = dict(opened.failed)
+        folders: list[Path] = []
         reasons: dict[str, str] = {}
-        recorded = {name: case for case, name in self.opened.cases}
+        original_cases = {name: case for case, name in self.opened.cases}
         make_folder(self.out)
         if opened.paths and accelerator.is_main_process:
             progress.say(write_paths(self.out, opened.paths))
         group = create_waiting_group(accelerator.num_processes)
-        share = opened.cases[accelerator.process_index :: accelerator.num_processes]
-        cases = [case for case, _ in share]
+        shard = opened.cases[accelerator.process_index :: accelerator.num_processes]
+        cases = [case for case, _ in shard]
 
-        def write_whole(case: Case, name: str) -> None:
-            with self._whole(name) as folder:
-                inputs = self._find_files(recorded[name]).describe()
+        def write_atomically(case: Case, name: str) -> None:
+            with self._open_scratch_folder(name) as folder:
+                inputs = self._find_files(original_cases[name]).describe()
                 try:
                     write(case, folder)
                 except DataError as error:
                     reasons[name] = str(error)
                     return
-                write_json(folder / MADE, read_json(folder / MADE) | self._record(recorded[name]) | inputs)
+                write_json(folder / MADE, read_json(folder / MADE) | self._build_record(original_cases[name]) | inputs)
                 self._publish(folder, name)
 
-        tasks = [partial(write_whole, case, name) for case, name in share]
+        tasks = [partial(write_atomically, case, name) for case, name in shard]
         loads = measure_loads(cases) if measure_loads else [math.inf] * len(cases)
         try:
             with progress, in_this_order(cases):
-                writings = run_in_groups(tasks, loads)
-                for (case, name), finish in zip(progress.track(share, f"{self.what}s"), writings, strict=True):
+                pending_writes = run_in_groups(tasks, loads)
+                for (case, name), finish in zip(
+                    progress.track(shard, f"{self.result_kind}s"), pending_writes, strict=True
+                ):
                     finish()
                     if name in reasons:
                         failed[case.case_id] = reasons[name]
                     else:
                         folders.append(self.out / name)
         except KeyboardInterrupt as error:
-            done = f"{len(folders)} of {counted(len(share), 'case')}"
+            done = f"{len(folders)} of {counted(len(shard), 'case')}"
             raise StoppedError(f"Stopped after {done}. The same command goes on from there.") from error
         progress.say(f"wrote    {counted(len(folders), 'case')} to {self.out}")
         return folders, gather_results(failed, accelerator.num_processes, group)
 
     @contextmanager
-    def _whole(self, name: str) -> Iterator[Path]:
-        """Yield an empty folder for one case; what is left of it at the end is removed."""
+    def _open_scratch_folder(self, name: str) -> Iterator[Path]:
+        """Yield an empty temporary folder for one case. It is removed at the end, unless it has been published."""
         self._require_free(name)
         with scratch(self.out, self.out / name) as outer:
             (outer / "new").mkdir()
@@ -203,19 +210,19 @@ class CaseFolders:
 def made_by(model: nn.Module, **settings: Any) -> dict[str, Any]:
     """Return what determines the results for any video, as recorded beside them; ``settings`` are plain JSON values."""
     info = describe(model)
-    about = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
+    model_record = {"name": info.name, "version": info.version, "description": hash_of(info.to_dict())}
     if info.form:
-        about["form"] = hash_of(info.form.to_dict())
+        model_record["form"] = hash_of(info.form.to_dict())
     if uses_bfloat16(model):
-        about["precision"] = "bf16"
+        model_record["precision"] = "bf16"
     if info.lesions:
-        about["lesions"] = hash_of(info.lesions)
+        model_record["lesions"] = hash_of(info.lesions)
     if info.alarms:
-        about["alarms"] = hash_of(info.alarms)
+        model_record["alarms"] = hash_of(info.alarms)
     if info.calibration:
-        about["calibration"] = hash_of(info.to_dict()["calibration"])
+        model_record["calibration"] = hash_of(info.to_dict()["calibration"])
     return {
-        "model": {**about, "weights": weights_hash(model)},
+        "model": {**model_record, "weights": weights_hash(model)},
         "by": registry().distributions,
         "settings": settings,
     }

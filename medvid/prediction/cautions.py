@@ -1,4 +1,8 @@
-"""The cautions and notes on a model's answers. The first three functions gather them for a prediction."""
+"""Warnings and notes that accompany a prediction.
+
+Each becomes a `Remark`; a warning is a remark of the kind ``caution``, and is listed in `Prediction.cautions`.
+`collect_video_remarks`, `collect_reliability_remarks` and `unlike_training` are the entry points for one prediction.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +21,7 @@ from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.unusable import list_cautions
 from medvid.prediction.forecasts import warn_of_horizon
 from medvid.prediction.outcome import Prediction
-from medvid.prediction.resemblance import unlike, warn_of_length
+from medvid.prediction.resemblance import find_ood_aspects, warn_of_length
 from medvid.runs.cautions import answers_for
 from medvid_core.arrays import Floats
 from medvid_core.config.settings import ClipConfig
@@ -30,16 +34,16 @@ from medvid_core.remarks import Remark, has_code, make_remarks
 from medvid_core.tasks import task_of
 
 LEAST_CONFIDENCE = 0.5
-"""A point with less confidence is doubtful."""
+"""A predicted point with a lower confidence gives a warning."""
 
 
 @dataclass(frozen=True)
 class Unlikeness:
-    """How a video is unlike a model's training pictures; false if it is not.
+    """How a video is out of distribution for a model. The object is falsy if the video is in distribution.
 
     Attributes:
-        aspects: in what it differs, such as ``colour``.
-        subject: what a sentence calls the video.
+        aspects: the image statistics that differ from the training images, such as ``colour``.
+        subject: how messages refer to the video.
     """
 
     aspects: Sequence[str]
@@ -50,75 +54,78 @@ class Unlikeness:
 
     @property
     def caution(self) -> str:
-        """The warning that the answer may be wrong; empty if nothing differs."""
+        """The warning that the prediction may be wrong; empty if nothing differs."""
         return f"{self._describe()}: the answer may be wrong." if self else ""
 
     @property
     def note(self) -> str:
-        """The fact alone, for masks whose quality is estimated; empty if nothing differs."""
+        """The same without a warning, for masks that have their own quality estimate; empty if nothing differs."""
         return f"{self._describe()}." if self else ""
 
     def _describe(self) -> str:
         return f"{self.subject} is unlike the model's training pictures in {joined(self.aspects)}"
 
 
-def remark_on_video(
-    model: nn.Module, found: Prediction, clip: ClipConfig, adaptations: Sequence[Adaptation]
+def collect_video_remarks(
+    model: nn.Module, prediction: Prediction, clip: ClipConfig, adaptations: Sequence[Adaptation]
 ) -> list[Remark]:
-    """Say what the model did not see or could not use, what a preprocessor has found, and how the video was changed."""
-    case = found.case
+    """Return the warnings on skipped or unusable input, a preprocessor's findings, and notes on normalisation."""
+    case = prediction.case
     assessments = [video.assessment for video in case.videos if video.assessment]
     cautions = warn_of_unused(describe(model), case, clip, adaptations)
-    if found.scored:
-        cautions.append(warn_of_points(found.scored.predicted))
-        cautions += [caution for timeline in found.timelines for caution in timeline.list_cautions()]
-        cautions += warn_of_horizon(model, case, found.scored)
-    cautions += [caution for each in assessments for caution in each.cautions]
+    if prediction.scored:
+        cautions.append(warn_of_points(prediction.scored.predicted))
+        cautions += [caution for timeline in prediction.timelines for caution in timeline.list_cautions()]
+        cautions += warn_of_horizon(model, case, prediction.scored)
+    cautions += [caution for assessment in assessments for caution in assessment.cautions]
     return [
         *make_remarks("caution", cautions),
-        *make_remarks("finding", (finding for each in assessments for finding in each.findings)),
-        *make_remarks("note", (note_adapted(case, each.summary) for each in adaptations)),
+        *make_remarks("finding", (finding for assessment in assessments for finding in assessment.findings)),
+        *make_remarks("note", (note_adapted(case, adaptation.summary) for adaptation in adaptations)),
     ]
 
 
-def remark_on_trust(found: Prediction, difference: Unlikeness) -> Iterator[Remark]:
-    """Yield what speaks against the answers as a whole."""
-    if mode := found.case.unexpected_mode:
+def collect_reliability_remarks(prediction: Prediction, shift: Unlikeness) -> Iterator[Remark]:
+    """Yield the remarks on the whole prediction: wrong imaging mode, distribution shift, or low mask quality."""
+    if mode := prediction.case.unexpected_mode:
         advice = for_commands(f" If the model is made for that, write {mode!r} in the column view of a manifest.")
         yield Remark("caution", f"The file shows {mode}.{advice}", withholds=True)
-    if difference and found.quality and not found.scored:  # the estimate decides, but it speaks only for masks
-        yield Remark("note", difference.note)
-    elif difference:
-        yield Remark("caution", difference.caution, withholds=True)
-    if found.quality and found.quality.doubt:
-        yield Remark("caution", found.quality.caution, withholds=True)
+    if shift and prediction.quality and not prediction.scored:  # with only masks, their quality estimate decides
+        yield Remark("note", shift.note)
+    elif shift:
+        yield Remark("caution", shift.caution, withholds=True)
+    if prediction.quality and prediction.quality.doubt:
+        yield Remark("caution", prediction.quality.caution, withholds=True)
 
 
 def unlike_training(info: ModelInfo, case: Case, adaptations: Sequence[Adaptation] = ()) -> Unlikeness:
-    """Return how a case, prepared as for the model, is unlike its training pictures.
+    """Compare a preprocessed case with the model's training images.
 
-    With ``adaptations``, one for each of its videos, these are compared as the network sees them.
+    With ``adaptations``, one for each of its videos, the videos are compared after test-time normalisation.
     """
+    if not info.pictures:
+        return Unlikeness((), _get_subject(case))
     aspects: list[str] = []
-    for video, adaptation in zip_longest(case.videos, adaptations) if info.pictures else ():
-        model = replace(info, fan_crop="none") if adaptation and adaptation.matrix else info
+    for video, adaptation in zip_longest(case.videos, adaptations):
+        compared_info = replace(info, fan_crop="none") if adaptation and adaptation.matrix else info
         with suppress(DataError):  # the prediction reports a video that cannot be read
-            seen = adaptation.apply(video) if adaptation else video
-            aspects += unlike(model, seen)
-    return Unlikeness(tuple(dict.fromkeys(aspects)), _name_subject(case))
+            network_input = adaptation.apply(video) if adaptation else video
+            aspects += find_ood_aspects(compared_info, network_input)
+    return Unlikeness(tuple(dict.fromkeys(aspects)), _get_subject(case))
 
 
 def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: Sequence[Adaptation] = ()) -> list[str]:
-    """Return a caution for each part of a case that the model does not see, or cannot use."""
+    """Return warnings about the frames and content of a case that the model does not see, or cannot use."""
     cautions = []
     is_limited = clip.windows and any(task_of(output).belongs_to == "clip" for output in info.outputs)
     for video, adaptation in zip_longest(case.videos, adaptations):
-        seen = clip.windows * clip.frames * (adaptation or Adaptation()).clip.get("stride", clip.stride)
-        if is_limited and 2 * seen < thin_videos(info, [video])[0].frames:
+        stride = (adaptation or Adaptation()).clip.get("stride", clip.stride)
+        covered_frames = clip.windows * clip.frames * stride
+        if is_limited and 2 * covered_frames < thin_videos(info, [video])[0].frames:
             advice = for_commands(" With clip.windows=0, it sees every frame.")
             cautions.append(
                 f"The model did not see most of the video: its answer rests on {counted(clip.windows, 'window')}, "
-                f"{counted(seen, 'frame')} in all.{advice}"
+                f"{counted(covered_frames, 'frame')} in all.{advice}"
             )
         cautions += _warn_of_pace(info, video)
         with suppress(DataError):  # the prediction reports a video that cannot be read
@@ -129,41 +136,51 @@ def warn_of_unused(info: ModelInfo, case: Case, clip: ClipConfig, adaptations: S
 
 
 def warn_of_points(predicted: Mapping[str, Floats]) -> str:
-    """Return the caution for predictions with a doubtful point; empty for any others."""
+    """Return a warning if any predicted point has a low confidence; otherwise an empty string."""
     if all((values >= LEAST_CONFIDENCE).all() for name, values in predicted.items() if name.endswith(CONFIDENCE)):
         return ""
     return "In some frames, a point has a low confidence: it may be out of view, or in the wrong place."
 
 
 def note_adapted(case: Case, summary: str) -> str:
-    """Say what was done to a video, given `Adaptation.summary`; empty if nothing was."""
+    """Return a note on a video's test-time normalisation, given `Adaptation.summary`; empty if there was none."""
     advice = for_commands("; clip.adapt=false turns that off")
-    return summary and f"{_name_subject(case)} was {summary} for the model{advice}."
+    return summary and f"{_get_subject(case)} was {summary} for the model{advice}."
 
 
-def _name_subject(case: Case) -> str:
+def _get_subject(case: Case) -> str:
     return "A video of the study" if len(case.videos) > 1 else "The video"
 
 
-def group_remarks(found: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return each distinct caution or note once, with its cases; ``found`` has them by case id."""
-    cases: dict[str, list[str]] = {}
-    for name, remarks in sorted(found.items()):
+def group_remarks(remarks_by_case: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return each distinct warning or note once, followed by the ids of the cases that have it."""
+    cases_by_remark: dict[str, list[str]] = {}
+    for name, remarks in sorted(remarks_by_case.items()):
         for remark in remarks:
-            cases.setdefault(remark, []).append(name)
-    return [f"{text[:-1]} ({counted(len(names), 'case')}: {few(names)})." for text, names in cases.items() if text]
+            cases_by_remark.setdefault(remark, []).append(name)
+    return [
+        f"{text[:-1]} ({counted(len(names), 'case')}: {few(names)})." for text, names in cases_by_remark.items() if text
+    ]
 
 
 def calibration_notes(info: ModelInfo, answers: str = "") -> list[str]:
-    """Say that probabilities are calibrated; ``answers``: what is predicted now, if the model's pooling is not used."""
-    now, pooled = answers or answers_for(info.pooling), info.pooling and not answers
-    return [
-        f"{fit.output} was calibrated on {fit.cases}"
-        + (f", but no fit was possible for {few(fit.unfitted)}" if fit.unfitted else "")
-        + ("" if fit.answers == now else f". These were {fit.answers}: for {now}, the calibration may not hold")
-        + (". The answers shown for a study's videos and views are not calibrated" if pooled else "")
-        for fit in info.calibration
-    ]
+    """Return a note on each calibrated output: what it was calibrated on, and where that may not hold.
+
+    ``answers`` describes the current predictions, if they are not pooled in the model's usual way.
+    """
+    current_kind = answers or answers_for(info.pooling)
+    is_pooled = info.pooling and not answers
+    notes = []
+    for fit in info.calibration:
+        note = f"{fit.output} was calibrated on {fit.cases}"
+        if fit.unfitted:
+            note += f", but no fit was possible for {few(fit.unfitted)}"
+        if fit.answers != current_kind:
+            note += f". These were {fit.answers}: for {current_kind}, the calibration may not hold"
+        if is_pooled:
+            note += ". The answers shown for a study's videos and views are not calibrated"
+        notes.append(note)
+    return notes
 
 
 def on_stage(abilities: Abilities) -> list[str]:
@@ -177,64 +194,78 @@ def on_stage(abilities: Abilities) -> list[str]:
 
 
 def on_rates(info: ModelInfo, cases: Sequence[Case], adapt: bool | None = False) -> list[str]:
-    """Warn of videos whose frame rate is more than three times off that of any training video.
+    """Warn of videos whose frame rate differs from that of every training video by more than a factor of three.
 
-    ``adapt`` is ``clip.adapt``. With it, the stride makes up for a higher rate, and for a lower one until it is 1.
+    ``adapt`` is ``clip.adapt``. If it is on, the stride compensates for a higher rate, and for a lower one until it
+    reaches 1.
     """
     if info.rate:
         return _warn_of_analysed_rates(info, cases)
-    if not info.fps or info.preprocess or _keeps_rate(info):  # for these, see `_warn_of_pace`
+    if not info.fps or info.preprocess or _depends_on_frame_rate(info):  # for these, see `_warn_of_pace`
         return []
-    low, high = min(info.fps), max(info.fps)
-    least, most = (low / info.stride / 1.5, math.inf) if info.adapts(adapt) else (low / 3, 3 * high)
-    off = [_name_with_rate(case) for case in cases if case.fps and not least <= case.fps <= most]
-    if not off:
+    low = min(info.fps)
+    high = max(info.fps)
+    if info.adapts(adapt):
+        min_fps = low / info.stride / 1.5
+        max_fps = math.inf
+    else:
+        min_fps = low / 3
+        max_fps = 3 * high
+    mismatched = [_format_case_with_rate(case) for case in cases if case.fps and not min_fps <= case.fps <= max_fps]
+    if not mismatched:
         return []
-    learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
+    trained_fps = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
     advice = for_commands(
         ". If the training data were read by a data set that skips frames, name it here too: dataset=NAME"
     )
-    return [f"the model was trained at {learnt} fps, far from the rate of {few(off)}: its answers may be wrong{advice}"]
+    return [
+        f"the model was trained at {trained_fps} fps, far from the rate of {few(mismatched)}: "
+        f"its answers may be wrong{advice}"
+    ]
 
 
-def _name_with_rate(case: Case) -> str:
+def _format_case_with_rate(case: Case) -> str:
     return f"{for_commands(case.case_id, 'this clip')} ({case.fps:.3g})"
 
 
 def _warn_of_analysed_rates(info: ModelInfo, cases: Sequence[Case]) -> list[str]:
-    """A model with ``clip.rate`` takes any video that states its rate, and has enough frames."""
-    notes, needed = [], min((info.rate, *info.fps))
+    """For a model that resamples to ``clip.rate``, warn of videos whose frame rate is unknown or far too low."""
+    notes = []
+    required_fps = min((info.rate, *info.fps))
     if unknown := [case.case_id for case in cases if info.fps and not (case.fps or case.times_s)]:
         advice = for_commands(". If it is another, give it: in the column fps of a manifest, or with fps=… in Python")
         notes.append(
             f"the frame rate of {for_commands(few(unknown), 'this clip')} is unknown, and is taken to be "
             f"{info.assumed_fps:.3g} fps, as in training{advice}"
         )
-    if slow := [_name_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < needed]:
+    if slow := [_format_case_with_rate(case) for case in cases if case.fps and 1.5 * case.fps < required_fps]:
         notes.append(
-            f"the model analyses {needed:.3g} frames a second, far more than the rate of {few(slow)}: everything seems "
-            "faster to it, so its answers may be wrong"
+            f"the model analyses {required_fps:.3g} frames a second, far more than the rate of {few(slow)}: "
+            "everything seems faster to it, so its answers may be wrong"
         )
     return notes
 
 
-def _keeps_rate(info: ModelInfo) -> bool:
-    """Whether the network gets neighbouring frames, or every n-th, whatever the frame rate is."""
+def _depends_on_frame_rate(info: ModelInfo) -> bool:
+    """Return whether the network gets neighbouring frames, or every n-th, regardless of the frame rate."""
     return not info.preprocess.get("rate") and ("flow" in info.clip.streams or "stride" in info.preprocess)
 
 
 def _warn_of_pace(info: ModelInfo, video: Case) -> list[str]:
-    """Return a caution if a video was recorded at another frame rate, and the model cannot make up for that."""
-    if not (info.fps and video.fps and _keeps_rate(info)):
+    """Warn if a video's frame rate is over 15 % off that of training, and the model cannot compensate for it."""
+    if not (info.fps and video.fps and _depends_on_frame_rate(info)):
         return []
     frames = video.source_frames
-    fps = video.fps * (frames[-1] - frames[0]) / (len(frames) - 1) if len(frames) > 1 else video.fps  # as recorded
-    low, high = min(info.fps), max(info.fps)
+    fps = video.fps
+    if len(frames) > 1:  # the rate of the recording, before the preprocessor subsampled it
+        fps = video.fps * (frames[-1] - frames[0]) / (len(frames) - 1)
+    low = min(info.fps)
+    high = max(info.fps)
     if low / 1.15 <= fps <= 1.15 * high:
         return []
-    learnt = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
+    trained_fps = f"{low:.3g}" if low == high else f"{low:.3g} to {high:.3g}"
     return [
-        f"The video has {fps:.3g} frames a second, and the model was trained at {learnt}: movements seem "
+        f"The video has {fps:.3g} frames a second, and the model was trained at {trained_fps}: movements seem "
         f"{'slower' if fps > high else 'faster'} to it. Convert the video to the rate of training."
     ]
 

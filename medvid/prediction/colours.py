@@ -30,18 +30,20 @@ def palette(classes: int) -> Colours:
     Value 0, the background, is black. Beyond seven foreground classes the hues are spread by the golden ratio.
     """
     rows = [(0, 0, 0), *_OKABE_ITO[: max(2, classes) - 1]]
-    for number in range(len(rows), max(2, classes)):
-        hue, level = number * _GOLDEN_RATIO % 1.0, 1.0 - 0.22 * (number % 3)
-        red, green, blue = colorsys.hsv_to_rgb(hue, 0.55 + 0.4 * (number % 2), level)
+    for index in range(len(rows), max(2, classes)):
+        hue = index * _GOLDEN_RATIO % 1.0
+        saturation = 0.55 + 0.4 * (index % 2)
+        brightness = 1.0 - 0.22 * (index % 3)
+        red, green, blue = colorsys.hsv_to_rgb(hue, saturation, brightness)
         rows.append((round(255 * red), round(255 * green), round(255 * blue)))
     return np.array(rows, np.uint8)
 
 
 def foreground(classes: Sequence[str]) -> dict[int, str]:
-    """Return mask value → name of the classes that are drawn: a single class has value 1, else class 0 is left out."""
+    """Return the foreground class names by mask value. A single class has the value 1; otherwise 0 is background."""
     return {1: classes[0]} if len(classes) == 1 else dict(enumerate(classes[1:], 1))
 
 
 def to_hex(colour: Sequence[int] | Colours) -> str:
     """Return ``#rrggbb``."""
-    return "#" + "".join(f"{int(part):02x}" for part in colour)
+    return "#" + "".join(f"{int(channel):02x}" for channel in colour)

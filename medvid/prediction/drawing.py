@@ -12,10 +12,10 @@ from medvid_core.data.cases import UNLABELLED
 
 Bytes = npt.NDArray[np.uint8]
 
-FILL = 0.32
+FILL_OPACITY = 0.32
 """Opacity of the predicted area: its colour and the tissue beneath are both visible."""
 
-_DASH = 6  # pixels
+_DASH_PIXELS = 6
 
 
 def contour(mask: Bytes) -> Bools:
@@ -23,9 +23,9 @@ def contour(mask: Bytes) -> Bools:
 
     Where two foreground classes touch, it lies in the one with the higher number. Unlabelled pixels (255) have none.
     """
-    least_around = cv2.erode(mask, CROSS)
-    known: Bools = (mask > least_around) & (mask != UNLABELLED)
-    return known
+    neighbour_minimum = cv2.erode(mask, CROSS)
+    is_contour: Bools = (mask > neighbour_minimum) & (mask != UNLABELLED)
+    return is_contour
 
 
 def _paint_classes(image: Bytes, mask: Bytes, classes: int) -> None:
@@ -33,7 +33,7 @@ def _paint_classes(image: Bytes, mask: Bytes, classes: int) -> None:
     table = np.zeros((256, 1, 3), np.uint8)
     table[: max(2, classes), 0] = palette(classes)
     colours = cv2.applyColorMap(mask, table)
-    cv2.copyTo(cv2.addWeighted(image, 1 - FILL, colours, FILL, 0), mask, image)
+    cv2.copyTo(cv2.addWeighted(image, 1 - FILL_OPACITY, colours, FILL_OPACITY, 0), mask, image)
     cv2.copyTo(colours, contour(mask).view(np.uint8), image)
 
 
@@ -53,22 +53,23 @@ def with_prediction(image: Bytes, predicted: Bytes, classes: int, truth: Bytes |
     Returns:
         uint8 [H,W,3].
     """
-    out = image.copy()
+    overlay = image.copy()
     size = image.shape[:2]
     mask = resize_mask(predicted.astype(np.uint8, copy=False), size)
     box = find_box(mask > 0, margin=1)
-    _paint_classes(box.cut_image(out), box.cut(mask), classes)
+    _paint_classes(box.cut_image(overlay), box.cut(mask), classes)
     if truth is not None:
         rows, columns = list_pixels(contour(resize_mask(truth.astype(np.uint8, copy=False), size))).T
-        white = (columns + 2 * rows) // _DASH % 2 == 0  # stripes: a line through them is dashed in nearly any direction
-        out[rows, columns] = 255 * white[:, None]
-    return out
+        # Diagonal stripes: a contour that crosses them is dashed in nearly any direction.
+        white = (columns + 2 * rows) // _DASH_PIXELS % 2 == 0
+        overlay[rows, columns] = 255 * white[:, None]
+    return overlay
 
 
 def resize_image(image: Bytes, size: tuple[int, int]) -> Bytes:
     """Return an image uint8 [H,W,3] at another size.
 
-    It is halved for as long as that fits, since interpolation between neighbours would then skip pixels.
+    It is first halved repeatedly by area averaging, since bilinear interpolation alone would skip pixels (aliasing).
     """
     while image.shape[0] >= 2 * size[0] and image.shape[1] >= 2 * size[1]:
         image = np.asarray(cv2.resize(image, None, fx=0.5, fy=0.5, interpolation=cv2.INTER_AREA))

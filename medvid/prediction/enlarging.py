@@ -1,8 +1,9 @@
-"""The mask of a large frame from small maps of probabilities, without enlarging all of the maps.
+"""Fast, exact upsampling of low-resolution probability maps to the label map of a large frame.
 
-The result is that of ``to_classes(to_source(maps))``, in every pixel. Bilinear resizing widens the rows and then mixes
-neighbouring ones. Between two widened rows in which one class clearly leads, it leads throughout; so only the pixels
-along outlines are computed. Where rounding decides between two classes, PyTorch itself is asked.
+The result equals ``to_classes(to_source(maps))`` in every pixel. Bilinear resizing is separable: it interpolates along
+the width, and then between neighbouring rows. If one class leads by a clear margin in two neighbouring rows, it leads
+in all rows between them. So the second step is computed only along class boundaries. Where the margin is within the
+rounding error, PyTorch's own kernel is run, to reproduce its rounding.
 """
 
 import numpy as np
@@ -14,15 +15,15 @@ from medvid_core.arrays import Array
 from medvid_core.data.geometry import crop_box, to_source
 from medvid_core.metrics.pixels import likeliest
 
-_ROUNDING = 2.0**-24
+_FLOAT32_ROUNDING = 2.0**-24
 """Largest relative error of one operation in float32."""
 
-_SMALL = 128
-"""PyTorch has two bilinear kernels, which round differently. One widens rows first. The other makes pictures whose
-height and width add up to no more than this, those stored channels last, and on one thread those of three channels."""
+_SMALL_OUTPUT_PIXELS = 128
+"""PyTorch has two bilinear kernels, which round differently. One interpolates along the width first. The other is used
+for outputs whose height plus width is at most this, for channels-last inputs, and for three channels on one thread."""
 
-_MOST_OPEN = 0.1
-"""If outlines take a larger share of the frame, it is quicker to enlarge everything."""
+_MAX_BOUNDARY_FRACTION = 0.1
+"""If boundaries cover a larger fraction of the frame, it is faster to upsample everything."""
 
 
 def classes_at_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Array:
@@ -31,16 +32,17 @@ def classes_at_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]
     if box is None:
         return likeliest(to_source(maps[None], affine, source_size)[0].numpy())
     size = (box.height, box.width)
-    inside = _along_outlines(maps, size)
+    inside = _upsample_along_boundaries(maps, size)
     if inside is None:
-        singly = len(maps) != 3 and sum(size) > _SMALL and maps.is_contiguous()  # the same kernel, in less memory
-        groups = torch.split(maps, 1 if singly else len(maps))
-        inside = likeliest(each for group in groups for each in _resize(group[None], size)[0])
+        # One channel at a time needs less memory, but is allowed only if PyTorch then uses the same kernel.
+        is_per_channel = len(maps) != 3 and sum(size) > _SMALL_OUTPUT_PIXELS and maps.is_contiguous()
+        groups = torch.split(maps, 1 if is_per_channel else len(maps))
+        inside = likeliest(channel for group in groups for channel in _resize(group[None], size)[0])
     if size == source_size:
         return inside
-    whole = np.zeros(source_size, np.uint8)
-    box.cut(whole)[:] = inside
-    return whole
+    mask = np.zeros(source_size, np.uint8)
+    box.cut(mask)[:] = inside
+    return mask
 
 
 def _resize(maps: Tensor, size: tuple[int, int]) -> Array:
@@ -48,44 +50,59 @@ def _resize(maps: Tensor, size: tuple[int, int]) -> Array:
     return F.interpolate(maps, size=size, mode="bilinear", align_corners=False).numpy()
 
 
-def _along_outlines(maps: Tensor, size: tuple[int, int]) -> Array | None:
-    """Return the classes [H,W] of maps [K,h,w] at a size; None if this way is no faster, or not certain."""
-    (height, width), rows, small = size, maps.shape[1], maps.numpy()
-    usual = maps.dtype == torch.float32 and maps.is_contiguous() and 0 <= small.min() <= small.max() <= 2
-    if not usual or min(size) <= _SMALL or not 2 <= rows <= height / 3:
+def _upsample_along_boundaries(maps: Tensor, size: tuple[int, int]) -> Array | None:
+    """Return the label map [H,W] of maps [K,h,w] at a size; None if this shortcut is no faster, or may be inexact."""
+    height, width = size
+    num_rows = maps.shape[1]
+    values = maps.numpy()
+    is_supported = maps.dtype == torch.float32 and maps.is_contiguous() and 0 <= values.min() <= values.max() <= 2
+    if not is_supported or min(size) <= _SMALL_OUTPUT_PIXELS or not 2 <= num_rows <= height / 3:
         return None
-    # PyTorch finds a row's position in float32, within 3 * rows roundings; it moves the maps of two classes
-    doubt = 16 * _ROUNDING * (rows * float(np.ptp(small, axis=(1, 2)).max()) + 4)
+    # PyTorch computes a row's position in float32, with an error of up to 3 * num_rows roundings. That error shifts
+    # the values of both competing classes, so a smaller margin than this tolerance is not decisive.
+    tolerance = 16 * _FLOAT32_ROUNDING * (num_rows * float(np.ptp(values, axis=(1, 2)).max()) + 4)
+
+    # Interpolate along the width. A "band" is the gap between two neighbouring rows of the result.
     wide = F.interpolate(maps, width, mode="linear").numpy()
-    coarse, lead = _leading(wide)
-    close = lead <= doubt
-    band, column = np.divmod(np.flatnonzero((coarse[:-1] != coarse[1:]) | close[:-1] | close[1:]), width)
-    if len(band) > _MOST_OPEN * coarse.size:
+    coarse_classes, margin = _find_class_and_margin(wide)
+    is_close = margin <= tolerance
+    is_boundary = (coarse_classes[:-1] != coarse_classes[1:]) | is_close[:-1] | is_close[1:]
+    band, column = np.divmod(np.flatnonzero(is_boundary), width)
+    if len(band) > _MAX_BOUNDARY_FRACTION * coarse_classes.size:
         return None
-    position = ((np.arange(height) + 0.5) * rows / height - 0.5).clip(0, rows - 1)
-    above = np.minimum(position.astype(np.int64), rows - 2)
-    classes: Array = coarse[above]
 
-    first = np.searchsorted(above, np.arange(rows))  # of the frame's rows in each band between two widened rows
-    row = np.minimum(first[band] + np.arange(np.diff(first).max())[:, None], first[band + 1] - 1)
-    upper, lower = wide[:, None, band, column], wide[:, None, band + 1, column]
-    classes[row, column], lead = _leading(upper + (lower - upper) * (position - above).astype(np.float32)[row])
+    # Away from boundaries, each output row copies the classes of the coarse row above it.
+    position = ((np.arange(height) + 0.5) * num_rows / height - 0.5).clip(0, num_rows - 1)
+    row_above = np.minimum(position.astype(np.int64), num_rows - 2)
+    classes: Array = coarse_classes[row_above]
 
-    tied = np.unique(column[(lead <= doubt).any(0)])
-    if len(tied):
-        exact = _resize(torch.from_numpy(wide.take(tied, 2))[:, None], (height, len(tied)))[:, 0]
-        classes[:, tied], lead = _leading(exact)
-        # of two classes, each is rounded four times by this kernel, and five times by the other
-        if len(maps) == 3 and torch.get_num_threads() == 1 and (lead <= 19 * _ROUNDING * exact.max(0) + 1e-30).any():
+    # Along boundaries, interpolate between the two rows of the band.
+    band_starts = np.searchsorted(row_above, np.arange(num_rows))  # the first output row of each band
+    row = np.minimum(band_starts[band] + np.arange(np.diff(band_starts).max())[:, None], band_starts[band + 1] - 1)
+    upper = wide[:, None, band, column]
+    lower = wide[:, None, band + 1, column]
+    classes[row, column], margin = _find_class_and_margin(
+        upper + (lower - upper) * (position - row_above).astype(np.float32)[row]
+    )
+
+    # Recompute the columns with near ties by PyTorch's kernel.
+    tied_columns = np.unique(column[(margin <= tolerance).any(0)])
+    if len(tied_columns):
+        exact = _resize(torch.from_numpy(wide.take(tied_columns, 2))[:, None], (height, len(tied_columns)))[:, 0]
+        classes[:, tied_columns], margin = _find_class_and_margin(exact)
+        # Each of the two competing classes is rounded four times by this kernel, and five times by the other.
+        needs_other_kernel = len(maps) == 3 and torch.get_num_threads() == 1
+        if needs_other_kernel and (margin <= 19 * _FLOAT32_ROUNDING * exact.max(0) + 1e-30).any():
             return None
     return classes
 
 
-def _leading(maps: Array) -> tuple[Array, Array]:
-    """Return the likeliest class of finite maps [K,...], and by how much it leads."""
+def _find_class_and_margin(maps: Array) -> tuple[Array, Array]:
+    """Return the most probable class of finite maps [K,...], and its margin over the runner-up."""
     if len(maps) == 1:
         return likeliest(maps), np.abs(maps[0] - 0.5)
-    best, second = np.maximum(maps[0], maps[1]), np.minimum(maps[0], maps[1])
+    best = np.maximum(maps[0], maps[1])
+    second = np.minimum(maps[0], maps[1])
     for values in maps[2:]:
         np.maximum(second, np.minimum(best, values), out=second)
         np.maximum(best, values, out=best)

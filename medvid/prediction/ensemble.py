@@ -1,4 +1,4 @@
-"""Several models, such as those of a cross-validation's folds, as one: their predictions are averaged."""
+"""An ensemble that averages the predictions of several models, such as the folds of a cross-validation."""
 
 import copy
 import dataclasses
@@ -22,61 +22,66 @@ class Ensemble(nn.ModuleList):
     probabilities, numbers or scores.
 
     Args:
-        models: made by medvid.
-        names: what an error calls them, such as their runs.
+        models: networks that were built or loaded by medvid.
+        names: how error messages refer to them, such as by their runs.
 
     Raises:
-        CheckpointError: they do not fit together.
+        CheckpointError: they differ in their outputs, clip settings or initial weights.
     """
 
     def __init__(self, models: Sequence[nn.Module], names: Sequence[object] = ()) -> None:
         super().__init__(models)
         infos = [describe(model) for model in models]
-        self.medvid = _merge_descriptions(infos)
-        shared = _list_shared(self.medvid, self.medvid.weights)
+        self.medvid = _merge_infos(infos)
+        expected = _list_required_matches(self.medvid, self.medvid.weights)
         for index, info in enumerate(infos):
-            for key, own in _list_shared(info, self.medvid.weights).items():
-                if own != shared[key]:
+            for key, value in _list_required_matches(info, self.medvid.weights).items():
+                if value != expected[key]:
                     subject = f"{names[0]} and {names[index]}" if names else "These models"
                     raise CheckpointError(
-                        f"{subject} cannot be averaged: they differ in {key} ({shared[key]} and {own}). Name only "
+                        f"{subject} cannot be averaged: they differ in {key} ({expected[key]} and {value}). Name only "
                         "runs that agree in this."
                     )
 
     def __copy__(self) -> Ensemble:
-        """Return an ensemble with the same weights, whose descriptions can be changed without changing these."""
+        """Return an ensemble that shares the weights, but whose `ModelInfo` can be replaced independently."""
         other = Ensemble([copy.copy(model) for model in self])
-        other.medvid, other.training = self.medvid, self.training
+        other.medvid = self.medvid
+        other.training = self.training
         return other
 
     def notes(self) -> list[str]:
-        """Say so if the models have thresholds, but their mean has none."""
+        """Return a note if the members have decision thresholds, but the ensemble has none."""
         if self.medvid.calibration or not any(fit.thresholds for model in self for fit in describe(model).calibration):
             return []
         return ["each model has its own thresholds, which do not hold for their mean: for decisions, name one run"]
 
 
-def _merge_descriptions(infos: Sequence[ModelInfo]) -> ModelInfo:
-    """Return the description of the mean of some models. If their calibrations differ, each applies its own."""
+def _merge_infos(infos: Sequence[ModelInfo]) -> ModelInfo:
+    """Return the `ModelInfo` of an ensemble. If the members' calibrations differ, each member applies its own."""
     first = infos[0]
-    alarms = {name: _average_alarms([each.alarms.get(name, {}) for each in infos]) for name in first.alarms}
+    alarms = {name: _average_alarms([info.alarms.get(name, {}) for info in infos]) for name in first.alarms}
     return dataclasses.replace(
         first,
-        weights=functools.reduce(_fill_gaps, (each.weights for each in infos), {}),  # older files may not name them
-        synthetic=any(each.synthetic for each in infos),
-        pictures=next((each.pictures for each in infos if each.pictures), first.pictures),
-        form=next((each.form for each in infos if each.form), first.form),
-        depends_on_position=any(each.depends_on_position for each in infos) or first.depends_on_position,
-        calibration=first.calibration if all(each.calibration == first.calibration for each in infos) else (),
+        weights=functools.reduce(_fill_gaps, (info.weights for info in infos), {}),  # older files may not name them
+        synthetic=any(info.synthetic for info in infos),
+        pictures=next((info.pictures for info in infos if info.pictures), first.pictures),
+        form=next((info.form for info in infos if info.form), first.form),
+        depends_on_position=any(info.depends_on_position for info in infos) or first.depends_on_position,
+        calibration=first.calibration if all(info.calibration == first.calibration for info in infos) else (),
         alarms={name: rule for name, rule in alarms.items() if rule},
         alarm_curves={},
-        lesions=_average_lesions([each.lesions for each in infos]),
-        class_weights=_average_class_weights([each.class_weights for each in infos]),
+        lesions=_average_lesions([info.lesions for info in infos]),
+        class_weights=_average_class_weights([info.class_weights for info in infos]),
     )
 
 
 def _average_alarms(rules: Sequence[Mapping[str, float]]) -> dict[str, float]:
-    """Return an output's rule, if all have one. The mean score passes it only if some model's passes its own."""
+    """Return the ensemble's alarm rule for one output; empty unless every member has one.
+
+    The mean score exceeds the mean threshold only if some member exceeds its threshold, so the sum of the members'
+    false alarm rates is an upper bound.
+    """
     if not all("threshold" in rule for rule in rules):
         return {}
     return {key: fmean(rule[key] for rule in rules) for key in ("threshold", "patients")} | {
@@ -87,12 +92,13 @@ def _average_alarms(rules: Sequence[Mapping[str, float]]) -> dict[str, float]:
 
 def _average_lesions(fits: Sequence[Mapping[str, float]]) -> dict[str, float]:
     """Return `ModelInfo.lesions`. If each model's probability passes its own threshold, their mean passes the mean."""
-    values = {key: [fit.get(key, 0.0) for fit in fits] for each in fits for key in each}
-    return {key: max(own) if key == "had_empty_frames" else mean(own) for key, own in values.items()}
+    keys = dict.fromkeys(key for fit in fits for key in fit)
+    values_by_key = {key: [fit.get(key, 0.0) for fit in fits] for key in keys}
+    return {key: max(values) if key == "had_empty_frames" else mean(values) for key, values in values_by_key.items()}
 
 
 def _average_class_weights(fits: Sequence[Mapping[str, tuple[float, ...]]]) -> dict[str, tuple[float, ...]]:
-    """Return `ModelInfo.class_weights`. Each fold has its own, and a model without any has weights of 1."""
+    """Return `ModelInfo.class_weights` as the geometric mean over the members. Missing weights count as 1."""
     ones = {name: (1.0,) * len(weights) for fit in fits for name, weights in fit.items()}
     return {
         name: tuple(map(geometric_mean, zip(*(fit.get(name, ones[name]) for fit in fits), strict=False)))
@@ -105,14 +111,28 @@ def _fill_gaps(entries: Mapping[str, str], others: Mapping[str, str]) -> dict[st
     return {key: entries.get(key) or others.get(key, "") for key in (*entries, *others)}
 
 
-def _list_shared(info: ModelInfo, known_weights: Mapping[str, str]) -> dict[str, object]:
+def _list_required_matches(info: ModelInfo, known_weights: Mapping[str, str]) -> dict[str, object]:
     """Return what models must share to be averaged: what they predict, how clips are read, and initial weights."""
-    own = ("name", "version", "config", "added_settings", "fps", "outputs", "calibration", "shrinkage", *OF_TRAINING)
-    clip = {item.name: getattr(info, item.name) for item in dataclasses.fields(info) if item.name not in own}
-    clip["weights"] = _fill_gaps(info.weights, known_weights)
-    clip["pooling"] = {**info.pooling, "fitted": ""}
-    clip["preprocess"] = {name: value for name, value in info.preprocess.items() if value}  # older files lack new keys
-    return {**clip, "outputs": [(output.name, output.task, output.classes) for output in info.outputs]}
+    may_differ = (
+        "name",
+        "version",
+        "config",
+        "added_settings",
+        "fps",
+        "outputs",
+        "calibration",
+        "shrinkage",
+        *OF_TRAINING,
+    )
+    fields = {
+        field.name: getattr(info, field.name) for field in dataclasses.fields(info) if field.name not in may_differ
+    }
+    fields["weights"] = _fill_gaps(info.weights, known_weights)
+    fields["pooling"] = {**info.pooling, "fitted": ""}
+    fields["preprocess"] = {
+        name: value for name, value in info.preprocess.items() if value
+    }  # older files lack new keys
+    return {**fields, "outputs": [(output.name, output.task, output.classes) for output in info.outputs]}
 
 
 def list_members(model: nn.Module) -> list[nn.Module]:
@@ -120,10 +140,11 @@ def list_members(model: nn.Module) -> list[nn.Module]:
     return list(model) if isinstance(model, Ensemble) else [model]
 
 
-def average_answers(answers: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
-    """Return the mean of the answers of an ensemble's models."""
-    if len(answers) == 1:
-        return answers[0]
-    shared = [name for name in answers[0] if all(name in each for each in answers)]  # some may lack a calibration
-    means = {name: torch.stack([each[name] for each in answers]).mean(0) for name in shared}
-    return means | {name: answers[0][name] for name in shared if name.endswith(PLACE)}  # nothing lies between places
+def average_predictions(predictions: Sequence[dict[str, Tensor]]) -> dict[str, Tensor]:
+    """Return the mean of the members' predictions. Anomaly positions cannot be averaged: the first member's stay."""
+    if len(predictions) == 1:
+        return predictions[0]
+    first = predictions[0]
+    common_names = [name for name in first if all(name in member for member in predictions)]  # some lack a calibration
+    means = {name: torch.stack([member[name] for member in predictions]).mean(0) for name in common_names}
+    return means | {name: first[name] for name in common_names if name.endswith(PLACE)}

@@ -1,4 +1,4 @@
-"""The forecast of a number, and the caution about one that lies far ahead."""
+"""Forecasts of a measurement at a later visit, and the warning about too long a horizon."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -15,7 +15,7 @@ _DAY_S = 86_400
 
 @dataclass(frozen=True)
 class Forecast:
-    """A number at a later time. Days count from the last measurement.
+    """The predicted value of a measurement at a later time. Days count from the last measurement.
 
     Attributes:
         earlier: the day and the value of each measurement, the oldest first.
@@ -32,21 +32,21 @@ class Forecast:
 
 def read_forecasts(case: Case, scored: ScoredCase) -> dict[str, Forecast]:
     """Return the forecast of each output that has earlier values."""
-    found = {}
+    forecasts = {}
     for name in scored.last:
         last_s = case.history[name][-1][0]
-        found[name] = Forecast(
+        forecasts[name] = Forecast(
             earlier=tuple(((time_s - last_s) / _DAY_S, value) for time_s, value in case.history[name]),
             days_ahead=(float(case.visit_time) - last_s) / _DAY_S,
             value=float(scored.predicted[name][0]),
             interval=tuple(map(float, scored.predicted.get(name + INTERVAL, ()))),
         )
-    return found
+    return forecasts
 
 
 def warn_of_horizon(model: nn.Module, case: Case, scored: ScoredCase) -> Iterator[str]:
-    """Yield a caution for each forecast that lies further ahead than those on which the model was judged."""
+    """Yield a warning for each forecast whose horizon is longer than any on which the model was validated."""
     for name, forecast in read_forecasts(case, scored).items():
-        longest = describe(model).shrinkage.get(name, {}).get("forecast", {}).get("longest_days")
-        if longest and forecast.days_ahead > 1.1 * longest:  # that was rounded
-            yield f"No forecast in training lay more than about {longest:g} days ahead, so this one is untested."
+        longest_days = describe(model).shrinkage.get(name, {}).get("forecast", {}).get("longest_days")
+        if longest_days and forecast.days_ahead > 1.1 * longest_days:  # the stored limit is rounded
+            yield f"No forecast in training lay more than about {longest_days:g} days ahead, so this one is untested."

@@ -19,9 +19,12 @@ from medvid_core.tasks.scored_case import WEIGHTED, ScoredCase
 def write_frame_table(path: Path, cases: Sequence[ScoredCase], outputs: Sequence[OutputSpec]) -> None:
     """Write the values of every frame of some cases; nothing if frames have none."""
     outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
-    inspected = 1 if all(map(has_segments, outputs)) else None  # other tasks may fill some columns only now and then
-    rows = (row for case in cases for row in islice(iterate_frame_rows(case, outputs), inspected))
-    if columns := list(dict.fromkeys(name for row in rows for name in row)):
+    # The header needs a first pass. Classes of frames fill the same columns in every row, so one row per case is
+    # enough. Other tasks may fill some columns only in some rows.
+    max_inspected_rows = 1 if all(map(has_segments, outputs)) else None
+    rows = (row for case in cases for row in islice(iterate_frame_rows(case, outputs), max_inspected_rows))
+    columns = list(dict.fromkeys(name for row in rows for name in row))
+    if columns:
         write_rows(path, (row for case in cases for row in iterate_frame_rows(case, outputs)), columns)
 
 
@@ -42,10 +45,12 @@ def iterate_frame_rows(case: ScoredCase, outputs: Sequence[OutputSpec]) -> Itera
             row |= task.frame_columns(
                 output, case.get_weighted(name)[frame], case.true_frames.get(name, unknown)[frame]
             )
-            for kind, key in (("p", name), ("weighted", name + WEIGHTED)) if name + WEIGHTED in case.predicted else ():
-                columns = (f"{kind}/{name}/{each}" for each in output.classes)
-                row |= zip(columns, case.predicted[key][frame].tolist(), strict=True)
-            if (confidence := case.predicted.get(name + CONFIDENCE)) is not None:
-                columns = (f"confidence/{name}/{each}" for each in output.classes)
+            if name + WEIGHTED in case.predicted:
+                for prefix, key in (("p", name), ("weighted", name + WEIGHTED)):
+                    columns = (f"{prefix}/{name}/{label}" for label in output.classes)
+                    row |= zip(columns, case.predicted[key][frame].tolist(), strict=True)
+            confidence = case.predicted.get(name + CONFIDENCE)
+            if confidence is not None:
+                columns = (f"confidence/{name}/{label}" for label in output.classes)
                 row |= zip(columns, confidence[frame, :, 0].round(3).tolist(), strict=True)
         yield row

@@ -1,4 +1,7 @@
-"""What medvid knows to be wrong is withheld here, before any output sees it. Reasons continue "because …"."""
+"""Withhold values that are known to be wrong: they become NaN, with a reason, before anything is shown or written.
+
+Each reason is a phrase that continues "… is withheld, because".
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -25,17 +28,17 @@ _LAST_VALUE = "the forecast would only repeat the last measurement"
 
 
 class Withheld(dict[str, str]):
-    """Why values are withheld, by the name of an answer or the column of a measurement."""
+    """The reason for each withheld value, by the name of a predicted value or the column of a measurement."""
 
     @classmethod
     def for_model(cls, model: nn.Module) -> Withheld:
-        """Find the answers that are the same for every video. Of folds, all must give a constant."""
-        first, *others = (_list_constants(describe(member)) for member in list_members(model))
+        """Find the predictions that are constant for all videos. In an ensemble, they must be in every member."""
+        first, *others = (_find_constant_outputs(describe(member)) for member in list_members(model))
         return cls({name: reason for name, reason in first.items() if all(name in other for other in others)})
 
     @classmethod
-    def for_video(cls, scored: ScoredCase, outputs: Sequence[OutputSpec], doubt: str) -> Withheld:
-        """Find the numbers of a video that must not be given; ``doubt`` speaks against all of them."""
+    def for_video(cls, scored: ScoredCase, outputs: Sequence[OutputSpec], unreliable_reason: str) -> Withheld:
+        """Find the numeric predictions to withhold for one video. A non-empty ``unreliable_reason`` withholds all."""
         reasons = cls()
         for output in outputs:
             task = task_of(output)
@@ -44,8 +47,8 @@ class Withheld(dict[str, str]):
             columns = case_columns(scored, [output])
             for name in ends(output):
                 value = columns.get(f"predicted/{name}", math.nan)
-                if doubt:
-                    reasons[name] = doubt
+                if unreliable_reason:
+                    reasons[name] = unreliable_reason
                 elif math.isclose(value, columns.get(f"last/{name}", math.nan), rel_tol=1e-6):
                     reasons[name] = _LAST_VALUE
                 elif columns.get(IMPLAUSIBLE + name) == Reason.IMPOSSIBLE:
@@ -62,15 +65,15 @@ class Withheld(dict[str, str]):
         return Withheld({name: self[name] for name in self.name_answers(output) if name in self})
 
     def covers(self, output: OutputSpec) -> bool:
-        """Whether nothing is left of an output."""
+        """Return whether all values of an output are withheld."""
         return all(name in self for name in self.name_answers(output))
 
     def describe(self) -> list[str]:
-        """Return a sentence for each withheld answer."""
+        """Return a sentence for each withheld value."""
         return [f"{name} is withheld, because {reason}." for name, reason in self.items()]
 
-    def erase_answers(self, scored: ScoredCase, outputs: Sequence[OutputSpec]) -> ScoredCase:
-        """Return a copy with NaN for the withheld answers, for their intervals, and for those of a study's videos."""
+    def erase_predictions(self, scored: ScoredCase, outputs: Sequence[OutputSpec]) -> ScoredCase:
+        """Return a copy with NaN for the withheld predictions, their intervals, and their values per video."""
         if not self:
             return scored
         is_withheld = {output.name: [name in self for name in self.name_answers(output)] for output in outputs}
@@ -91,26 +94,27 @@ class Withheld(dict[str, str]):
 
     def erase_values(self, measured: Measurements) -> Measurements:
         """Return measurements without the withheld values, and without the findings and cells that repeat them."""
-        wrong = [value for value in measured.values if value.column in self and not value.withheld]
-        if not wrong:
+        to_withhold = [value for value in measured.values if value.column in self and not value.withheld]
+        if not to_withhold:
             return measured
         values = [
             replace(value, value=math.nan, withheld=self[value.column], remark="", caution="", caveats=())
-            if value in wrong
+            if value in to_withhold
             else value
             for value in measured.values
         ]
         events = [event.withhold(self) if hasattr(event, "withhold") else event for event in measured.events]
-        stated = [value.describe() for value in wrong if value.title]
-        findings = [text for text in measured.findings if not any(number in text for number in stated)]
+        value_texts = [value.describe() for value in to_withhold if value.title]
+        findings = [text for text in measured.findings if not any(number in text for number in value_texts)]
         return Measurements(values, events, findings)
 
 
-def _list_constants(info: ModelInfo) -> dict[str, str]:
+def _find_constant_outputs(info: ModelInfo) -> dict[str, str]:
+    """Return the reason for each value that ignores the video: a class prior, or a number fully shrunk to the mean."""
     constants = dict.fromkeys(info.constants, _PRIOR)
     for output in info.outputs:
         fit = info.shrinkage.get(output.name)
         if fit and "forecast" not in fit:
-            shares = zip(ends(output), fit["shares"], strict=True)
-            constants |= {name: _TRAINING_MEAN for name, share in shares if not share}
+            network_weights = zip(ends(output), fit["shares"], strict=True)
+            constants |= {name: _TRAINING_MEAN for name, weight in network_weights if not weight}
     return constants

@@ -1,4 +1,4 @@
-"""A lesion as ``predict``, ``stream`` and ``serve`` list it."""
+"""A detected lesion, as ``predict``, ``stream`` and ``serve`` report it."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,11 +17,11 @@ _SIZE_COLUMNS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Lesion(Event):
-    """A tumour, a polyp or the like, followed through a recording. Its times are None if the frame rate is unknown.
+    """A tumour, a polyp or the like, tracked through a recording. Its times are None if the frame rate is unknown.
 
     Attributes:
         number: counted from 1, in the order in which the lesions appear.
-        label: the class of its largest part.
+        label: the class that covers most of its area.
         start_frame: the first frame that shows it, counted from 0.
         end_frame: the last such frame. It may be hidden in between.
         start_s: when it appears, in seconds.
@@ -34,9 +34,9 @@ class Lesion(Event):
         diameter_across: the longest such distance at a right angle to that one.
         area: in the square of the unit.
         unit: ``mm`` if the scale is known, and otherwise ``pixels``.
-        shares: the share of each lesion class in the area.
-        cut_off: whether it reaches the edge of the picture, so that it is at least as large as its sizes say.
-        doubt: why its sizes should not be trusted; empty if nothing speaks against them.
+        shares: the fraction of its area in each lesion class.
+        cut_off: whether it reaches the edge of the image, so that its sizes are lower bounds.
+        doubt: why its sizes are unreliable; empty if there is no known reason.
         calipers: x and y of both ends of both diameters, [2,2,2], in pixels from the centre of the top left one.
     """
 
@@ -69,7 +69,7 @@ class Lesion(Event):
 
     @property
     def name(self) -> str:
-        """What pages call it, such as ``polyp 2``, or ``lesion 2`` if its class has no name."""
+        """Its display name, such as ``polyp 2``, or ``lesion 2`` if its class has no name."""
         return f"{'lesion' if self.label == 'foreground' else self.label} {self.number}"
 
     @property
@@ -78,11 +78,11 @@ class Lesion(Event):
         row = {"lesion": self.number, "class": self.label} | {name: getattr(self, name) for name in _PLAIN_COLUMNS}
         row |= zip(_BOX_COLUMNS, self.box, strict=True)
         row |= zip(_SIZE_COLUMNS[self.unit], (self.diameter, self.diameter_across, self.area), strict=True)
-        row |= {f"share/{name}": share for name, share in self.shares.items()}
+        row |= {f"share/{name}": fraction for name, fraction in self.shares.items()}
         return row | {"cut_off": "yes" if self.cut_off else "no", "doubt": self.doubt, "peak": self.peak}
 
     def describe_size(self) -> str:
-        """Return both diameters in words, such as ``at least 12.0 × 8.5 mm``."""
+        """Return both diameters as text, such as ``at least 12.0 × 8.5 mm``."""
         digits = 1 if self.unit == "mm" else 0
         size = f"{self.diameter:.{digits}f} × {self.diameter_across:.{digits}f} {self.unit}"
         return f"at least {size}" if self.cut_off else size

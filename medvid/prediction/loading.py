@@ -1,4 +1,4 @@
-"""Load what to evaluate or to predict with: a run, a model file, or several, such as a cross-validation's."""
+"""Load a trained model from a run or a model file, or an ensemble from several, such as a cross-validation."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,7 @@ from medvid.own.fingerprints import require_same_network
 from medvid.own.models import bring_trained, read_model_name
 from medvid.own.network import Network
 from medvid.own.specs import DISTRIBUTION, is_own
-from medvid.prediction.agreement import recall_agreement
+from medvid.prediction.agreement import collect_agreement
 from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.runs.weights import initial_weights
 from medvid.system.hashes import hash_of
@@ -28,7 +28,7 @@ from medvid_core.specs import CommandSpec, load_module
 
 @dataclass(frozen=True)
 class Loaded:
-    """A model to predict with.
+    """A loaded model, with the files that it came from.
 
     Attributes:
         model: a model, or an `Ensemble`.
@@ -80,15 +80,15 @@ def load(path: Path | str) -> Loaded:
         CheckpointError: there is no model, or one that cannot be used. DataError: a record is damaged.
     """
     if files := tuple(model_file(run.path) for run in StoredRun(path).runs):
-        return _recall_tests(_join([_load_unedited(file) for file in files], files, Path(path)))
+        return _attach_agreement(_build_ensemble([_load_unedited(file) for file in files], files, Path(path)))
     file = choose_model_file(path)
-    return _recall_tests(Loaded(_load_unedited(file), file, StoredRun.of_model(file).path))
+    return _attach_agreement(Loaded(_load_unedited(file), file, StoredRun.of_model(file).path))
 
 
 def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> Loaded:
-    """Load several things that `load` takes as one ensemble, in which each of their models counts once.
+    """Load several paths, each as `load` does, as one ensemble in which every model has the same weight.
 
-    ``model`` is what `medvid.train` took, for those that have a program's own network.
+    ``model`` is the user-defined network that was given to `medvid.train`, for the runs that used one.
 
     Raises:
         CheckpointError: one cannot be used, or they do not fit together.
@@ -107,17 +107,17 @@ def load_ensemble(paths: Sequence[Path], model: Network | None = None) -> Loaded
     if len(paths) == 1:
         return loaded
     files = tuple(members)
-    return _recall_tests(_join(list(members.values()), files, StoredRun.of_model(files[0]).path))
+    return _attach_agreement(_build_ensemble(list(members.values()), files, StoredRun.of_model(files[0]).path))
 
 
-def _join(models: Sequence[nn.Module], files: tuple[Path, ...], home: Path) -> Loaded:
+def _build_ensemble(models: Sequence[nn.Module], files: tuple[Path, ...], home: Path) -> Loaded:
     return Loaded(Ensemble(models, files).eval(), files[0], home, files)
 
 
-def _recall_tests(loaded: Loaded) -> Loaded:
-    """Add to the description of a model how its measurements have agreed with drawn masks."""
-    tested = [StoredRun.of_model(file) for file in loaded.files or [loaded.file] if file.name == MODEL_FILE]
-    agreement = recall_agreement(loaded.model, tested, loaded.home)
+def _attach_agreement(loaded: Loaded) -> Loaded:
+    """Add to the model's `ModelInfo` how well its measurements agreed with manual masks in earlier evaluations."""
+    runs = [StoredRun.of_model(file) for file in loaded.files or [loaded.file] if file.name == MODEL_FILE]
+    agreement = collect_agreement(loaded.model, runs, loaded.home)
     loaded.model.medvid = replace(describe(loaded.model), agreement=agreement)  # type: ignore[assignment]
     return loaded
 
@@ -136,27 +136,35 @@ def locate_model(source: os.PathLike[str] | str) -> Path:
 
 
 def _load_unedited(file: Path) -> nn.Module:
+    """Load a model file, and check that the network's code has not changed since it was trained."""
     network = load_model(file)
     require_same_network(network, file)
     return network
 
 
-def unused_calibrations(named: Path | None) -> list[str]:
-    """Return a note if ``named`` is a run's folder, which stands for its own model, and holds calibrated ones too."""
-    files = sorted(named.glob("*.safetensors")) if named else []
+def note_unused_calibrations(path: Path | None) -> list[str]:
+    """Return a note if ``path`` is a run folder with calibrated model files, which are not loaded by default."""
+    files = sorted(path.glob("*.safetensors")) if path else []
     models = {str(file): checkpoint.peek(file).get("model") for file in files if file.name != MODEL_FILE}
-    fitted = [name for name, model in models.items() if isinstance(model, dict) and model.get("calibration")]
-    return [f"to apply the probabilities and thresholds of calibrate, name {' or '.join(fitted)}"] if fitted else []
+    calibrated_files = [name for name, model in models.items() if isinstance(model, dict) and model.get("calibration")]
+    return (
+        [f"to apply the probabilities and thresholds of calibrate, name {' or '.join(calibrated_files)}"]
+        if calibrated_files
+        else []
+    )
 
 
 def parts_of(loaded: Loaded) -> dict[str, list[str]]:
-    """Return ids of the cases that any model of a cross-validation learnt from as ``train``, the rest as ``test``."""
-    parts = [StoredRun(run).splits for run in loaded.runs]
-    learnt = {name for splits in parts for part in ("train", "val") for name in splits.get(part, ())}
+    """Return the case ids of a cross-validation's ensemble by split.
+
+    ``train`` has every case that any fold trained or validated on. ``test`` has the remaining held-out cases.
+    """
+    fold_splits = [StoredRun(run).splits for run in loaded.runs]
+    seen_ids = {case_id for splits in fold_splits for split in ("train", "val") for case_id in splits.get(split, ())}
     held_out = Folds.read(StoredRun(loaded.home).folds_file).held_out
-    tested = [*held_out, *(name for splits in parts for name in splits.get("test", ()))]
-    test = [name for name in dict.fromkeys(tested) if name not in learnt]
-    return {"train": sorted(learnt), "val": [], "test": test}
+    tested_ids = [*held_out, *(case_id for splits in fold_splits for case_id in splits.get("test", ()))]
+    test_ids = [case_id for case_id in dict.fromkeys(tested_ids) if case_id not in seen_ids]
+    return {"train": sorted(seen_ids), "val": [], "test": test_ids}
 
 
 def describe_for_record(info: ModelInfo, loaded: Loaded) -> dict[str, object]:

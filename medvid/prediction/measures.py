@@ -12,34 +12,35 @@ from medvid_core.plugins import UPGRADE, registry
 
 
 def _measure_scale(masks: PredictedMasks) -> Measurements:
-    spacing, unscaled = gate.scale_of(masks.case, (masks.read(frame) > 0 for frame in range(masks.case.frames)))
+    """Return the area of one pixel in mm², or the reason why the scale is unknown or unreliable."""
+    spacing, no_scale_reason = gate.scale_of(masks.case, (masks.read(frame) > 0 for frame in range(masks.case.frames)))
     if spacing and masks.quality and any(map(gate.list_changes, masks.quality.classes)):
-        unscaled = Reason.CHANGED
-    if spacing is None or unscaled:
-        findings = [] if unscaled == Reason.NO_SCALE else [f"Areas are in pixels: {unscaled}."]
-        return Measurements([Value("pixel", unit="mm²", withheld=unscaled)], findings=findings)
+        no_scale_reason = Reason.CHANGED
+    if spacing is None or no_scale_reason:
+        findings = [] if no_scale_reason == Reason.NO_SCALE else [f"Areas are in pixels: {no_scale_reason}."]
+        return Measurements([Value("pixel", unit="mm²", withheld=no_scale_reason)], findings=findings)
     return Measurements([Value("pixel", spacing[0] * spacing[1], "mm²")])
 
 
 def measure_all(masks: PredictedMasks) -> Measurements:
-    """Return all that medvid itself measures."""
-    answers = [_measure_scale(masks), measure_lesions(masks), measure_ventricle(masks, map_on_cores)]
+    """Return medvid's built-in measurements: the pixel scale, the lesions and the left ventricle."""
+    results = [_measure_scale(masks), measure_lesions(masks), measure_ventricle(masks, map_on_cores)]
     return Measurements(
-        [value for answer in answers for value in answer.values],
-        [event for answer in answers for event in answer.events],
-        [finding for answer in answers for finding in answer.findings],
+        [value for result in results for value in result.values],
+        [event for result in results for event in result.events],
+        [finding for result in results for finding in result.findings],
     )
 
 
-def ask_plugins(masks: PredictedMasks) -> list[Measurements]:
-    """Return what each plugin measures. PluginError: an answer is of another type."""
+def measure_with_plugins(masks: PredictedMasks) -> list[Measurements]:
+    """Call the hook ``medvid_measure`` of every plugin. Raises `PluginError` if one returns the wrong type."""
     hook = registry().manager.hook.medvid_measure
-    answers: list[Measurements] = call_in_network_thread(lambda: hook(masks=masks)) if hook.get_hookimpls() else []
-    for answer in answers:
-        if not isinstance(answer, Measurements):
-            plugins = " or ".join(each.plugin_name for each in hook.get_hookimpls())
+    results: list[Measurements] = call_in_network_thread(lambda: hook(masks=masks)) if hook.get_hookimpls() else []
+    for result in results:
+        if not isinstance(result, Measurements):
+            plugins = " or ".join(implementation.plugin_name for implementation in hook.get_hookimpls())
             raise PluginError(
-                f"Plugin {plugins} answers medvid_measure with a {type(answer).__name__}, not with Measurements. "
+                f"Plugin {plugins} answers medvid_measure with a {type(result).__name__}, not with Measurements. "
                 + UPGRADE
             )
-    return answers
+    return results

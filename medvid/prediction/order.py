@@ -1,4 +1,4 @@
-"""The usual order of the classes of frames, which a model file keeps from its training labels."""
+"""The usual temporal order of frame classes, such as surgical phases. A model file stores it from training labels."""
 
 import itertools
 from collections import Counter, defaultdict
@@ -18,30 +18,36 @@ if TYPE_CHECKING:
 
 
 def has_segments(output: OutputSpec) -> bool:
-    """Whether the answer for an output is a list of segments."""
+    """Return whether an output has one class per frame, so that its prediction is a list of temporal segments."""
     return task_of(output).belongs_to == "frame" and task_of(output).exclusive
 
 
 def find_order(classes: Sequence[str], videos: Iterable[npt.ArrayLike]) -> ClassOrder:
     """Return the order in the labels of some videos, each [T] with the index of a class or NaN.
 
-    This is a topological sort that tolerates exceptions: next comes the class that the remaining ones lead to least
-    often. So it does not matter where a recording begins, and a cycle is cut at its rarest change.
+    This is a topological sort that tolerates exceptions: the next class is the one with the fewest net transitions into
+    it from the remaining classes. So it does not matter where a recording begins, and a cycle is cut at its rarest
+    transition. Ties go to the class that appears earlier on average.
     """
-    counts, first_places = Counter[tuple[str, str]](), defaultdict(list)
+    transition_counts = Counter[tuple[str, str]]()
+    first_ranks = defaultdict(list)
     for video in videos:
         labels = np.asarray(video, np.float64)
-        known = labels[~np.isnan(labels)].astype(np.int64)
-        sequence = [classes[index] for index in known[np.diff(known, prepend=-1) != 0]]
-        counts.update(itertools.pairwise(sequence))
-        for place, name in enumerate(dict.fromkeys(sequence)):
-            first_places[name].append(place)
-    remaining = sorted((name for name in classes if name in first_places), key=lambda name: np.mean(first_places[name]))
+        annotated = labels[~np.isnan(labels)].astype(np.int64)
+        sequence = [classes[index] for index in annotated[np.diff(annotated, prepend=-1) != 0]]
+        transition_counts.update(itertools.pairwise(sequence))
+        for rank, name in enumerate(dict.fromkeys(sequence)):
+            first_ranks[name].append(rank)
+    remaining = sorted((name for name in classes if name in first_ranks), key=lambda name: np.mean(first_ranks[name]))
+
+    def count_net_transitions(source: str, target: str) -> int:
+        return max(0, transition_counts[source, target] - transition_counts[target, source])
+
     ordered = []
     while remaining:
-        arrivals = [sum(max(0, counts[a, b] - counts[b, a]) for a in remaining) for b in remaining]
+        arrivals = [sum(count_net_transitions(source, target) for source in remaining) for target in remaining]
         ordered.append(remaining.pop(arrivals.index(min(arrivals))))
-    return ClassOrder(tuple(ordered), tuple(sorted(counts)))
+    return ClassOrder(tuple(ordered), tuple(sorted(transition_counts)))
 
 
 def find_orders(outputs: Sequence[OutputSpec], videos: Sequence[Case]) -> dict[str, ClassOrder]:
@@ -53,14 +59,14 @@ def find_orders(outputs: Sequence[OutputSpec], videos: Sequence[Case]) -> dict[s
 
 
 def read_orders(model: nn.Module) -> dict[str, ClassOrder]:
-    """Return the orders that a model records, by output. An ensemble knows every change that any member has seen."""
+    """Return a model's stored class orders, by output. An ensemble has the union of its members' transitions."""
     from medvid.prediction.ensemble import list_members  # these load torch
     from medvid_core.models.build import describe
 
     orders: dict[str, ClassOrder] = {}
     for member in list_members(model):
         for name, order in describe(member).pictures.class_orders.items():
-            known = orders.get(name, order)
-            transitions = sorted({*known.transitions, *order.transitions})
-            orders[name] = ClassOrder(max(known.classes, order.classes, key=len), tuple(transitions))
+            earlier = orders.get(name, order)
+            transitions = sorted({*earlier.transitions, *order.transitions})
+            orders[name] = ClassOrder(max(earlier.classes, order.classes, key=len), tuple(transitions))
     return orders

@@ -1,4 +1,4 @@
-"""What a model says about one video, as objects in memory and as rows of tables."""
+"""`Prediction`: a model's results for one video, as arrays and objects in memory and as rows of CSV tables."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from medvid.prediction.frame_table import iterate_frame_rows
 from medvid.prediction.gate import Withheld
 from medvid.prediction.lesion_list import Lesion
 from medvid.prediction.lesions.following import Track
-from medvid.prediction.measures import ask_plugins, measure_all
+from medvid.prediction.measures import measure_all, measure_with_plugins
 from medvid.prediction.plotting.charts import Chart, make_forecast_chart, make_frame_chart
 from medvid.prediction.segments import Segment, Timeline, make_lesion_timeline
 from medvid.system.background import map_behind, while_wanted
@@ -49,13 +49,16 @@ from medvid_core.tasks.scored_case import ScoredCase
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_SHOWN, _SIDE = 4, 192
-"""Number of frames that a notebook shows, and their longer side in pixels."""
+_NUM_STILLS = 4
+"""The number of preview frames (stills) that a notebook shows."""
+
+_STILL_SIDE_PIXELS = 192
+"""The longer side of a still."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Prediction:
-    """What a model says about one video of T frames. Mappings are by the name of an output.
+    """A model's results for one video of T frames. Mappings are keyed by the name of an output.
 
     If a preprocessor cuts the video, frames and pixels are those of the prepared video: see `frame_index`.
 
@@ -63,26 +66,27 @@ class Prediction:
         case: the video, as the model saw it.
         outputs: what the model predicts.
         masks: uint8 [T,H,W], the class of each pixel, at the frames' own size; None if the model predicts none.
-        mask_probabilities: float32 [T,K,H,W], if they were asked for.
+        mask_probabilities: float32 [T,K,H,W], if they were requested.
         pixels: the number of pixels of each frame and class, [T,K]; None without masks.
         scored: all other predictions, as arrays; None if there are none.
         decisions: at the thresholds that ``calibrate`` chose.
-        cautions: why the answers may be wrong. Show them with every answer.
+        cautions: warnings that the results may be wrong. Show them with every result.
         notes: what else a reader should know.
         stills: a few small frames with their masks, as JPEG, by frame.
         measurements: what was measured in the masks, such as ``ejection_fraction_percent``, ``edv_ml`` and ``esv_ml``;
             or by the preprocessor, such as ``cadence_steps_min``.
         findings: the same in sentences, with the reason for each value that is withheld. Show `caveats` beside them.
-        quality: the estimated ``dice`` of the masks, and any ``doubt`` about them; None if there is no estimate.
-        adaptation: how the video was brought into the form of the training videos; None for a study.
-        unused: those of the cautions that say what the model did not see or could not use. They withhold no value.
-        timelines: what pages draw of the `segments`.
-        agreement: how the model's measurements have agreed with drawn masks; see `ModelInfo.agreement`.
-        lesions: each `Lesion` that the masks show, the surest first; none for a model of organs.
+        quality: the estimated ``dice`` of the masks, and as ``doubt`` why they are unreliable, if they are; None if
+            there is no estimate.
+        adaptation: the test-time normalisation that made the video resemble the training videos; None for a study.
+        unused: the warnings about input that the model did not see or could not use. They withhold no value.
+        timelines: the `segments`, as reports plot them.
+        agreement: the bias of the model's measurements against manual masks; see `ModelInfo.agreement`.
+        lesions: each `Lesion` in the masks, the most confident first; none for a model of organs.
         values: each `Value` behind `measurements`, with its unit; also those that are withheld, with their reasons.
         events: each `Event` that was measured, such as a beat or a lesion.
-        remarks: each `Remark` behind `findings`, `caveats`, `cautions` and `notes`.
-        withheld: why an answer is NaN, by its name in `numbers`, or by that of its output or label.
+        remarks: each `Remark` (a message with its kind) behind `findings`, `caveats`, `cautions` and `notes`.
+        withheld: why a predicted value is NaN, by its name in `numbers`, or by that of its output or label.
     """
 
     case: Case
@@ -109,43 +113,45 @@ class Prediction:
     withheld: Withheld = field(default_factory=Withheld)
 
     def add_remarks(self, remarks: Iterable[Remark]) -> Prediction:
-        """Return a copy with further remarks, whose texts also join the attribute of their kind."""
-        new = tuple(remarks)
+        """Return a copy with more remarks. Their texts are also appended to `findings`, `cautions` or `notes`."""
+        added = tuple(remarks)
 
         def list_texts(kind: Kind) -> tuple[str, ...]:
-            return tuple(remark.text for remark in new if remark.kind == kind)
+            return tuple(remark.text for remark in added if remark.kind == kind)
 
-        mild = (each.text for each in new if each.kind == "caution" and not (each.of_model or each.withholds))
+        input_warnings = (
+            remark.text for remark in added if remark.kind == "caution" and not (remark.of_model or remark.withholds)
+        )
         return replace(
             self,
-            remarks=(*self.remarks, *new),
+            remarks=(*self.remarks, *added),
             findings=(*self.findings, *list_texts("finding")),
             cautions=(*self.cautions, *list_texts("caution")),
             notes=(*self.notes, *list_texts("note")),
-            unused=(*self.unused, *mild),
+            unused=(*self.unused, *input_warnings),
         )
 
     @property
     def is_distrusted(self) -> bool:
-        """Whether a caution withholds measurements: the masks are doubtful, or the video is unfamiliar."""
+        """Whether a warning withholds measurements: the masks are unreliable, or the video is out of distribution."""
         return any(remark.withholds for remark in self.remarks)
 
     @property
     def event_tables(self) -> dict[str, list[dict[str, Any]]]:
         """The rows of each table of `events` and of a preprocessor, by the name of its file."""
-        of_preprocessor = self.case.assessment.tables if self.case.assessment else {}
-        return {**of_preprocessor, **Measurements(events=self.events).tables}
+        preprocessor_tables = self.case.assessment.tables if self.case.assessment else {}
+        return {**preprocessor_tables, **Measurements(events=self.events).tables}
 
     @property
     def shown_timelines(self) -> list[Timeline]:
         """The timeline of the lesions, if there are any, and those of the segments."""
         masks = masks_of(self.outputs)
-        of_lesions = [make_lesion_timeline(self.case, masks, self.lesions)] if masks and self.lesions else []
-        return [*of_lesions, *self.timelines]
+        lesion_timelines = [make_lesion_timeline(self.case, masks, self.lesions)] if masks and self.lesions else []
+        return [*lesion_timelines, *self.timelines]
 
     @property
     def segments(self) -> dict[str, list[Segment]]:
-        """What happens when, for classes of frames and for alarms, in the recording's own frames and seconds."""
+        """The temporal segments of frame classes and of alarms, in the frames and seconds of the original video."""
         return {timeline.name: list(timeline.segments) for timeline in self.timelines}
 
     @property
@@ -165,37 +171,39 @@ class Prediction:
 
     @property
     def caveats(self) -> list[str]:
-        """Which `measurements` and `areas` are clearly biased, or have not been checked on enough other patients."""
+        """Warnings on `measurements` and `areas` that are clearly biased, or validated on too few held-out patients."""
         areas = (f"area/{name}" for name, pixels in self._count_pixels().items() if pixels.any())
         return warn_of_measurements(self.agreement, [*self.measurements, *areas])
 
     @property
     def organ_areas(self) -> dict[str, Floats]:
-        """The `areas` of the classes that are no lesions."""
+        """The `areas` of the classes that are not lesions."""
         masks = masks_of(self.outputs)
         return {name: area for name, area in self.areas.items() if masks and name not in masks.lesions}
 
     @property
     def doubt(self) -> str:
-        """What speaks against all numbers and measurements; empty if nothing does."""
+        """Why all numbers and measurements are unreliable; empty if there is no such reason."""
         if mode := self.case.unexpected_mode:
             return f"the file shows {mode}"
-        return (self.quality.doubt if self.quality else "") or (Reason.UNLIKE.value if self.is_distrusted else "")
+        if self.quality and self.quality.doubt:
+            return self.quality.doubt
+        return Reason.UNLIKE.value if self.is_distrusted else ""
 
     def withhold_answers(self, constants: Withheld) -> Prediction:
-        """Return a copy without the model's constants, and without the other answers that are known to be wrong."""
+        """Return a copy with NaN for the model's constant outputs, and for other values that are known to be wrong."""
         if self.scored is None:
             return self
-        judged = Withheld.for_video(self.scored, self.outputs, self.doubt)
-        of_video = Withheld({name: reason for name, reason in judged.items() if name not in constants})
-        withheld = Withheld(constants | of_video)
-        scored = withheld.erase_answers(self.scored, self.outputs)
-        unusual = [
+        video_reasons = Withheld.for_video(self.scored, self.outputs, self.doubt)
+        additional_reasons = Withheld({name: reason for name, reason in video_reasons.items() if name not in constants})
+        withheld = Withheld(constants | additional_reasons)
+        scored = withheld.erase_predictions(self.scored, self.outputs)
+        implausible = [
             f"Check {column.partition('/')[2]}: {cell}."
             for column, cell in case_columns(scored, without_masks(self.outputs)).items()
             if column.startswith("implausible/")
         ]
-        cautions = make_remarks("caution", [*of_video.describe(), *unusual])
+        cautions = make_remarks("caution", [*additional_reasons.describe(), *implausible])
         return replace(self, scored=scored, withheld=withheld).add_remarks(cautions)
 
     def add_measurements(self, read_mask: Callable[[int], Array], tracks: Sequence[Track] | None = None) -> Prediction:
@@ -212,9 +220,9 @@ class Prediction:
             tracks=tracks,
         )
         biases = Withheld(find_biases(self.agreement))
-        answers = [biases.erase_values(answer) for answer in (measure_all(masks), *ask_plugins(masks))]
-        values = [value for answer in answers for value in answer.values]
-        events = tuple(event for answer in answers for event in answer.events)
+        results = [biases.erase_values(result) for result in (measure_all(masks), *measure_with_plugins(masks))]
+        values = [value for result in results for value in result.values]
+        events = tuple(event for result in results for event in result.events)
         measured = replace(
             self,
             values=(*self.values, *values),
@@ -222,31 +230,33 @@ class Prediction:
             measurements={**self.measurements, **Measurements(values).columns},
             lesions=tuple(event for event in events if isinstance(event, Lesion)),
         )
-        return measured.add_remarks(make_remarks("finding", (text for answer in answers for text in answer.sentences)))
+        return measured.add_remarks(make_remarks("finding", (text for result in results for text in result.sentences)))
 
     def plot(self) -> Figure:
-        """Draw some frames with their masks, the curves over time, and the answers. Save it with ``savefig``."""
+        """Plot some frames with their masks, the curves over time, and the results. Save it with ``savefig``."""
         numbers = (f"{name}: {value:.4g}" for name, value in self.numbers.items() if name not in self.withheld)
         lines = [*numbers, *self.findings, *self.caveats, *self.cautions]
         return self._plot(lines, self.stills or {}, self.probabilities)
 
     def plot_curves(self) -> Figure:
-        """Draw only the curves over time, with the doubtful frames and both ends of every beat."""
+        """Plot only the curves over time, marking the unreliable frames and both ends of every beat."""
         return self._plot((), {}, {})
 
     def _plot(
-        self, lines: Sequence[str], stills: Mapping[int, bytes], answers: Mapping[str, Mapping[str, float]]
+        self, lines: Sequence[str], stills: Mapping[int, bytes], probabilities: Mapping[str, Mapping[str, float]]
     ) -> Figure:
         from medvid.prediction.plotting.figure import plot_prediction  # Matplotlib is slow to import
 
-        return plot_prediction(lines, stills, [*self.frame_charts, *self.forecast_charts], answers)
+        return plot_prediction(lines, stills, [*self.frame_charts, *self.forecast_charts], probabilities)
 
     @property
     def frame_charts(self) -> list[Chart]:
         """A chart for each axis of `curves`."""
         beats = [(event.start_frame, event.end_frame) for event in self.events if event.label == "beat"]
         cuts = self.quality.classes[0].cuts if self.quality and self.quality.classes else ()
-        return [make_frame_chart(label, own, beats, self.doubtful_frames, cuts) for label, own in self.curves.items()]
+        return [
+            make_frame_chart(label, curves, beats, self.doubtful_frames, cuts) for label, curves in self.curves.items()
+        ]
 
     @property
     def forecast_charts(self) -> list[Chart]:
@@ -257,7 +267,7 @@ class Prediction:
     def doubtful_frames(self) -> list[int]:
         """The frames in which the mask of some class should not be trusted."""
         estimates = self.quality.classes if self.quality else ()
-        return sorted({frame for each in estimates for frame, doubt in enumerate(each.doubts) if doubt})
+        return sorted({frame for estimate in estimates for frame, warning in enumerate(estimate.doubts) if warning})
 
     @property
     def curves(self) -> dict[str, Mapping[str, Floats]]:
@@ -267,8 +277,10 @@ class Prediction:
             curves[f"area ({self.area_unit})"] = self.areas
         for name, values in self.per_frame.items():
             curves[name] = dict(zip(self.classes[name] or (name,), values.reshape(len(values), -1).T, strict=False))
-        for output, points in self._arrays("frame"):
-            for axis, values in zip("xy", points.T, strict=True) if task_of(output).located else ():
+        for output, points in self._get_arrays("frame"):
+            if not task_of(output).located:
+                continue
+            for axis, values in zip("xy", points.T, strict=True):
                 curves[f"{axis} of {output.name} (pixels)"] = dict(zip(output.classes, values, strict=True))
         return curves
 
@@ -276,12 +288,15 @@ class Prediction:
     def classes(self) -> dict[str, tuple[str, ...]]:
         """The names of classes, numbers or points, in the order of the arrays; for masks, of the pixel values."""
         masks = masks_of(self.outputs)
-        return {each.name: each.mask_classes if each is masks else task_of(each).labels(each) for each in self.outputs}
+        return {
+            output.name: output.mask_classes if output is masks else task_of(output).labels(output)
+            for output in self.outputs
+        }
 
     @property
     def probabilities(self) -> dict[str, dict[str, float]]:
         """The probability of each class, label or ``>grade`` of the whole video; calibrated if the model is."""
-        return self._of_video(numeric=False)
+        return self._get_video_values(numeric=False)
 
     @property
     def numbers(self) -> dict[str, float]:
@@ -291,7 +306,7 @@ class Prediction:
         """
         return {
             name if len(values) == 1 else f"{name}/{label}": value
-            for name, values in self._of_video(numeric=True).items()
+            for name, values in self._get_video_values(numeric=True).items()
             for label, value in values.items()
         }
 
@@ -304,56 +319,66 @@ class Prediction:
     @property
     def per_frame(self) -> dict[str, Floats]:
         """The values of every frame: probabilities [T,K], numbers or scores."""
-        return {o.name: values for o, values in self._arrays("frame") if not task_of(o).located}
+        return {output.name: values for output, values in self._get_arrays("frame") if not task_of(output).located}
 
     @property
     def points(self) -> dict[str, Floats]:
         """The points of every frame, [T,K,2]: x and y in pixels."""
-        return {o.name: values for o, values in self._arrays("frame") if task_of(o).located}
+        return {output.name: values for output, values in self._get_arrays("frame") if task_of(output).located}
 
     @property
     def confidence(self) -> dict[str, Floats]:
         """The confidence in each of `points`, [T,K], from 0 to 1. A network that gives no maps has none."""
-        found = self.scored.predicted if self.scored else {}
-        return {name: found[name + CONFIDENCE][..., 0] for name in self.points if name + CONFIDENCE in found}
+        predicted = self.scored.predicted if self.scored else {}
+        return {name: predicted[name + CONFIDENCE][..., 0] for name in self.points if name + CONFIDENCE in predicted}
 
     @property
     def frame_index(self) -> Sequence[int]:
-        """The number of each frame in the video that was given; a preprocessor may leave some out."""
+        """The index of each frame in the original video; a preprocessor may drop some frames."""
         return self.case.source_frames or range(self.case.frames)
 
     @property
     def row(self) -> dict[str, Any]:
         """The video's row of ``prediction.csv``."""
         row: dict[str, Any] = {"case_id": self.case.case_id, "frames": self.case.frames}
-        row |= self.quality.columns if self.quality else {}
-        row |= {"doubtful_frames": len(self.doubtful_frames)} if self.quality and self.quality.classes else {}
+        if self.quality:
+            row |= self.quality.columns
+            if self.quality.classes:
+                row["doubtful_frames"] = len(self.doubtful_frames)
         for name, area in self._count_pixels().items():
-            shown = area[area > 0]
-            row |= {f"frames/{name}": len(shown), f"pixels/{name}": round(float(shown.mean()), 1) if len(shown) else 0}
-        for column, values in self._area_columns().items():
+            visible_areas = area[area > 0]
+            row[f"frames/{name}"] = len(visible_areas)
+            row[f"pixels/{name}"] = round(float(visible_areas.mean()), 1) if len(visible_areas) else 0
+        for column, values in self._tabulate_areas().items():
             row |= {f"largest_{column}": float(values.max()), f"smallest_{column}": float(values.min())}
         row |= self.measurements
-        row |= {name: " ".join(said) for name, said in (("caveats", self.caveats), ("findings", self.findings)) if said}
-        row |= case_columns(self.scored, without_masks(self.outputs)) if self.scored else {}
+        for column, sentences in (("caveats", self.caveats), ("findings", self.findings)):
+            if sentences:
+                row[column] = " ".join(sentences)
+        if self.scored:
+            row |= case_columns(self.scored, without_masks(self.outputs))
         row |= {f"withheld/{name}": reason for name, reason in self.withheld.items()}
         for timeline in self.timelines:
             row |= timeline.alarm_columns | timeline.totals
-        row |= {f"days_ahead/{name}": round(each.days_ahead, 3) for name, each in self.forecasts.items()}
-        row |= {name: value for decision in self.decisions for name, value in decision.columns.items()}
-        row |= {"adapted": self.adaptation.summary} if self.adaptation and self.adaptation.steps else {}
-        return row | ({"cautions": " ".join(self.cautions)} if self.cautions else {})
+        row |= {f"days_ahead/{name}": round(forecast.days_ahead, 3) for name, forecast in self.forecasts.items()}
+        for decision in self.decisions:
+            row |= decision.columns
+        if self.adaptation and self.adaptation.steps:
+            row["adapted"] = self.adaptation.summary
+        if self.cautions:
+            row["cautions"] = " ".join(self.cautions)
+        return row
 
     @property
     def frame_rows(self) -> list[dict[str, Any]]:
         """The rows of ``frames.csv``; empty if frames have no values."""
         rows = list(iterate_frame_rows(self.scored, self.outputs)) if self.scored else []
-        if not (areas := self._area_columns()):
+        areas = self._tabulate_areas()
+        if not areas:
             return rows
         rows = rows or [self._identify_frame(frame) for frame in range(self.case.frames)]
-        columns = {name: area.tolist() for name, area in areas.items()} | tabulate_quality(
-            self.quality, list(self.areas)
-        )
+        columns = {name: area.tolist() for name, area in areas.items()}
+        columns |= tabulate_quality(self.quality, list(self.areas))
         return [row | {name: cells[frame] for name, cells in columns.items()} for frame, row in enumerate(rows)]
 
     def _identify_frame(self, frame: int) -> dict[str, Any]:
@@ -363,7 +388,7 @@ class Prediction:
             row["time_s"] = round(case.times_s[frame] if len(case.times_s) else frame / (case.fps or np.nan), 6)
         return row
 
-    def _area_columns(self) -> dict[str, Floats]:
+    def _tabulate_areas(self) -> dict[str, Floats]:
         unit = self.area_unit.replace("²", "2")
         return {f"area_{unit}/{name}": area.round(4) for name, area in self.areas.items()}
 
@@ -374,39 +399,44 @@ class Prediction:
             return {}
         return dict(zip(masks.mask_classes[1:], self.pixels.T[1:], strict=True))
 
-    def _arrays(self, of: str) -> list[tuple[OutputSpec, Floats]]:
-        found = self.scored.predicted if self.scored else {}
-        return [(output, found[output.name]) for output in self.outputs if task_of(output).belongs_to == of]
+    def _get_arrays(self, level: str) -> list[tuple[OutputSpec, Floats]]:
+        """Return the outputs with one value per ``frame`` or per ``clip``, each with its predicted array."""
+        predicted = self.scored.predicted if self.scored else {}
+        return [(output, predicted[output.name]) for output in self.outputs if task_of(output).belongs_to == level]
 
-    def _of_video(self, numeric: bool) -> dict[str, dict[str, float]]:
+    def _get_video_values(self, numeric: bool) -> dict[str, dict[str, float]]:
         return {
             output.name: dict(zip(task_of(output).labels(output) or (output.name,), values.tolist(), strict=True))
-            for output, values in self._arrays("clip")
+            for output, values in self._get_arrays("clip")
             if task_of(output).numeric == numeric
         }
 
-    def _summary(self) -> dict[str, str]:
-        """Return a few words for each output."""
-        words = {} if self.masks is None else {"masks": str(list(self.masks.shape))}
-        words |= {"lesions": str(len(self.lesions))} if "lesion_count" in self.measurements else {}
-        words |= {"estimated_dice": f"{self.quality.dice:.2f}"} if self.quality else {}
+    def _summarise(self) -> dict[str, str]:
+        """Return a short text for each output, for ``repr`` and notebooks."""
+        texts = {}
+        if self.masks is not None:
+            texts["masks"] = str(list(self.masks.shape))
+        if "lesion_count" in self.measurements:
+            texts["lesions"] = str(len(self.lesions))
+        if self.quality:
+            texts["estimated_dice"] = f"{self.quality.dice:.2f}"
         for name, values in self.probabilities.items():
-            likeliest = sorted(values.items(), key=lambda item: -item[1])[:3]
-            listed = ", ".join(f"{label} {p:.2f}" for label, p in likeliest)
-            words[name] = f"{self.labels[name]} ({listed})" if name in self.labels else listed
-        words |= {name: f"{value:.4g}" for name, value in self.numbers.items()}
-        words |= dict.fromkeys(self.withheld, "withheld")
-        return words | {output.name: str(list(values.shape)) for output, values in self._arrays("frame")}
+            top_three = sorted(values.items(), key=lambda item: -item[1])[:3]
+            listed = ", ".join(f"{label} {probability:.2f}" for label, probability in top_three)
+            texts[name] = f"{self.labels[name]} ({listed})" if name in self.labels else listed
+        texts |= {name: f"{value:.4g}" for name, value in self.numbers.items()}
+        texts |= dict.fromkeys(self.withheld, "withheld")
+        return texts | {output.name: str(list(values.shape)) for output, values in self._get_arrays("frame")}
 
     def __repr__(self) -> str:
         counts = {"decisions": len(self.decisions), "cautions": len(self.cautions)}
-        words = {**self._summary(), **{name: count for name, count in counts.items() if count}}
-        return f"Prediction({', '.join(f'{name}={text}' for name, text in words.items())})"
+        texts = {**self._summarise(), **{name: count for name, count in counts.items() if count}}
+        return f"Prediction({', '.join(f'{name}={text}' for name, text in texts.items())})"
 
     def _repr_html_(self) -> str:
         from jinja2 import Template
 
-        rows = [(name, text, "") for name, text in self._summary().items()]
+        rows = [(name, text, "") for name, text in self._summarise().items()]
         areas = self.areas
         for colour, (name, area) in zip(palette(len(areas) + 1)[1:], areas.items(), strict=False):
             rows.append((name, f"in {np.count_nonzero(area)} of {len(area)} frames", to_hex(colour)))
@@ -422,61 +452,69 @@ class Prediction:
 def gather_masks(
     blocks: Iterator[FrameBlock], frames: int, classes: int, probabilities: bool
 ) -> tuple[Array, Integers, Array | None]:
-    """Return ``masks``, ``pixels`` and, if they are wanted, ``mask_probabilities`` of a `Prediction`."""
+    """Collect all blocks into ``masks``, ``pixels`` and, if requested, ``mask_probabilities`` of a `Prediction`."""
     first = next(blocks)
     masks = np.empty((frames, *first.source_size), np.uint8)
-    soft = np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
+    probability_maps = (
+        np.empty((frames, first.probabilities.shape[1], *first.source_size), np.float32) if probabilities else None
+    )
     pixels = np.empty((frames, max(2, classes)), np.int64)
 
     def fill(block: FrameBlock) -> None:
-        for place, (frame, mask, counts) in enumerate(while_wanted(block.count_masks())):
+        for index, (frame, mask, counts) in enumerate(while_wanted(block.count_masks())):
             masks[frame] = mask
             pixels[frame] = counts
-            if soft is not None:
-                maps = to_source(block.probabilities[place, None], block.affine, block.source_size)
-                torch.from_numpy(soft[frame]).copy_(maps[0])
+            if probability_maps is not None:
+                maps = to_source(block.probabilities[index, None], block.affine, block.source_size)
+                torch.from_numpy(probability_maps[frame]).copy_(maps[0])
 
     map_behind(fill, itertools.chain([first], blocks))
-    return masks, pixels, soft
+    return masks, pixels, probability_maps
 
 
 def read_stills(case: Case) -> dict[int, Array]:
-    """Return a few frames, small and with their text blacked out."""
+    """Return a few evenly spaced frames as thumbnails, with their burnt-in text blacked out."""
     stills = {}
-    for frame in np.unique(np.linspace(0, case.frames - 1, _SHOWN).round().astype(int)).tolist():
+    for frame in np.unique(np.linspace(0, case.frames - 1, _NUM_STILLS).round().astype(int)).tolist():
         image = Image.fromarray(read_shown(case, frame))
-        height, width = image.height, image.width * case.shown_aspect
-        size = (max(1, round(_SIDE * width / max(height, width))), max(1, round(_SIDE * height / max(height, width))))
+        height = image.height
+        width = image.width * case.shown_aspect
+        longer_side = max(height, width)
+        size = (
+            max(1, round(_STILL_SIDE_PIXELS * width / longer_side)),
+            max(1, round(_STILL_SIDE_PIXELS * height / longer_side)),
+        )
         stills[frame] = np.array(image.resize(size))
     return stills
 
 
 def draw_stills(images: Mapping[int, Array], masks: Array, classes: int) -> dict[int, bytes]:
-    """Return the frames of `read_stills` with their masks, which are among [T,H,W], as JPEG."""
+    """Overlay the frames of `read_stills` with their masks, taken from all masks [T,H,W], and encode them as JPEG."""
     stills = {}
     for frame, image in images.items():
-        Image.fromarray(with_prediction(image, masks[frame], classes)).save(buffer := io.BytesIO(), "JPEG", quality=85)
+        buffer = io.BytesIO()
+        Image.fromarray(with_prediction(image, masks[frame], classes)).save(buffer, "JPEG", quality=85)
         stills[frame] = buffer.getvalue()
     return stills
 
 
 def tabulate_quality(quality: Quality | None, names: Sequence[str]) -> dict[str, list[Any]]:
-    """Return the cells of each column, given the names of the classes but the background; nothing without estimates."""
+    """Return the quality columns of ``frames.csv``, given the foreground class names; empty without estimates."""
     if quality is None or not quality.classes:
         return {}
     estimates = dict(zip(names, quality.classes, strict=False))
     columns: dict[str, list[Any]] = {
-        f"estimated_dice/{name}": ["" if math.isnan(dice) else dice for dice in each.dice]
-        for name, each in estimates.items()
+        f"estimated_dice/{name}": ["" if math.isnan(dice) else dice for dice in estimate.dice]
+        for name, estimate in estimates.items()
     }
-    doubts = zip(*(each.doubts for each in estimates.values()), strict=True)
-    columns["doubt"] = [_join_doubts(list(estimates), each) for each in doubts]
+    warnings_by_frame = zip(*(estimate.doubts for estimate in estimates.values()), strict=True)
+    columns["doubt"] = [_join_frame_warnings(list(estimates), warnings) for warnings in warnings_by_frame]
     columns["stretch"] = [bisect.bisect(quality.classes[0].cuts, frame) for frame in range(len(columns["doubt"]))]
     return columns
 
 
-def _join_doubts(names: Sequence[str], doubts: Sequence[str]) -> str:
-    """Return the doubts about one frame. They name their classes, unless all classes have the same."""
-    if len(set(doubts)) == 1:
-        return doubts[0]
-    return "; ".join(f"{name}: {doubt}" for name, doubt in zip(names, doubts, strict=True) if doubt)
+def _join_frame_warnings(names: Sequence[str], warnings: Sequence[str]) -> str:
+    """Join the per-class warnings for one frame. Each is prefixed with its class, unless all classes have the same."""
+    if len(set(warnings)) == 1:
+        return warnings[0]
+    return "; ".join(f"{name}: {warning}" for name, warning in zip(names, warnings, strict=True) if warning)

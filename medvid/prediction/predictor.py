@@ -1,4 +1,4 @@
-"""The way from a trained model to answers: `Predictor` sets the model up, and opens `Videos` for it."""
+"""The inference API. `Predictor` loads a trained model and runs it; `Videos` holds the inputs that it has opened."""
 
 import copy
 import os
@@ -29,22 +29,22 @@ from medvid.own.stepping import has_exact_steps
 from medvid.prediction.abilities import Abilities, find_abilities
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.alarm_rule import describe_alarms
-from medvid.prediction.arrays import Frames, GivenPrompts, as_case, read_given, with_scales
+from medvid.prediction.arrays import Frames, PromptInput, as_case, override_fps_and_spacing, read_prompt_input
 from medvid.prediction.blocks import FrameBlock, TrackedBlocks
 from medvid.prediction.calibration import Decision, uncalibrated
 from medvid.prediction.case_folders import CaseFolders, made_by
 from medvid.prediction.cautions import (
     Unlikeness,
     calibration_notes,
+    collect_reliability_remarks,
+    collect_video_remarks,
     on_rates,
     on_stage,
-    remark_on_trust,
-    remark_on_video,
     unlike_training,
 )
 from medvid.prediction.ensemble import Ensemble, list_members
 from medvid.prediction.gate import Withheld
-from medvid.prediction.loading import Loaded, load, load_ensemble, locate_model, unused_calibrations
+from medvid.prediction.loading import Loaded, load, load_ensemble, locate_model, note_unused_calibrations
 from medvid.prediction.order import read_orders
 from medvid.prediction.outcome import Prediction, draw_stills, gather_masks, read_stills
 from medvid.prediction.pipeline import predict_case, segment_case, thin_and_adapt
@@ -86,13 +86,14 @@ from medvid_core.runs.stored import StoredRun
 from medvid_core.specs import OutputSpec, load_module
 from medvid_core.tasks import masks_of, without_masks
 
-CROP, ADAPT = "clip.fan_crop", "clip.adapt"
-CLIP_WORDS = tuple(f"{key}=" for key in (CROP, ADAPT, STAGE, "clip.windows", "clip.overlap"))
-"""The settings of clips that may differ between training and prediction."""
+FAN_CROP_KEY = "clip.fan_crop"
+ADAPT_KEY = "clip.adapt"
+CLIP_WORDS = tuple(f"{key}=" for key in (FAN_CROP_KEY, ADAPT_KEY, STAGE, "clip.windows", "clip.overlap"))
+"""The ``KEY=`` prefixes of the clip settings that may differ between training and prediction."""
 
 
 class TakenMasks(NamedTuple):
-    """All masks of a video: their exhausted blocks, the pixels of each class [T,K], and a reader of single frames."""
+    """All masks of a video: the exhausted block iterator, the class pixel counts [T,K], and a reader of one frame."""
 
     blocks: TrackedBlocks
     pixels: Integers
@@ -101,11 +102,11 @@ class TakenMasks(NamedTuple):
 
 @contextmanager
 def _predict_in_evaluation(model: nn.Module) -> Iterator[None]:
-    """Set the mode of a model whose owner may have gone on training it, and say so if that switches dropout off."""
+    """Temporarily set evaluation mode, as the user may have trained further. Warn if that switches dropout off."""
     dropout = [layer for layer in model.modules() if isinstance(layer, nn.modules.dropout._DropoutNd)]
-    active = [layer for layer in dropout if layer.training and layer.p > 0]
+    active_dropout = [layer for layer in dropout if layer.training and layer.p > 0]
     with set_to_evaluation(model, keeps_dropout=True):
-        if not all(layer.training for layer in active):
+        if not all(layer.training for layer in active_dropout):
             warnings.warn(
                 "The model, or a block of it, is in training mode, so it predicts in evaluation mode, without dropout. "
                 "For Monte Carlo dropout, call model.eval(), and then .train() on each dropout layer.",
@@ -116,20 +117,20 @@ def _predict_in_evaluation(model: nn.Module) -> Iterator[None]:
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class Predictor:
-    """A trained model that is ready to answer. Get one from `load`, and call it with the frames of a video.
+    """A trained model, ready for inference. Get one from `load`, and call it with the frames of a video.
 
     Attributes:
         model: on its device and in evaluation mode; for an ensemble, a list of its models. Dropout
             layers on which you call ``train()`` stay on.
-        accelerator: the processes that share the videos, and the device of this one.
-        progress: shows lines and bars.
-        scan: ``backend`` and ``reason`` of the model's scans; None if it has none.
+        accelerator: the processes over which the videos are sharded, and the device of this one.
+        progress: prints messages and progress bars.
+        scan: the ``backend`` of the model's selective scans, and the ``reason`` for it; None if it has no scans.
         loaded: the model's files; None if it was given as a module.
-        path: by which they were named.
+        path: the path that was given to `load`.
     """
 
     BATCH_SIZE: ClassVar[int] = 4
-    """The windows of a video that are computed together, by default."""
+    """The default number of windows per batch."""
 
     model: nn.Module
     accelerator: Accelerator
@@ -137,11 +138,13 @@ class Predictor:
     scan: dict[str, Any] | None = None
     loaded: Loaded | None = None
     path: Path | None = None
-    _found: Abilities  # of the loaded model, of which `model` may be a copy with another description
+    _loaded_capabilities: (
+        Abilities  # detected on the loaded model; `model` may be a shallow copy of it with another `ModelInfo`
+    )
 
-    def __new__(cls, *unnamed: object, **_: object) -> Self:
-        """Refuse ``Predictor(run)``."""
-        if unnamed:
+    def __new__(cls, *positional: object, **_: object) -> Self:
+        """Reject ``Predictor(run)``, a likely mistake for ``Predictor.load(run)``."""
+        if positional:
             raise ConfigError("A predictor cannot be made directly. Call Predictor.load(run).")
         return super().__new__(cls)
 
@@ -156,53 +159,53 @@ class Predictor:
         model: Network | None = None,
         precision: str = "float32",
     ) -> Predictor:
-        """Load a model, move it to its device, and choose how it is computed there.
+        """Load a model, move it to its device, and choose its precision and scan backend.
 
         Args:
             source: a run or its folder; a model file; the folder of a cross-validation, whose models are averaged; the
                 address of a published model, ``hf://OWNER/NAME``; a list of these, which are averaged too; or a
                 module made by medvid, which is itself moved and set to evaluation.
-            progress: shows lines and bars; true: on standard error.
-            device: where this process computes, on its own; None: as for the commands, see ``MEDVID_DEVICE``.
+            progress: prints messages and progress bars; true: to standard error.
+            device: the device for this process alone; None: chosen as for the commands, see ``MEDVID_DEVICE``.
             trained: whether a module may change its scan backend if that is missing here, as a stored model does.
-            model: for a stored network of your own, what `train` took.
+            model: for a run of a user-defined network, the ``model`` that was given to `train`.
             precision: ``float32``, or ``bf16`` to compute the large layers in bfloat16, in a copy of a module.
 
         Raises:
-            CheckpointError: the model cannot be loaded. ConfigError: the device, the precision or the backend
-                cannot be used.
+            CheckpointError: the model cannot be loaded.
+            ConfigError: the device, the precision or the backend cannot be used.
         """
         if isinstance(progress, str | torch.device):
             raise ConfigError(f"The device has no keyword. Write Predictor.load(run, device={str(progress)!r}).")
         require_choice("precision", precision, ("float32", "bf16"))
-        processes = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
+        accelerator = create_accelerator() if device is None or device == "auto" else create_local_accelerator(device)
         path = locate_model(source) if isinstance(source, os.PathLike | str) else None
-        given: object = source
+        resolved_source: object = source
         if isinstance(source, list | tuple):
-            given = load_ensemble([locate_model(member) for member in source], model)
+            resolved_source = load_ensemble([locate_model(member) for member in source], model)
         elif path is not None:
             with bring_trained(path, model):
-                given = load(path)
-        loaded = given if isinstance(given, Loaded) else None
-        model = loaded.model if loaded else adapt(cast(nn.Module, given))
-        describe(model)  # refuses anything else before it is moved
+                resolved_source = load(path)
+        loaded = resolved_source if isinstance(resolved_source, Loaded) else None
+        model = loaded.model if loaded else adapt(cast(nn.Module, resolved_source))
+        describe(model)  # raises for a module that is not medvid's, before it is moved to the device
         if precision == "bf16":
-            if not has_bfloat16(processes.device):
+            if not has_bfloat16(accelerator.device):
                 raise ConfigError("This device has no bfloat16, and would only be slower. Leave --precision bf16 out.")
             for member in list_members(model):
-                has_exact_steps(member)  # the copy keeps the answer, which rounding would spoil
+                has_exact_steps(member)  # cache the result in float32: rounding to bfloat16 would fail this test
             model = copy_module(model)
             loaded = loaded and replace(loaded, model=model)
-            enable_bfloat16(model, processes.device)
-        set_to_prediction(model.to(processes.device))
+            enable_bfloat16(model, accelerator.device)
+        set_to_prediction(model.to(accelerator.device))
         return cls(
             model=model,
-            accelerator=processes,
-            progress=Progress(progress and processes.is_main_process) if isinstance(progress, bool) else progress,
-            scan=choose_backends(model, processes.device, trained=trained or loaded is not None),
+            accelerator=accelerator,
+            progress=Progress(progress and accelerator.is_main_process) if isinstance(progress, bool) else progress,
+            scan=choose_backends(model, accelerator.device, trained=trained or loaded is not None),
             loaded=loaded,
             path=path,
-            _found=find_abilities(model),
+            _loaded_capabilities=find_abilities(model),
         )
 
     def __call__(
@@ -211,21 +214,21 @@ class Predictor:
         *,
         fps: float | None = None,
         spacing: float | Sequence[float] | None = None,
-        prompts: GivenPrompts | None = None,
+        prompts: PromptInput | None = None,
         overlap: int = 0,
         mask_probabilities: bool = False,
         cache: Path | str = "",
         settings: GivenSettings = None,
     ) -> Prediction:
-        """Return for one video what ``medvid-run predict`` writes for it.
+        """Predict for one video. The results are those that ``medvid-run predict`` writes.
 
         Args:
-            frames: an array or tensor [T,H,W], [T,H,W,3] or [T,3,H,W], one picture, or a list of pictures; grey or RGB,
+            frames: an array or tensor [T,H,W], [T,H,W,3] or [T,3,H,W], one image, or a list of images; grey or RGB,
                 uint8 or floats from 0 to 1, of any size. Or the path of a video or of a folder of frames.
-            fps: frames per second, in place of what a file says.
+            fps: frames per second; overrides the file's header.
             spacing: mm per pixel, likewise: one number, or (row, column).
             prompts: for models that take them: a file of prompts, or its list, in which a ``mask`` may be an array.
-            overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
+            overlap: the number of frames by which neighbouring windows overlap; 0 for as many as in the model's run.
             mask_probabilities: whether to keep the probabilities of every pixel too, which take much memory.
             cache: folder in which prepared videos and features are kept; empty: nothing is kept.
             settings: as for `open`, such as ``{"clip.fan_crop": "auto"}``.
@@ -236,31 +239,36 @@ class Predictor:
         """
         if isinstance(frames, str) and not frames:  # it would stand for the current folder
             raise DataError("The path is empty. Give frames, or the path of a video.")
-        alone = (
-            self
-            if self.accelerator.num_processes == 1
-            else replace(self, accelerator=create_local_accelerator(self.device))
-        )
+        local_predictor = self
+        if self.accelerator.num_processes != 1:
+            local_predictor = replace(self, accelerator=create_local_accelerator(self.device))
         with ExitStack() as stack:
             stack.enter_context(_predict_in_evaluation(self.model))
             folder = stack.enter_context(open_private_folder(cache))
             stack.callback(release_files)
-            given = (
-                frames
-                if isinstance(frames, os.PathLike | str)
-                else [stack.enter_context(as_case(frames, by_content=bool(cache)))]
-            )
-            videos = alone.open(given, settings=settings, overlap=overlap, cache=cache or folder / "cache")
-            scaled = [(with_scales(case, fps, spacing), name) for case, name in videos.opened.cases]
+            source: os.PathLike[str] | str | list[Case]
+            if isinstance(frames, os.PathLike | str):
+                source = frames
+            else:
+                source = [stack.enter_context(as_case(frames, by_content=bool(cache)))]
+            videos = local_predictor.open(source, settings=settings, overlap=overlap, cache=cache or folder / "cache")
+            scaled = [(override_fps_and_spacing(case, fps, spacing), name) for case, name in videos.opened.cases]
             videos = Videos(videos.predictor, replace(videos.opened, cases=scaled)).by_study()
-            if (count := len(videos.found) + len(videos.opened.failed)) > 1:
+            count = len(videos.found) + len(videos.opened.failed)
+            if count > 1:
                 raise DataError(f"{frames} holds {count} videos. Name one, or use medvid.predict for all of them.")
-            pointed = {} if prompts is None else read_given(prompts, folder / "prompts.json", videos.read_prompts)
+            prompts_by_case: Mapping[str, Prompts] = {}
+            if prompts is not None:
+                prompts_by_case = read_prompt_input(prompts, folder / "prompts.json", videos.read_prompts)
             (case,) = videos
-            own = pointed.get(case.case_id)
-            found = videos.predictor.predict(case, videos.windows, own, mask_probabilities=mask_probabilities)
-        notes = (*videos.notes, *map(str, case.notes), *(own.notes if own else ()), *unread_clips(case, found.scored))
-        return replace(found.add_remarks(make_remarks("note", notes)), notes=(*notes, *found.notes))  # the data's first
+            case_prompts = prompts_by_case.get(case.case_id)
+            prediction = videos.predictor.predict(
+                case, videos.windows, case_prompts, mask_probabilities=mask_probabilities
+            )
+        prompt_notes = case_prompts.notes if case_prompts else ()
+        input_notes = (*videos.notes, *map(str, case.notes), *prompt_notes, *unread_clips(case, prediction.scored))
+        ordered_notes = (*input_notes, *prediction.notes)
+        return replace(prediction.add_remarks(make_remarks("note", input_notes)), notes=ordered_notes)
 
     def __repr__(self) -> str:
         outputs = ", ".join(f"{output.name} ({output.task})" for output in self.info.outputs)
@@ -274,22 +282,22 @@ class Predictor:
 
     @cached_property
     def abilities(self) -> Abilities:
-        """What the network can do, as found by `load`."""
-        return self._found.carry_to(self.model)
+        """The network's optional capabilities, as detected by `load`."""
+        return self._loaded_capabilities.rebind_to(self.model)
 
     @property
     def device(self) -> torch.device:
-        """Where the model computes."""
+        """The device that the model runs on."""
         return cast(torch.device, self.accelerator.device)
 
     @property
     def is_ensemble(self) -> bool:
-        """Whether the answers are means over several models, such as those of a cross-validation."""
+        """Whether the predictions are averaged over several models, such as those of a cross-validation."""
         return isinstance(self.model, Ensemble)
 
     @property
     def members(self) -> tuple[nn.Module, ...]:
-        """The models whose answers are averaged, or the one model."""
+        """The members of an ensemble, or the single model."""
         return tuple(list_members(self.model))
 
     @property
@@ -300,42 +308,41 @@ class Predictor:
         return self.loaded
 
     def uncalibrated(self) -> Predictor:
-        """Return a predictor with the same weights that applies no calibration of its own."""
-        return self._with(uncalibrated(self.model))
+        """Return a predictor with the same weights that applies no calibration."""
+        return self._with_model(uncalibrated(self.model))
 
     def unchecked(self) -> Predictor:
         """Return a predictor with the same weights that withholds no value for its bias, so that it can be scored."""
         model = copy.copy(self.model)
         model.medvid = replace(self.info, agreement={})  # type: ignore[assignment]
-        return self._with(model)
+        return self._with_model(model)
 
-    def _with(self, model: nn.Module) -> Predictor:
+    def _with_model(self, model: nn.Module) -> Predictor:
         return replace(self, model=model, loaded=replace(self.loaded, model=model) if self.loaded else None)
 
     def notes(self, answers: str = "", *, decides: bool = True) -> list[str]:
         """Return what a user should know about the calibration, the alarms and the temporal stage.
 
         Args:
-            answers: what gets an answer, such as ``single videos``; empty: what the model's pooling says.
-            decides: whether thresholds are applied to the answers.
+            answers: what is predicted for, such as ``single videos``; empty: as the model's pooling implies.
+            decides: whether decision thresholds are applied to the predictions.
         """
-        of_mean = self.model.notes() if isinstance(self.model, Ensemble) else []
-        of_files = [*of_mean, *self.unused_calibrations()] if decides else self._list_unfinished()
-        of_alarms = list(describe_alarms(self.info)) if decides else []
-        return calibration_notes(self.info, answers) + of_files + of_alarms + on_stage(self._found)
+        ensemble_notes = self.model.notes() if isinstance(self.model, Ensemble) else []
+        file_notes = [*ensemble_notes, *self.unused_calibrations()] if decides else self._note_unfinished_runs()
+        alarm_notes = list(describe_alarms(self.info)) if decides else []
+        return calibration_notes(self.info, answers) + file_notes + alarm_notes + on_stage(self._loaded_capabilities)
 
     def unused_calibrations(self) -> list[str]:
-        """Return notes on which model a named run stands for, if it is unfinished or holds calibrated ones too."""
-        return [*self._list_unfinished(), *unused_calibrations(self.path)]
+        """Return notes on which model file of a run was loaded, if the run is unfinished or has calibrated ones too."""
+        return [*self._note_unfinished_runs(), *note_unused_calibrations(self.path)]
 
-    def _list_unfinished(self) -> list[str]:
-        of_members = (
-            [f"{run}: {note}" for run in self.stored.runs for note in warn_if_unfinished(run)] if self.loaded else []
-        )
-        return [*warn_if_unfinished(self.path), *of_members]
+    def _note_unfinished_runs(self) -> list[str]:
+        runs = self.stored.runs if self.loaded else ()
+        member_notes = [f"{run}: {note}" for run in runs for note in warn_if_unfinished(run)]
+        return [*warn_if_unfinished(self.path), *member_notes]
 
     def cautions(self, answers: str = "", *, decides: bool = True) -> tuple[str, ...]:
-        """Return why any answer of the model may be wrong; the arguments are those of `notes`."""
+        """Return the warnings that apply to every prediction of the model; the arguments are those of `notes`."""
         return tuple(remark.text for remark in self.list_remarks_on_model(answers, decides=decides))
 
     def list_remarks_on_model(self, answers: str = "", *, decides: bool = True) -> list[Remark]:
@@ -344,17 +351,20 @@ class Predictor:
         return [*list_model_remarks(self.info, answers, decides=decides), *constants]
 
     def unlike(self, case: Case) -> str:
-        """Return the caution for a video that is unlike the model's training pictures; empty for any other."""
+        """Return a warning if a video is out of distribution for the model; otherwise an empty string."""
         return unlike_training(self.info, case).caution
 
     def announce(self, answers: str = "", *, decides: bool = True) -> None:
-        """Show how the model is computed, its `notes` and its `cautions`."""
+        """Print the model's scan backend, its `notes` and its `cautions`."""
         say_scan(self.progress, self.scan)
         self.say("note", self.notes(answers, decides=decides))
         self.say("caution", self.cautions(answers, decides=decides))
 
     def leave_lineage(self, folder: Path) -> None:
-        """Note beside the model's masks whom it has learnt from. A student of these masks is not tested on them."""
+        """Record beside predicted masks which patients the model was trained on.
+
+        A student model that is trained on these masks is then never tested on those patients.
+        """
         if self.loaded is not None and masks_of(self.info.outputs) and self.accelerator.is_main_process:
             files = self.loaded.files or [self.loaded.file]
             try:
@@ -366,7 +376,7 @@ class Predictor:
                 lineage.write(StoredRun(folder))
 
     def say(self, kind: str, lines: Sequence[Note]) -> None:
-        """Show lines, each after a word such as ``note``."""
+        """Print messages, each after a label such as ``note``."""
         for line in lines:
             self.progress.say(f"{kind:<8} {line}", "once" if kind in ("note", "warning") else "message")
 
@@ -379,47 +389,48 @@ class Predictor:
         batch_size: int = BATCH_SIZE,
         cache: Path | str = "",
     ) -> Videos:
-        """Find videos, as the model reads them. They are prepared when they are first needed.
+        """Find videos, and plan how the model reads them. They are preprocessed when they are first needed.
 
         Args:
             source: a video, a folder of frames, a folder of either, or data that a data set reads; or cases.
-            settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the layout alone does not say how it is read;
+            settings: ``dataset=NAME`` and ``dataset.KEY=VALUE``, if the folder layout does not determine the data set;
                 ``clip.fan_crop=auto`` to crop ultrasound to its sector, whatever the model was trained with;
-                ``clip.adapt=false`` to show the videos to the network as they are; ``clip.windows=0`` to cover
+                ``clip.adapt=false`` to turn off test-time normalisation; ``clip.windows=0`` to cover
                 every frame; ``model.temporal_stage=false`` to segment each frame alone.
-            overlap: frames that neighbouring windows share; 0 for as many as in the model's run.
-            batch_size: windows computed together; a CUDA GPU takes as many more as fill it.
+            overlap: the number of frames by which neighbouring windows overlap; 0 for as many as in the model's run.
+            batch_size: windows per batch; on a CUDA GPU, it is increased until the GPU is fully used.
             cache: folder of prepared videos and features; empty: in the user's cache folder.
 
         Raises:
-            DataError: nothing is there. ConfigError: a setting or the overlap does not fit, or a stream is missing.
+            DataError: there are no videos.
+            ConfigError: a setting or the overlap does not fit, or a stream is missing.
         """
-        words = to_words(settings)
-        of_clips = [word for word in words if word.startswith(CLIP_WORDS)]
-        has_stage = self.abilities.temporal_stage is not None
-        changes = parse_clip_settings(expand_stage_setting(of_clips, has_stage))
+        overrides = to_words(settings)
+        clip_overrides = [override for override in overrides if override.startswith(CLIP_WORDS)]
+        has_temporal_stage = self.abilities.temporal_stage is not None
+        changes = parse_clip_settings(expand_stage_setting(clip_overrides, has_temporal_stage))
         adapts = changes.pop("adapt", None)
-        predictor = self._with_clips(changes) if changes else self
-        of_data = [word for word in words if not word.startswith(CLIP_WORDS)]
-        check_words(of_data)
+        predictor = self._with_clip_settings(changes) if changes else self
+        data_overrides = [override for override in overrides if not override.startswith(CLIP_WORDS)]
+        check_words(data_overrides)
         config_file = StoredRun.of_model(self.loaded.file).config_file if self.loaded else None
         info = predictor.info
         if not hasattr(overlap, "__index__") or overlap < 0 or overlap >= info.frames > 1:
             raise ConfigError(f"overlap={overlap} cannot be used: it must be from 0 to {info.frames - 1}.")
-        config = info.clip_config(overlap=overlap or info.overlap, adapt=adapts)  # before a long search
-        index = index_videos(info, source, of_data, config_file)
+        # The clip settings are validated first, since the search for videos may take long.
+        config = info.clip_config(overlap=overlap or info.overlap, adapt=adapts)
+        index = index_videos(info, source, data_overrides, config_file)
         clips, preparation = plan_clips(info, config, index.cases, str(cache))
-        named = list(zip(index.cases, safe_names([case.case_id for case in index.cases]), strict=True))
+        named_cases = list(zip(index.cases, safe_names([case.case_id for case in index.cases]), strict=True))
         windows = Windows(clips, batch_size, self.device)
-        return Videos(
-            predictor, Opened(named, index.skipped, windows, preparation, index.paths, tuple(map(str, index.notes)))
-        )
+        opened = Opened(named_cases, index.skipped, windows, preparation, index.paths, tuple(map(str, index.notes)))
+        return Videos(predictor, opened)
 
-    def _with_clips(self, changes: Mapping[str, Any]) -> Predictor:
+    def _with_clip_settings(self, changes: Mapping[str, Any]) -> Predictor:
         """Return a predictor with the same weights that crops its videos, or cuts them into windows, in another way."""
         if self.info.preprocess and changes.get("fan_crop", "none") != "none":
-            raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {CROP} out.")
-        other = self._with(copy.copy(self.model))
+            raise ConfigError(f"This model's preprocessor crops the videos itself. Leave {FAN_CROP_KEY} out.")
+        other = self._with_model(copy.copy(self.model))
         for model in (other.model, *other.members):
             model.medvid = replace(describe(model), **changes)  # type: ignore[assignment]
         return other
@@ -441,28 +452,34 @@ class Predictor:
     def predict(
         self, case: Case, windows: Windows, prompts: Prompts | None = None, *, mask_probabilities: bool = False
     ) -> Prediction:
-        """Return everything that the model says about a prepared case."""
-        if (output := masks_of(self.info.outputs)) is None:
+        """Return the complete `Prediction` for a prepared case."""
+        output = masks_of(self.info.outputs)
+        if output is None:
             return self.conclude(case, windows)
-        classes, blocks = len(output.classes), TrackedBlocks(self.masks(case, windows, prompts))
+        classes = len(output.classes)
+        blocks = TrackedBlocks(self.masks(case, windows, prompts))
         with hold_frames(), Worker("medvid-stills") as worker:
             get_stills: Callable[[], dict[int, Array]] = partial(read_stills, case)
-            if self.device.type == "cuda" and has_safe_readers(case):  # finding their text takes as long as many frames
+            # Finding burnt-in text in the stills takes as long as predicting many frames, so it runs in parallel.
+            if self.device.type == "cuda" and has_safe_readers(case):
                 get_stills = worker.submit(get_stills).result
-            masks, pixels, soft = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
-            found = self.conclude(case, windows, TakenMasks(blocks, pixels, masks.__getitem__))
+            masks, pixels, probability_maps = gather_masks(iter(blocks), case.frames, classes, mask_probabilities)
+            prediction = self.conclude(case, windows, TakenMasks(blocks, pixels, masks.__getitem__))
             return replace(
-                found, masks=masks, mask_probabilities=soft, stills=draw_stills(get_stills(), masks, classes)
+                prediction,
+                masks=masks,
+                mask_probabilities=probability_maps,
+                stills=draw_stills(get_stills(), masks, classes),
             )
 
     def choose_adaptations(self, case: Case, windows: Windows) -> list[Adaptation]:
-        """Return how each video of a prepared case is adapted, as far as that is decided without predicting masks."""
+        """Return the test-time normalisation of each video of a prepared case, chosen without predicting masks."""
         if not case.clips:
             return [choose_adaptation(self.info, case, windows)]
         adaptations = [Adaptation()] * len(case.clips)
-        for number, video in enumerate(case.clips):
-            with suppress(DataError):  # a study gets its answer from the videos that can be read
-                adaptations[number] = choose_adaptation(self.info, video, windows)
+        for index, video in enumerate(case.clips):
+            with suppress(DataError):  # a study is predicted from its readable videos
+                adaptations[index] = choose_adaptation(self.info, video, windows)
         return adaptations
 
     def conclude(
@@ -472,44 +489,47 @@ class Predictor:
         masks: TakenMasks | None = None,
         unlike: Callable[[], Unlikeness] | None = None,
     ) -> Prediction:
-        """Compute the answers other than masks, add cautions and measurements, and return the prediction.
+        """Predict the outputs other than masks, add warnings and measurements, and return the finished prediction.
 
         Args:
             case: the prepared video or study.
             windows: how it is read.
-            masks: its masks, after all have been taken; None if the model predicts none.
-            unlike: gives the result of `unlike_training`, if it is computed meanwhile.
+            masks: its masks, after all blocks have been consumed; None if the model predicts none.
+            unlike: returns the result of `unlike_training`, if the caller computes that in the background.
         """
         adaptations = [masks.blocks.adaptation] if masks else self.choose_adaptations(case, windows)
-        found = self._predict_others(case, windows, None if case.clips else adaptations[0])
-        is_changed = any(each.streams for each in adaptations)
-        difference = unlike() if unlike and not is_changed else unlike_training(self.info, case, adaptations)
+        prediction = self._predict_non_mask_outputs(case, windows, None if case.clips else adaptations[0])
+        is_changed = any(adaptation.streams for adaptation in adaptations)
+        shift = unlike() if unlike and not is_changed else unlike_training(self.info, case, adaptations)
         quality = masks.blocks.quality if masks else None
-        if quality and quality.doubt and difference and found.scored:
+        if quality and quality.doubt and shift and prediction.scored:
             quality = replace(quality, classes=())  # no class is trusted then, whatever its own estimate
-        found = replace(found, pixels=masks.pixels if masks else None, quality=quality)
+        prediction = replace(prediction, pixels=masks.pixels if masks else None, quality=quality)
 
-        found = found.add_remarks(self.list_remarks_on_model())
-        found = found.add_remarks(remark_on_video(self.model, found, windows.clip, adaptations))
-        found = found.add_remarks(remark_on_trust(found, difference))
-        found = found.withhold_answers(Withheld.for_model(self.model))
-        if found.scored:
-            found = replace(found, decisions=Decision.all_for(self.info, found.scored.predicted))
+        prediction = prediction.add_remarks(self.list_remarks_on_model())
+        prediction = prediction.add_remarks(collect_video_remarks(self.model, prediction, windows.clip, adaptations))
+        prediction = prediction.add_remarks(collect_reliability_remarks(prediction, shift))
+        prediction = prediction.withhold_answers(Withheld.for_model(self.model))
+        if prediction.scored:
+            prediction = replace(prediction, decisions=Decision.all_for(self.info, prediction.scored.predicted))
         if masks:
-            found = found.add_measurements(masks.read, masks.blocks.tracks)
-        return found.add_remarks(make_remarks("caveat", found.caveats))
+            prediction = prediction.add_measurements(masks.read, masks.blocks.tracks)
+        return prediction.add_remarks(make_remarks("caveat", prediction.caveats))
 
-    def _predict_others(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
-        """Return the answers other than masks, with what the preprocessor has measured."""
-        found = Prediction(case=case, outputs=self.info.outputs, adaptation=adaptation, agreement=self.info.agreement)
+    def _predict_non_mask_outputs(self, case: Case, windows: Windows, adaptation: Adaptation | None) -> Prediction:
+        """Return a prediction with the outputs other than masks, and with the preprocessor's measurements."""
+        prediction = Prediction(
+            case=case, outputs=self.info.outputs, adaptation=adaptation, agreement=self.info.agreement
+        )
         if case.assessment:
-            found = replace(found, measurements=case.assessment.measurements, values=case.assessment.values)
-        if not (others := without_masks(self.info.outputs)):
-            return found
-        answers = self.answers(case, windows.with_adaptation(adaptation))
-        scored = replace(with_truth(case, others, answers), alarms=self.info.alarms)
+            prediction = replace(prediction, measurements=case.assessment.measurements, values=case.assessment.values)
+        others = without_masks(self.info.outputs)
+        if not others:
+            return prediction
+        values = self.answers(case, windows.with_adaptation(adaptation))
+        scored = replace(with_truth(case, others, values), alarms=self.info.alarms)
         timelines = make_timelines(scored, others, read_orders(self.model), case.source_frames)
-        return replace(found, scored=scored, timelines=timelines)
+        return replace(prediction, scored=scored, timelines=timelines)
 
 
 @dataclass(frozen=True, eq=False)
@@ -517,9 +537,9 @@ class Videos:
     """Videos that `Predictor.open` has found. Iterating prepares them, and yields each as a `Case`.
 
     Attributes:
-        predictor: answers for them.
-        opened: the videos as they were found, before any preparation.
-        study_notes: what `by_study` has to say.
+        predictor: the predictor that opened them.
+        opened: the videos as they were found, before any preprocessing.
+        study_notes: the notes from `by_study`.
     """
 
     predictor: Predictor
@@ -538,43 +558,53 @@ class Videos:
 
     @property
     def notes(self) -> list[str]:
-        """What a user should know about the answers for these videos."""
+        """What a user should know about the predictions for these videos."""
         rates = on_rates(self.predictor.info, self.found, self.windows.clip.adapt)
         return [*self.study_notes, *self.predictor.notes(), *rates]
 
     def __iter__(self) -> Iterator[Case]:
-        """Yield the prepared videos. DataError: at the end, if some cannot be read."""
-        ready = self.prepare(self.opened)
-        yield from (case for case, _ in ready.cases)
-        report_failed(ready.failed)
+        """Yield the prepared videos. Raises `DataError` at the end if some could not be read."""
+        prepared = self.prepare(self.opened)
+        yield from (case for case, _ in prepared.cases)
+        report_failed(prepared.failed)
 
     def batches(self, case: Case) -> Iterator[Batch]:
         """Yield the windows of a prepared video in order, as batches on the model's device."""
-        thinned = thin_and_adapt(self.predictor.info, case.videos[0], self.windows)
-        for _, samples in thinned.windows.batches(thinned.video):
-            yield thinned.windows.upload(samples)
+        recording = thin_and_adapt(self.predictor.info, case.videos[0], self.windows)
+        for _, samples in recording.windows.batches(recording.video):
+            yield recording.windows.upload(samples)
 
     def by_study(self, settings: GivenSettings = ()) -> Videos:
-        """Return one case per study if the model or words ``study.KEY=VALUE`` ask for that, with its own predictor."""
-        videos, trained_so = self.found, self.predictor.info.pooling
-        predictor = self.predictor._with(copy.copy(self.predictor.model))  # the caller's model keeps its own pooling
+        """Group the videos into one case per study, if the model or the settings ``study.KEY=VALUE`` require that.
+
+        The result has a separate predictor, so the caller's model keeps its pooling.
+        """
+        videos = self.found
+        trained_pooling = self.predictor.info.pooling
+        predictor = self.predictor._with_model(copy.copy(self.predictor.model))
         pooling = use_pooling(predictor.model, videos, to_words(settings))
         notes = (
             *describe_pooling(videos, pooling),
-            *warn_of_other_views(trained_so, merge_into_studies(videos, pooling)),
+            *warn_of_other_views(trained_pooling, merge_into_studies(videos, pooling)),
         )
         if not pooling:
-            if trained_so and not any(case.study_id for case in videos):
+            if trained_pooling and not any(case.study_id for case in videos):
                 notes += ("one answer per video: for one per study, give a table with the column study_id",)
             return Videos(predictor, self.opened, notes)
         studies = merge_into_studies([replace(case, recording=video_fingerprint(case)) for case in videos], pooling)
-        named = list(zip(studies, safe_names([study.case_id for study in studies]), strict=True))
-        return Videos(predictor, replace(self.opened, cases=named), notes)
+        named_studies = list(zip(studies, safe_names([study.case_id for study in studies]), strict=True))
+        return Videos(predictor, replace(self.opened, cases=named_studies), notes)
 
     def read_prompts(self, file: Path | str) -> Mapping[str, Prompts]:
-        """Read a file of prompts, by case id. ConfigError: the model takes none. DataError: it cannot be used."""
+        """Read a file of prompts, and return them by case id.
+
+        Raises:
+            ConfigError: the model takes no prompts.
+            DataError: the file cannot be used.
+        """
         info = self.predictor.info
-        output, module = masks_of(info.outputs), info.spec.prompts
+        output = masks_of(info.outputs)
+        module = info.spec.prompts
         if output is None or not module:
             raise ConfigError(f"{info.name} takes no prompts: leave --prompts out, or choose a model that does.")
         return cast(Pointing, load_module(module)).read(Path(file), self.found, output)
@@ -582,13 +612,13 @@ class Videos:
     def write_folders(
         self, out: Path | str, what: str, write: Callable[[Case, Path], None], /, **settings: Any
     ) -> list[Path]:
-        """Write a folder for each video, each process its share; a repeated command goes on where it was stopped.
+        """Write one folder per video, sharded over the processes. A repeated command resumes where it was stopped.
 
         Args:
-            out: holds the folders.
-            what: one folder holds, such as ``explanation``.
-            write: fills the empty folder of a prepared video; a `DataError` leaves out that video alone.
-            settings: all that changes the results besides model and video, as plain JSON values.
+            out: the parent of the folders.
+            what: what messages call the contents of one folder, such as ``explanation``.
+            write: fills the empty folder of a prepared video; a `DataError` skips only that video.
+            settings: everything besides the model and the video that affects the results, as plain JSON values.
 
         Returns:
             The folders that this process wrote.
@@ -596,20 +626,21 @@ class Videos:
         Raises:
             DataError: ``out`` holds other results for these videos; or, at the end, some cannot be read.
         """
-        predictor, folders = self.predictor, self.folders(out, what, settings)
-        left = folders.left(predictor.accelerator)
+        predictor = self.predictor
+        folders = self.folders(out, what, settings)
+        remaining = folders.left(predictor.accelerator)
         predictor.announce("" if any(case.clips for case in self.found) else answers_for({}), decides=False)
-        written, unread = folders.write(self.prepare(left), predictor.accelerator, predictor.progress, write)
-        report_failed(unread)
+        written, unreadable = folders.write(self.prepare(remaining), predictor.accelerator, predictor.progress, write)
+        report_failed(unreadable)
         return written
 
     def folders(self, out: Path | str, what: str, settings: Mapping[str, Any]) -> CaseFolders:
-        """Return the folders of `write_folders`, for a command that takes its steps one by one."""
+        """Return the `CaseFolders` behind `write_folders`, for a command that needs control over each step."""
         model = self.predictor.model
         return CaseFolders(Path(out), what, made_by(model, **settings), self.opened, fingerprint_model(model))
 
     def prepare(self, some: Opened) -> Opened:
-        """Run the model's preprocessor, if it has one, on ``some`` of the videos. DataError: none can be prepared."""
+        """Run the model's preprocessor, if any, on ``some`` of the videos. Raises `DataError` if it rejects all."""
         if not some.cases:
             return some
         predictor = self.predictor
@@ -617,12 +648,13 @@ class Videos:
         predictor.say("note", [*some.notes, *case_notes(videos), *format_notes(videos, self.windows.clip.black_out)])
         if some.preparation is None:
             return some
-        found = some.preparation.prepare(videos, self.windows.clips.cache, predictor.accelerator, predictor.progress)
-        for line in found.lines():
+        result = some.preparation.prepare(videos, self.windows.clips.cache, predictor.accelerator, predictor.progress)
+        for line in result.lines():
             predictor.progress.say(line, "once")
-        kept = [
-            (replace(case, clips=tuple(ready)) if case.clips else ready[0], name)
-            for case, name in some.cases
-            if (ready := found.of(case.videos))
-        ]
-        return replace(some, cases=kept, failed={**some.failed, **found.skipped})
+        prepared_cases = []
+        for case, name in some.cases:
+            prepared_videos = result.of(case.videos)
+            if prepared_videos:
+                prepared_case = replace(case, clips=tuple(prepared_videos)) if case.clips else prepared_videos[0]
+                prepared_cases.append((prepared_case, name))
+        return replace(some, cases=prepared_cases, failed={**some.failed, **result.skipped})

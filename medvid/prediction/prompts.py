@@ -1,4 +1,4 @@
-"""What a user points at in a video, and networks that follow objects through a whole video with one memory."""
+"""Protocols for prompted segmentation (points, boxes or masks), and for networks that track through a whole video."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -16,20 +16,20 @@ from medvid_core.errors import DataError
 from medvid_core.inference.cutting import WindowBatch
 from medvid_core.specs import OutputSpec
 
-_TOGETHER = 8
-"""Frames that are read at once: a network may walk backwards, and a decoder cannot."""
+_FRAMES_PER_READ = 8
+"""Frames are read in blocks, because a tracker may go backwards, and a video decoder cannot."""
 
 
 class Prompts(Protocol):
-    """What a user points at in one video, and how a model follows it."""
+    """A user's prompts for one video, and the way in which a model propagates them."""
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What is doubtful about them."""
+        """Warnings about the prompts."""
 
     @property
     def frames(self) -> Collection[int]:
-        """The frames pointed at: prompts may reveal their masks."""
+        """The prompted frames. Their prompts may leak the ground truth."""
 
     def batches(self, model: nn.Module, output: OutputSpec, case: Case, windows: Windows) -> Iterator[WindowBatch]:
         """Run the model over all windows of the video."""
@@ -49,14 +49,14 @@ class Pointing(Protocol):
         """
 
     def annotated(self, case: Case, kind: str) -> Prompts | None:
-        """Return what an annotator would point at where each class first shows; None for a case without masks.
+        """Simulate prompts from the annotation, in the first frame of each class; None for a case without masks.
 
         ``kind`` is ``point``, ``box`` or ``mask``. DataError: the frame cannot be read.
         """
 
 
 class Tracking(Protocol):
-    """A network with a memory of its own. It is given whole videos, whatever the ``clip`` settings say of windows."""
+    """A tracker with an internal memory. It gets whole videos, regardless of the window settings in ``clip``."""
 
     def track_video(
         self, frame: Callable[[int], Tensor], length: int, size: Sequence[int], prompts: Sequence[Any] | None
@@ -64,7 +64,7 @@ class Tracking(Protocol):
         """Yield the logits [K,H,W] of every frame, in order.
 
         Args:
-            frame: returns the frame of a number as it would be in a clip, [C,H,W] on the CPU.
+            frame: returns the frame at an index, preprocessed as in a clip, [C,H,W] on the CPU.
             length: the number of frames.
             size: their height and width.
             prompts: with the frame numbers of the video. Empty: its annotation shows no object. None: none are given.
@@ -82,25 +82,25 @@ def track_frames(
     """
 
     @lru_cache(2)
-    def read(block: int) -> Sample:
-        frames = np.arange(block * _TOGETHER, min(case.frames, (block + 1) * _TOGETHER))
+    def read_block(block: int) -> Sample:
+        frames = np.arange(block * _FRAMES_PER_READ, min(case.frames, (block + 1) * _FRAMES_PER_READ))
         return windows.clips.read(case, frames, np.ones(len(frames), bool), masks=False)
 
-    seen = np.zeros(case.frames, bool)
+    is_visited = np.zeros(case.frames, bool)
 
-    def frame(number: int) -> Tensor:
-        windows.watch(int(np.count_nonzero(seen)), case.frames)
-        seen[number] = True
-        video: Tensor = read(number // _TOGETHER)["video"]
-        return video[number % _TOGETHER]
+    def read_frame(index: int) -> Tensor:
+        windows.watch(int(np.count_nonzero(is_visited)), case.frames)
+        is_visited[index] = True
+        video: Tensor = read_block(index // _FRAMES_PER_READ)["video"]
+        return video[index % _FRAMES_PER_READ]
 
-    sample = read(min(prompts.frames if prompts else (), default=0) // _TOGETHER)
-    given = None if prompts is None else prompts.for_video(sample)
+    sample = read_block(min(prompts.frames if prompts else (), default=0) // _FRAMES_PER_READ)
+    video_prompts = None if prompts is None else prompts.for_video(sample)
     try:
-        found = network.track_video(frame, case.frames, sample["video"].shape[-2:], given)
+        frame_logits = network.track_video(read_frame, case.frames, sample["video"].shape[-2:], video_prompts)
     except DataError as error:
         subject = for_commands(f"Clip {case.case_id}: ")
         advice = for_commands(" For predict, use --prompts FILE.") if prompts is None else ""
         raise DataError(f"{subject}{error}{advice}") from error
-    for number, logits in zip(range(case.frames), found, strict=True):
-        yield WindowBatch([number], [sample], {output.name: logits[None, None]}, number + 1)
+    for index, logits in zip(range(case.frames), frame_logits, strict=True):
+        yield WindowBatch([index], [sample], {output.name: logits[None, None]}, index + 1)

@@ -48,7 +48,7 @@ class Predicted:
 
 @dataclass(frozen=True, kw_only=True)
 class Request:
-    """What ``predict`` is about to do.
+    """The plan of a ``predict`` command, which a `Writer` gets before the first case.
 
     Attributes:
         out: holds the folders of the cases, whose names never begin with ``_``.
@@ -73,7 +73,7 @@ class Writer(Protocol):
     """Writes predictions in the format that ``predict --format`` names."""
 
     def write(self, predicted: Predicted) -> None:
-        """Write one case, in the process that predicted it. A `DataError` leaves out this case alone."""
+        """Write one case, in the process that predicted it. A `DataError` skips only this case."""
 
     def finish(self) -> None:
         """Write what spans several cases; called on the main process at the end, even if no case was left to do."""

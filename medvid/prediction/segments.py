@@ -1,4 +1,4 @@
-"""What happens when: the classes of a video's frames as segments, in the recording's own frames and seconds."""
+"""Temporal segmentation results: per-frame classes as segments, in the frames and seconds of the original video."""
 
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
@@ -19,27 +19,29 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import PLACE, ScoredCase
 
-LEAST_PROBABILITY = 0.6
-"""A frame is doubtful if no class has this probability."""
+MIN_FRAME_PROBABILITY = 0.6
+"""A frame has low confidence if its predicted class has a lower probability than this."""
 
-_DOUBTFUL_SHARE = 0.25
-"""A segment is doubtful if more than this share of it is. Some doubt at its borders is normal."""
+_MAX_LOW_CONFIDENCE_FRACTION = 0.25
+"""A segment is ``doubtful`` if more than this fraction of it has low confidence. Some is normal at its borders."""
 
-_MOST_MOMENTS = 10
-_MOMENTS_APART_S = 5.0
-"""Without alarms, so many of the most unusual moments are listed, whose peaks lie at least so far apart."""
+_MAX_MOMENTS = 10
+"""If the alarm rule is not armed, up to this many of the most unusual moments are listed instead of alarms."""
 
-_ORDER_CAUTION = "The classes follow each other in an order that no training video shows: check the marked segments."
-_UNLIKE_CAUTION = (
+_MIN_MOMENT_GAP_S = 5.0
+"""The smallest time between the peaks of two listed moments."""
+
+_ORDER_WARNING = "The classes follow each other in an order that no training video shows: check the marked segments."
+_ALWAYS_ABNORMAL_WARNING = (
     "The video is unlike the normal ones from beginning to end. Another scanner or room can cause that, as well as a "
     "disease: compare it with a normal video from the same source."
 )
-_DOUBT_CAUTION = "The model is unsure of the class for most of the video: check the marked segments."
+_LOW_CONFIDENCE_WARNING = "The model is unsure of the class for most of the video: check the marked segments."
 
 
 @dataclass(frozen=True, kw_only=True)
 class Segment:
-    """A part of a recording in which the class stays the same. Its times are None if the frame rate is unknown.
+    """An interval of a recording with a constant class. Its times are None if the frame rate is unknown.
 
     Attributes:
         label: the name of the class.
@@ -51,7 +53,7 @@ class Segment:
         confidence: the mean probability of the class over this time; None for anomalies, which have only scores.
         doubtful: whether that probability is below 0.6 for more than a quarter of the time.
         unusual_order: whether its class never follows that of the previous segment in the training labels.
-        peak: for an alarm, its most abnormal frame and the x and y of the place, if the model knows where it is.
+        peak: for an alarm, its most abnormal frame, and the x and y of the anomaly, if the model localises it.
         score: for an ``unusual`` moment, its highest score.
     """
 
@@ -81,7 +83,7 @@ class Segment:
 
 
 class FrameClock:
-    """Where each of the T frames of a case begins in its recording, and where the last one ends.
+    """Maps the T frames of a case to the original recording: where each begins, and where the last one ends.
 
     Attributes:
         frames: as numbers of the recording's frames, [T+1]; see `Case.source_frames`.
@@ -108,8 +110,8 @@ class FrameClock:
 
     def make_segment(self, label: str, frames: slice) -> Segment:
         """Return some frames of the case as a segment."""
-        first, after = self.frames[[frames.start, frames.stop]].tolist()
-        segment = Segment(label=label, start_frame=first, end_frame=max(first, after - 1))
+        first, stop = self.frames[[frames.start, frames.stop]].tolist()
+        segment = Segment(label=label, start_frame=first, end_frame=max(first, stop - 1))
         if self.seconds is None:
             return segment
         start, end = self.seconds[[frames.start, frames.stop]].round(3).tolist()
@@ -127,13 +129,13 @@ class Timeline:
         is_timed: whether spans are seconds.
         segments: as predicted.
         truth: as labelled; empty if there are no labels.
-        doubts: the spans of the doubtful frames.
+        doubts: the spans of the low-confidence frames.
         is_instant: whether each segment is a single moment. The background between them is then left out.
         alarm_rule: for anomalies, what has raised the alarms, which are the segments of the class ``abnormal``. If
             it is not armed, the segments are the most ``unusual`` moments instead, the highest first.
         lesions: for masks, the lesion of each segment by its label. These segments may overlap.
-        is_still: whether these lesions lie in a single picture, so that there is no time to show.
-        is_measured: whether a preprocessor has found the segments, so that they are no answer of the model.
+        is_still: whether these lesions lie in a single image, so that there is no time axis.
+        is_measured: whether the segments come from a preprocessor rather than from the model.
     """
 
     name: str
@@ -151,10 +153,10 @@ class Timeline:
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any]) -> Timeline:
-        """Undo `dataclasses.asdict`."""
-        segments: dict[str, Any] = {key: [Segment(**each) for each in data[key]] for key in ("segments", "truth")}
+        """Rebuild a timeline from the result of `dataclasses.asdict`."""
+        segments: dict[str, Any] = {key: [Segment(**fields) for fields in data[key]] for key in ("segments", "truth")}
         rule = AlarmRule(**data["alarm_rule"]) if data.get("alarm_rule") else None
-        lesions = {label: Lesion(**each) for label, each in data.get("lesions", {}).items()}
+        lesions = {label: Lesion(**fields) for label, fields in data.get("lesions", {}).items()}
         return cls(**{**data, **segments, "alarm_rule": rule, "lesions": lesions})
 
     @property
@@ -165,8 +167,10 @@ class Timeline:
     @property
     def totals(self) -> dict[str, float]:
         """The total length and the number of each class's segments, as columns of ``predictions.csv``."""
+        if self.lists_moments:
+            return {}
         columns: dict[str, float] = {}
-        for label in () if self.lists_moments else self.classes:
+        for label in self.classes:
             lengths = [segment.length for segment in self.segments if segment.label == label]
             if not self.is_instant:
                 columns[f"{'duration_s' if self.is_timed else 'frames'}/{self.name}/{label}"] = round(sum(lengths), 3)
@@ -179,29 +183,31 @@ class Timeline:
         if self.alarm_rule is None:
             return {}
         if self.lists_moments:
-            highest = {f"highest_score/{self.name}": each.score for each in self.segments[:1]}
+            highest = {f"highest_score/{self.name}": segment.score for segment in self.segments[:1]}
             return highest | {f"withheld/alarm/{self.name}": UNSUPPORTED}
         return {
-            f"alarm/{self.name}": "yes" if any(each.label == "abnormal" for each in self.segments) else "no",
+            f"alarm/{self.name}": "yes" if any(segment.label == "abnormal" for segment in self.segments) else "no",
             f"threshold/{self.name}": self.alarm_rule.threshold,
             f"false_alarms_per_hour/{self.name}": self.alarm_rule.false_alarms_per_hour,
         }
 
     def list_cautions(self) -> Iterator[str]:
-        """Yield the reasons to check the segments."""
+        """Yield warnings: an unusual order, low confidence in over half of the video, or an alarm in over 90 %."""
         if any(segment.unusual_order for segment in self.segments):
-            yield _ORDER_CAUTION
+            yield _ORDER_WARNING
         if 2 * sum(end - start for start, end in self.doubts) > self.span[1] - self.span[0]:
-            yield _DOUBT_CAUTION
+            yield _LOW_CONFIDENCE_WARNING
         alarmed = sum(segment.length for segment in self.segments if self.alarm_rule and segment.label == "abnormal")
         if alarmed > 0.9 * (self.span[1] - self.span[0]):
-            yield _UNLIKE_CAUTION
+            yield _ALWAYS_ABNORMAL_WARNING
 
     def list_rows(self) -> Iterator[dict[str, Any]]:
-        """Yield the rows of ``segments.csv``. The last column lets training tell which cells were corrected."""
+        """Yield the rows of ``segments.csv``. From the last column, training can detect which cells a user edited."""
         for segment in self.segments:
             times = {name: getattr(segment, name) for name in ("start_s", "end_s", "duration_s") if self.is_timed}
             original = f"frames {segment.start_frame} to {segment.end_frame}"
+            if self.is_timed:
+                original += f" at {segment.start_s} to {segment.end_s} s"
             yield {
                 "output": self.name,
                 "class": segment.label,
@@ -212,14 +218,14 @@ class Timeline:
                 **({"score": segment.score} if self.lists_moments else {}),
                 "doubtful": "yes" if segment.doubtful else "no",
                 "unusual_order": "yes" if segment.unusual_order else "no",
-                "as_predicted": original + f" at {segment.start_s} to {segment.end_s} s" * self.is_timed,
+                "as_predicted": original,
             }
 
 
 def make_timelines(
     case: ScoredCase, outputs: Sequence[OutputSpec], orders: Mapping[str, ClassOrder], source_frames: Sequence[int] = ()
 ) -> list[Timeline]:
-    """Return the timeline of each output that has segments. Without an order, classes come as the video shows them."""
+    """Return a timeline for each output with segments or alarms. Without a stored order, classes are as they occur."""
     return [
         _make_timeline(case, output, orders.get(output.name, ClassOrder()), source_frames)
         for output in outputs
@@ -228,41 +234,49 @@ def make_timelines(
 
 
 def make_lesion_timeline(case: Case, output: OutputSpec, lesions: Sequence[Lesion]) -> Timeline:
-    """Return a timeline in which each lesion is a class of its own, in the colour of its mask."""
-    clock, named = FrameClock.from_case(case), {each.name: each for each in lesions}
-    shared = ("start_frame", "end_frame", "start_s", "end_s", "confidence")
+    """Return a timeline with one class per lesion, in the colour of its mask."""
+    clock = FrameClock.from_case(case)
+    lesions_by_name = {lesion.name: lesion for lesion in lesions}
+    copied_fields = ("start_frame", "end_frame", "start_s", "end_s", "confidence")
     return Timeline(
         name="lesions",
-        classes={label: output.mask_classes.index(each.label) - 1 for label, each in named.items()},
+        classes={name: output.mask_classes.index(lesion.label) - 1 for name, lesion in lesions_by_name.items()},
         span=clock.make_segment("", slice(0, case.frames)).span,
         is_timed=clock.seconds is not None,
-        segments=[Segment(label=label, **{key: getattr(each, key) for key in shared}) for label, each in named.items()],
+        segments=[
+            Segment(label=name, **{key: getattr(lesion, key) for key in copied_fields})
+            for name, lesion in lesions_by_name.items()
+        ],
         truth=(),
         doubts=(),
-        lesions=named,
+        lesions=lesions_by_name,
         is_still=case.frames == 1,
     )
 
 
 def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, source_frames: Sequence[int]) -> Timeline:
+    """Run-length encode one output's predictions and labels. For anomalies, the classes are alarm off and alarm on."""
     probabilities = case.predicted[output.name]
     weighted = case.get_weighted(output.name)
     clock = FrameClock(case, len(probabilities), source_frames)
     if rule := AlarmRule.find(case.alarms, output.name):
         scores = case.predicted[output.name]
         is_on, _ = rule.apply(scores, clock.assumed_seconds[:-1])
-        probabilities = np.stack([~is_on & ~np.isnan(scores), is_on], axis=1)  # a frame without a score is doubtful
+        # A frame without a score belongs to neither class, so it gets a confidence of 0.
+        probabilities = np.stack([~is_on & ~np.isnan(scores), is_on], axis=1)
         output = replace(output, classes=task_of(output).classes(output))
-    chosen = (probabilities if rule else weighted).argmax(1)
-    confidence = np.nan_to_num(probabilities[np.arange(len(chosen)), chosen])
-    is_doubtful = confidence < LEAST_PROBABILITY
+    predicted_classes = (probabilities if rule else weighted).argmax(1)
+    confidence = np.nan_to_num(probabilities[np.arange(len(predicted_classes)), predicted_classes])
+    is_low_confidence = confidence < MIN_FRAME_PROBABILITY
     weights = np.diff(clock.positions).clip(1e-9)
     segments: list[Segment] = []
-    for index, frames in _list_runs(chosen):
+    for index, frames in _list_runs(predicted_classes):
         segment = replace(
             clock.make_segment(output.classes[index], frames),
             confidence=None if rule else round(float(np.average(confidence[frames], weights=weights[frames])), 2),
-            doubtful=bool(np.average(is_doubtful[frames], weights=weights[frames]) > _DOUBTFUL_SHARE),
+            doubtful=bool(
+                np.average(is_low_confidence[frames], weights=weights[frames]) > _MAX_LOW_CONFIDENCE_FRACTION
+            ),
             unusual_order=bool(segments) and order.is_unusual(segments[-1].label, output.classes[index]),
         )
         if rule and index:
@@ -273,29 +287,29 @@ def _make_timeline(case: ScoredCase, output: OutputSpec, order: ClassOrder, sour
     truth = [clock.make_segment(output.classes[index], frames) for index, frames in _list_runs(labels) if index >= 0]
     names = (*order.classes, *(segment.label for segment in (*truth, *segments)), *output.classes)
     is_instant = task_of(output).is_instant
-    shown = output.classes[1:] if is_instant else output.classes
+    shown_classes = output.classes[1:] if is_instant else output.classes
     timeline = Timeline(
         name=output.name,
-        classes={name: output.classes.index(name) for name in names if name in shown},
+        classes={name: output.classes.index(name) for name in names if name in shown_classes},
         span=(segments[0].span[0], segments[-1].span[1]),
         is_timed=clock.seconds is not None,
-        segments=[each for each in segments if each.label in shown],
-        truth=[each for each in truth if each.label in shown],
+        segments=[segment for segment in segments if segment.label in shown_classes],
+        truth=[segment for segment in truth if segment.label in shown_classes],
         is_instant=is_instant,
         alarm_rule=rule,
-        doubts=[clock.make_segment("", frames).span for value, frames in _list_runs(is_doubtful) if value],
+        doubts=[clock.make_segment("", frames).span for value, frames in _list_runs(is_low_confidence) if value],
     )
     if not timeline.lists_moments:
         return timeline
-    classes = {each.label: timeline.classes[each.label] for each in truth} | {"unusual": len(output.classes)}
+    classes = {segment.label: timeline.classes[segment.label] for segment in truth} | {"unusual": len(output.classes)}
     return replace(timeline, classes=classes, segments=list(_find_moments(case, output.name, clock)))
 
 
 def _find_moments(case: ScoredCase, output: str, clock: FrameClock) -> Iterator[Segment]:
-    """Yield the second around each of the highest peaks of an anomaly's scores, the highest first."""
+    """Yield a one-second segment around each of the highest peaks of the anomaly score, the highest first."""
     scores = case.predicted[output].copy()
     times_s = clock.assumed_seconds[:-1]
-    for _ in range(_MOST_MOMENTS):
+    for _ in range(_MAX_MOMENTS):
         if np.isnan(scores).all():
             return
         frame = int(np.nanargmax(scores))
@@ -304,17 +318,19 @@ def _find_moments(case: ScoredCase, output: str, clock: FrameClock) -> Iterator[
         segment = clock.make_segment("unusual", slice(near[0], near[-1] + 1))
         peak = _locate_peak(case, output, clock, frame)
         yield replace(segment, confidence=None, peak=peak, score=float(f"{scores[frame]:.4g}"))
-        scores[distances_s < _MOMENTS_APART_S] = np.nan
+        scores[distances_s < _MIN_MOMENT_GAP_S] = np.nan
 
 
 def _locate_peak(case: ScoredCase, output: str, clock: FrameClock, frame: int) -> tuple[int, float, float] | None:
-    if (places := case.predicted.get(output + PLACE)) is None:
+    """Return the original frame number and the x and y of an anomaly; None if the model does not localise it."""
+    positions = case.predicted.get(output + PLACE)
+    if positions is None:
         return None
-    x, y = places[frame].round(1).tolist()
+    x, y = positions[frame].round(1).tolist()
     return int(clock.frames[frame]), x, y
 
 
 def _list_runs(values: Array) -> list[tuple[int, slice]]:
-    """Return the value and the places of each run of equal values [T]."""
+    """Run-length encode values [T]: return the value and the slice of each run."""
     borders = [0, *(np.flatnonzero(np.diff(values)) + 1).tolist(), len(values)]
-    return [(int(values[first]), slice(first, after)) for first, after in itertools.pairwise(borders)]
+    return [(int(values[first]), slice(first, stop)) for first, stop in itertools.pairwise(borders)]

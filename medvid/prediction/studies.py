@@ -1,4 +1,4 @@
-"""One answer per study: merge its videos into one case, choose how their answers are pooled, and tell the user."""
+"""Study-level prediction: merge the videos of a study into one case, and choose how their predictions are pooled."""
 
 import dataclasses
 from collections import Counter
@@ -24,40 +24,43 @@ from medvid_core.tasks import task_of
 from medvid_core.tasks.scored_case import ScoredCase
 
 Pooling = Mapping[str, Any]
-"""The fields of a `StudyConfig`, and what was ``fitted``; empty for one answer per video."""
+"""The fields of a `StudyConfig`, and the ``fitted`` parameters, if any; empty for one prediction per video."""
 
 DEFAULT_POOLING = "mean"
 
 
 def choose_pooling(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> dict[str, Any]:
-    """Return the `Pooling` that settings and data call for.
+    """Return the `Pooling` for these settings and data.
 
     Raises:
-        ConfigError: pooling was asked for, but outputs, ground truth or views do not allow it.
+        ConfigError: pooling was requested, but the outputs, the ground truth or the views do not allow it.
     """
     if config.pool == "none" and config.views:
         raise ConfigError('study.views needs one answer per study. Set "study.views=[]", or study.pool=mean.')
-    asked = config.pool != "auto" or bool(config.views)
-    if not asked and not any(case.study_id for case in cases):
+    is_requested = config.pool != "auto" or bool(config.views)
+    if not is_requested and not any(case.study_id for case in cases):
         return {}
     studies = group_by_study(cases)
-    if config.pool == "none" or (not asked and len(studies) == len(cases)):
+    if config.pool == "none" or (not is_requested and len(studies) == len(cases)):
         return {}
-    if why := _find_obstacle(list(studies.values()), outputs):
-        if asked:
-            raise ConfigError(f"There cannot be one answer per study: {why}. For one per video, set study.pool=none.")
+    if obstacle := _explain_why_not_poolable(list(studies.values()), outputs):
+        if is_requested:
+            raise ConfigError(
+                f"There cannot be one answer per study: {obstacle}. For one per video, set study.pool=none."
+            )
         return {}
     if config.views and not any(config.takes(case.view) for case in cases):
-        known = few(sorted({case.view for case in cases if case.view})) or "none"
+        available_views = few(sorted({case.view for case in cases if case.view})) or "none"
         raise ConfigError(
-            f"No video has one of study.views={list(config.views)}. The data's views: {known}. To use all videos, set "
-            '"study.views=[]".'
+            f"No video has one of study.views={list(config.views)}. The data's views: {available_views}. "
+            'To use all videos, set "study.views=[]".'
         )
     name = DEFAULT_POOLING if config.pool == "auto" else config.pool
     return {**dataclasses.asdict(config), "pool": registry().name_of("pooling", get_pooling_spec(name))}
 
 
-def _find_obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) -> str:
+def _explain_why_not_poolable(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSpec]) -> str:
+    """Return why the videos cannot be pooled by study; empty if they can."""
     if not any(videos[0].study_id for videos in studies):
         return "the data name no studies (column study_id)"
     for output in outputs:
@@ -70,31 +73,37 @@ def _find_obstacle(studies: Sequence[Sequence[Case]], outputs: Sequence[OutputSp
 
 
 def warn_of_pooling_choice(config: StudyConfig, cases: Sequence[Case], outputs: Sequence[OutputSpec]) -> list[str]:
-    """Say what may be a typo: ground truth that keeps studies from being pooled, and views that no video has."""
+    """Warn of likely typos: ground truth that differs within a study, and views that no video has."""
     if not config.views and not any(case.study_id for case in cases):
         return []
-    studies, notes = list(group_by_study(cases).values()), []
-    expected = config.pool == "auto" and len(studies) < len(cases)
-    if expected and all(task_of(o).belongs_to == "clip" for o in outputs) and (why := _find_obstacle(studies, outputs)):
-        notes.append(f"one answer per video, not per study: {why}")
-    known = {case.view for case in cases}
+    studies = list(group_by_study(cases).values())
+    notes = []
+    is_pooling_expected = config.pool == "auto" and len(studies) < len(cases)
+    if is_pooling_expected and all(task_of(output).belongs_to == "clip" for output in outputs):
+        obstacle = _explain_why_not_poolable(studies, outputs)
+        if obstacle:
+            notes.append(f"one answer per video, not per study: {obstacle}")
+    available_views = {case.view for case in cases}
     for view in config.views:
-        if view.casefold() not in map(str.casefold, known):
-            notes.append(f"no video has the view {view!r} of study.views.{did_you_mean(view, known)}")
+        if view.casefold() not in map(str.casefold, available_views):
+            notes.append(f"no video has the view {view!r} of study.views.{did_you_mean(view, available_views)}")
     return notes
 
 
 def warn_of_other_views(trained: Pooling, cases: Sequence[Case]) -> list[str]:
-    """Warn if videos or studies are answered from views that a model, whose own pooling is ``trained``, never saw."""
+    """Warn of videos whose view the model was not trained on. ``trained`` is the model's stored pooling."""
     config = StudyConfig(views=trained.get("views", ()))
-    other = [video.case_id for case in cases for video in case.videos if not config.takes(video.view)]
-    if not other:
+    mismatched_ids = [video.case_id for case in cases for video in case.videos if not config.takes(video.view)]
+    if not mismatched_ids:
         return []
-    return [f"the model is made for {few(config.views)}, but {len(other)} video(s) name no such view: {few(other)}"]
+    return [
+        f"the model is made for {few(config.views)}, but {len(mismatched_ids)} video(s) name no such view: "
+        f"{few(mismatched_ids)}"
+    ]
 
 
 def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str], otherwise: str = "none") -> Pooling:
-    """Set and return the pooling of a trained model for some data: its own, changed by words ``study.KEY=VALUE``.
+    """Set and return a trained model's pooling for some data: the stored one, with overrides ``study.KEY=VALUE``.
 
     ``otherwise`` is the ``study.pool`` of a model that was not trained on studies.
 
@@ -102,37 +111,45 @@ def use_pooling(model: nn.Module, cases: Sequence[Case], settings: Sequence[str]
         ConfigError: as in `choose_pooling`; or the pooling has to be fitted, and the model was trained without it.
     """
     info = describe(model)
-    own = info.pooling if any(case.study_id for case in cases) else {}
-    words = {key.partition(".")[2]: v for key, v in parse_overrides(settings).items() if key.startswith("study.")}
-    values = {"pool": "auto" if words or own else otherwise, **own, **words}
+    stored = info.pooling if any(case.study_id for case in cases) else {}
+    overrides = {
+        key.removeprefix("study."): value
+        for key, value in parse_overrides(settings).items()
+        if key.startswith("study.")
+    }
+    values = {"pool": "auto" if overrides or stored else otherwise, **stored, **overrides}
     values.pop("fitted", None)
-    if values["pool"] == "none" and "views" not in words:
+    if values["pool"] == "none" and "views" not in overrides:
         values.pop("views", None)
-    chosen = choose_pooling(
-        build_section("medvid.settings.evaluation:StudyConfig", "study", values), cases, info.outputs
-    )
-    fitted = bool(chosen and get_pooling_spec(chosen["pool"]).fit)
-    if fitted and any(chosen[key] != own.get(key) for key in ("pool", "features")):
+    config = build_section("medvid.settings.evaluation:StudyConfig", "study", values)
+    pooling = choose_pooling(config, cases, info.outputs)
+    needs_fit = bool(pooling and get_pooling_spec(pooling["pool"]).fit)
+    if needs_fit and any(pooling[key] != stored.get(key) for key in ("pool", "features")):
         raise ConfigError(
-            f"study.pool={chosen['pool']} is fitted in training, and this model has no such fit. Add it with: "
+            f"study.pool={pooling['pool']} is fitted in training, and this model has no such fit. Add it with: "
             f"medvid-run --config RUN/{StoredRun.CONFIG} --weights RUN/{StoredRun.MODEL} train.max_steps=0 "
-            f"study.pool={chosen['pool']}"
+            f"study.pool={pooling['pool']}"
         )
-    for each in (model, *model) if isinstance(model, Ensemble) else (model,):
-        pooling = {**describe(each).pooling, **chosen} if fitted else chosen
-        each.medvid = replace(describe(each), pooling=pooling)
-    return chosen
+    modules = (model, *model) if isinstance(model, Ensemble) else (model,)
+    for module in modules:
+        module_pooling = {**describe(module).pooling, **pooling} if needs_fit else pooling  # each keeps its fit
+        module.medvid = replace(describe(module), pooling=module_pooling)
+    return pooling
 
 
 def describe_pooling(cases: Sequence[Case], pooling: Pooling) -> list[str]:
-    """Say that studies are counted, and which of them get no answer."""
+    """Return notes that cases are now studies, and on the studies that get no prediction for lack of a view."""
     if not pooling:
         return []
-    studies, config = group_by_study(cases), StudyConfig(views=pooling["views"])
+    studies = group_by_study(cases)
+    config = StudyConfig(views=pooling["views"])
     setting = for_commands(f" (study.pool={pooling['pool']})")
     notes = [f"one answer per study, pooled over its videos{setting}: a case is a study"]
-    if lost := [name for (_, name), videos in studies.items() if not any(config.takes(v.view) for v in videos)]:
-        notes.append(f"{len(lost)} of {len(studies)} studies have none of study.views and get no answer: {few(lost)}")
+    skipped = [name for (_, name), videos in studies.items() if not any(config.takes(video.view) for video in videos)]
+    if skipped:
+        notes.append(
+            f"{len(skipped)} of {len(studies)} studies have none of study.views and get no answer: {few(skipped)}"
+        )
     return notes
 
 
@@ -142,52 +159,59 @@ def count_studies(cases: Sequence[Case], pooling: Pooling) -> dict[str, Any]:
 
 
 def unread_clips(case: Case, scored: ScoredCase | None) -> list[str]:
-    """Return a line for each video that the answer for a study lacks."""
-    answers = next(iter(scored.weights.values()), ()) if scored else ()
-    lost = [clip.case_id for clip, answer in zip(case.clips, answers, strict=False) if np.isnan(answer).all()]
-    return [f"left out {name} of study {case.case_id}: it cannot be read (see medvid-run data check)" for name in lost]
+    """Return a note for each video that is missing from its study's prediction, because it cannot be read."""
+    clip_weights = next(iter(scored.weights.values()), ()) if scored else ()
+    skipped = [clip.case_id for clip, weight in zip(case.clips, clip_weights, strict=False) if np.isnan(weight).all()]
+    return [
+        f"left out {name} of study {case.case_id}: it cannot be read (see medvid-run data check)" for name in skipped
+    ]
 
 
 def get_pooling_spec(name: str) -> PoolingSpec:
-    """Return a pooling by name. PluginError: no plugin offers it."""
+    """Return a pooling by name. Raises `PluginError` if no plugin provides it."""
     return registry().get(PoolingSpec, name)
 
 
 def group_by_study(cases: Sequence[Case]) -> dict[tuple[str, str], list[Case]]:
     """Return the videos of each study, by patient and study id. A video without a study id is a study of its own."""
-    found: dict[tuple[str, str], list[Case]] = {}
+    studies: dict[tuple[str, str], list[Case]] = {}
     for case in cases:
-        found.setdefault((case.group_id, case.study_id or case.case_id), []).append(case)
-    return found
+        studies.setdefault((case.group_id, case.study_id or case.case_id), []).append(case)
+    return studies
 
 
 def merge_into_studies(cases: Sequence[Case], pooling: Pooling, among: Sequence[Case] = ()) -> list[Case]:
     """Return one case per study, with its videos as `Case.clips`; without pooling, the cases as they are.
 
-    Copies of a recording count once. A study without any of the chosen views is left out.
+    Copies of a recording count once. A study without any of the selected views is excluded.
 
     Args:
         cases: videos; one without a ``study_id`` is a study of its own.
         pooling: see `choose_pooling`.
-        among: the whole data set. If several of its patients use one ``study_id``, the patient precedes it.
+        among: the whole data set. If several of its patients share a ``study_id``, it is prefixed with the patient.
     """
     if not pooling:
         return list(cases)
-    config, uses = StudyConfig(views=pooling["views"]), Counter(name for _, name in group_by_study(among or cases))
+    config = StudyConfig(views=pooling["views"])
+    name_counts = Counter(name for _, name in group_by_study(among or cases))
     studies = []
     for (patient, name), videos in group_by_study(cases).items():
-        taken = sorted((video for video in videos if config.takes(video.view)), key=lambda video: video.case_id)
-        if not taken:
+        selected = sorted((video for video in videos if config.takes(video.view)), key=lambda video: video.case_id)
+        if not selected:
             continue
-        clips = tuple({video.recording or video.case_id: video for video in taken}.values())
-        shared = {key: v for key, v in clips[0].metadata.items() if all(c.metadata.get(key) == v for c in clips)}
+        clips = tuple({video.recording or video.case_id: video for video in selected}.values())
+        common_metadata = {
+            key: value
+            for key, value in clips[0].metadata.items()
+            if all(clip.metadata.get(key) == value for clip in clips)
+        }
         study = replace(
             clips[0],
-            case_id=name if uses[name] <= 1 else f"{patient}/{name}",
+            case_id=name if name_counts[name] <= 1 else f"{patient}/{name}",
             clips=clips,
             targets={key: value for video in videos for key, value in video.targets.items()},
             view="+".join(sorted({clip.view for clip in clips if clip.view})),
-            metadata={**shared, "clips": str(len(videos))},
+            metadata={**common_metadata, "clips": str(len(videos))},
             recording="".join(clip.recording for clip in clips),
         )
         studies.append(study)

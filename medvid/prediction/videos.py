@@ -33,7 +33,7 @@ from medvid_core.specs import ModelSpec, NoSettings, PreprocessorSpec, resolve
 
 @dataclass(frozen=True)
 class Opened:
-    """Videos that a model can be run on.
+    """The videos that a model is to run on, with the plan for reading them.
 
     Attributes:
         cases: the videos, each with the name of its folder of results.
@@ -52,7 +52,7 @@ class Opened:
     notes: Sequence[str] = ()
 
     def keep_refused(self) -> Opened:
-        """Return these videos, such that preparing keeps those that it refuses. A study must do without them."""
+        """Return these videos with a preparation that keeps the ones it rejects. Studies always exclude those."""
         keep = getattr(self.preparation, "keep_refused", None)
         has_studies = any(case.clips for case, _ in self.cases)
         return replace(self, preparation=keep()) if keep and not has_studies else self
@@ -69,63 +69,69 @@ def index_videos(
         return find_videos(info, os.fspath(path), settings, config_file)
     if isinstance(path, Sequence) and all(isinstance(case, Case) for case in path):
         return Index(cases=tuple(cast("Sequence[Case]", path)), outputs=())
-    if isinstance(path, Sequence) and all(isinstance(each, os.PathLike | str) for each in path):
-        chosen = [Path(os.path.abspath(each)) for each in cast("Sequence[str]", path)]
+    if isinstance(path, Sequence) and all(isinstance(item, os.PathLike | str) for item in path):
+        paths = [Path(os.path.abspath(item)) for item in cast("Sequence[str]", path)]
         if parse_loose_settings(settings) is None:
             raise ConfigError("Several paths have no layout. Give one path, or no dataset setting but dataset.stills.")
-        return find_loose_videos(Path(os.path.commonpath([each.parent for each in chosen])), settings, chosen=chosen)
+        common_folder = Path(os.path.commonpath([video_path.parent for video_path in paths]))
+        return find_loose_videos(common_folder, settings, chosen=paths)
     raise DataError("That is not the path of a video or folder. For frames in memory: Predictor.load(run)(frames).")
 
 
 def compose_for(info: ModelInfo, data: str | None, settings: Sequence[str], config_file: Path | None) -> ResolvedConfig:
-    """Return the settings for a trained model: those of its run, or else its own, overridden by ``settings``."""
+    """Resolve a trained model's config: that of its run, or else of its model file, overridden by ``settings``."""
     spec = info.spec
-    own = as_weights(info, spec) if config_file is None and spec.implies else None
-    return compose(registry(), info.name, data, settings, config_file, own)
+    weights = as_weights(info, spec) if config_file is None and spec.implies else None
+    return compose(registry(), info.name, data, settings, config_file, weights)
 
 
-def find_videos(info: ModelInfo, place: Path | str, settings: Sequence[str], config_file: Path | None) -> Index:
-    """Find the videos at a path: those of the data set that knows its layout, without annotation, or else all.
+def find_videos(info: ModelInfo, location: Path | str, settings: Sequence[str], config_file: Path | None) -> Index:
+    """Find the videos at a location, without their annotations.
+
+    If a data set recognises the folder layout, it lists them. Otherwise all video files there are taken.
 
     Args:
         info: the model they are for.
-        place: a folder, file or URL.
-        settings: ``dataset=NAME`` if several data sets know the layout, and ``dataset.KEY=VALUE``.
-        config_file: ``config.yaml`` of the model's run, whose settings apply where the files leave them open.
+        location: a folder, file or URL, or the name of a generated data set.
+        settings: ``dataset=NAME`` if several data sets recognise the layout, and ``dataset.KEY=VALUE``.
+        config_file: ``config.yaml`` of the model's run, whose settings apply where the files do not determine them.
 
     Raises:
-        DataError: nothing is there, or nothing readable. ConfigError: several data sets know the layout, or a setting
-            does not fit.
+        DataError: nothing is there, or nothing readable.
+        ConfigError: several data sets recognise the layout, or a setting does not fit.
     """
-    path = Path(place)
-    generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
-    data = path.as_posix() if generated else str(located(place))
+    path = Path(location)
+    is_generated = not path.exists() and normalise(path.as_posix()) in registry().names("dataset")
+    data = path.as_posix() if is_generated else str(located(location))
     inheritance = Inheritance(info, data, settings, config_file)
-    if not generated and parse_loose_settings(settings) is not None:
-        new = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
-        with NewData.read_as(new if inheritance.is_elsewhere else None):  # some layouts are only for training
-            able = datasets_for(registry(), located(place))
-            if not able and (able := datasets_for(registry(), located(place), needs_labels=False)):
-                inheritance = Inheritance(info, data, [f"dataset={able[0].name}", *settings], config_file)
-        if not able:
+    if not is_generated and parse_loose_settings(settings) is not None:
+        new_data = NewData(outputs=(), streams=("video",), layout="", of_run={}, mapped=frozenset())
+        with NewData.read_as(new_data if inheritance.is_elsewhere else None):  # some layouts are only for training
+            candidates = datasets_for(registry(), located(location))
+            if not candidates:
+                candidates = datasets_for(registry(), located(location), needs_labels=False)
+                if candidates:
+                    inheritance = Inheritance(info, data, [f"dataset={candidates[0].name}", *settings], config_file)
+        if not candidates:
             return find_loose_videos(path, settings)
-        if path.is_dir() and all(spec.sidecars for spec in able):
-            with suppress(DataError):  # the data set looks further
-                if (loose := find_loose_videos(path, settings)).cases:
-                    return loose
-    compose_words = functools.partial(compose_for, info, data, config_file=config_file)
-    return inheritance.read(compose_words, functools.partial(list_videos, counts_unread=True))[1]
+        if path.is_dir() and all(spec.sidecars for spec in candidates):
+            with suppress(DataError):  # the data set may still find videos
+                loose_videos = find_loose_videos(path, settings)
+                if loose_videos.cases:
+                    return loose_videos
+    resolve_overrides = functools.partial(compose_for, info, data, config_file=config_file)
+    return inheritance.read(resolve_overrides, functools.partial(list_videos, counts_unread=True))[1]
 
 
-def list_videos(composed: ResolvedConfig, counts_unread: bool = False) -> Index:
+def list_videos(resolved: ResolvedConfig, counts_unread: bool = False) -> Index:
     """Return the videos of a data set, without its annotations, and with no notes but those on unread files."""
-    spec = composed.dataset
-    settings = composed.config.dataset.config
-    root = located(composed.config.data_root) if composed.config.data_root else None
-    index: Index = resolve(spec.unlabelled)(root, settings) if spec.unlabelled else index_data(composed)
+    spec = resolved.dataset
+    settings = resolved.config.dataset.config
+    root = located(resolved.config.data_root) if resolved.config.data_root else None
+    index: Index = resolve(spec.unlabelled)(root, settings) if spec.unlabelled else index_data(resolved)
     notes = []
     if counts_unread and isinstance(root, Path):
-        notes = describe_unread_files(index, root, spec.name, composed.given_data, counts_masks=False)
+        notes = describe_unread_files(index, root, spec.name, resolved.given_data, counts_masks=False)
     cases = [replace(drop_masks(case), targets={}, frame_targets={}, points={}) for case in index.cases]
     index = replace(index, cases=tuple(cases), notes=tuple(notes))
     return conceal_ids(index, root) if spec.unlabelled else index
@@ -135,7 +141,8 @@ def _read_preprocessor(info: ModelInfo) -> Chosen:
     """Return the preprocessor that was applied to a trained model's videos.
 
     Raises:
-        PluginError: no installed plugin offers it. ConfigError: the installed one does not know a setting.
+        PluginError: no installed plugin provides it.
+        ConfigError: the installed one does not have one of the stored settings.
     """
     settings = dict(info.preprocess)
     name = settings.pop("name", NO_PREPROCESSOR)
@@ -148,13 +155,13 @@ def _read_preprocessor(info: ModelInfo) -> Chosen:
 def plan_clips(
     info: ModelInfo, config: ClipConfig, cases: Iterable[Case], cache: str = ""
 ) -> tuple[ClipPlan, Preparation | None]:
-    """Return how a model's clips are made, and how whole videos are prepared first; None if they are not.
+    """Return the plan for a model's clips, and the preprocessing of whole videos before that, or None.
 
     Args:
         info: the model.
         config: settings of the clips, see `ModelInfo.clip_config`.
         cases: the videos.
-        cache: folder of cached results; empty: the user's own.
+        cache: the folder of cached results; empty: the user's cache folder.
 
     Raises:
         MedvidError: nothing provides a stream that the model reads; or as `plan_preparation`.

@@ -1,7 +1,7 @@
-"""Read the windows of a video: adapted, each frame as seldom as possible, and while the network computes."""
+"""Sliding-window reading for inference: windows are normalised and prefetched, and share their decoded frames."""
 
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import cast
@@ -13,7 +13,7 @@ from torch import nn
 from medvid.cohort.steps import LOADED_STREAMS
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.batching.groups import run_network
-from medvid.prediction.batching.running import Computed, NetworkCall, upload
+from medvid.prediction.batching.running import NetworkCall, NetworkResult, upload
 from medvid.prediction.batching.sizes import count_filling_windows
 from medvid.system.background import Reads, has_frame_readers, has_safe_readers, read_ahead, thread_safe, while_wanted
 from medvid.system.helpers import map_on_cores
@@ -22,12 +22,14 @@ from medvid_core.data.cases import Batch, Case, Sample
 from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.inference.cutting import Chunk, Keep, PlainWindows
 
-_OF_FRAMES = ("video", "frame_real", "mask", "mask_labelled", "frame_index", "time_s")
-_TARGETS = ("frame_targets", "frame_targets_present")
-"""The entries of a sample whose first axis is time, and those that hold such a tensor for each output."""
+_PER_FRAME_KEYS = ("video", "frame_real", "mask", "mask_labelled", "frame_index", "time_s")
+"""The entries of a sample whose first axis is time."""
 
-_FRAMES_AT_ONCE = 16
-"""Short windows are read together, up to so many frames. A reader may hold all of them at the size of the video."""
+_PER_FRAME_TARGET_KEYS = ("frame_targets", "frame_targets_present")
+"""The entries of a sample that hold one such tensor for each output."""
+
+_MAX_FRAMES_PER_READ = 16
+"""Short windows are read together, up to this many frames. A reader may hold all of them at full resolution."""
 
 
 @dataclass(frozen=True)
@@ -35,18 +37,18 @@ class Windows(PlainWindows):
     """How a video is cut into windows and read for a model.
 
     Attributes:
-        watch: told how far a video has been read: a frame, and the number of frames.
+        watch: a progress callback, called with the frame that has been reached and the number of frames.
     """
 
     watch: Callable[[int, int], None] = lambda frame, frames: None
 
     @property
     def adaptation(self) -> Adaptation | None:
-        """What `with_adaptation` has set; None if the choice is open."""
+        """The normalisation that `with_adaptation` has set; None if none has been chosen yet."""
         return cast(Adaptation | None, self.clips.adaptation)
 
     def with_adaptation(self, adaptation: Adaptation | None) -> Windows:
-        """Return the windows of the one video for which an adaptation was chosen. None leaves the choice open."""
+        """Return windows that read one particular video with its normalisation. None changes nothing."""
         if adaptation is None:
             return self
         clip = replace(self.clip, **adaptation.clip, fan_crop="none" if adaptation.matrix else self.clip.fan_crop)
@@ -54,14 +56,14 @@ class Windows(PlainWindows):
 
     @property
     def has_safe_code(self) -> bool:
-        """Whether any thread may make the clips. Features that are not cached yet come from the network."""
+        """Whether the clips may be made in any thread. Features may not: if uncached, the network computes them."""
         code = filter(None, [self.clips.framing, *(getattr(step, "run", step) for step in self.clips.steps)])
         return self.clips.features is None and all(map(thread_safe, code))
 
     def group_starts(self, frames: int) -> list[list[int]]:
-        """Return the `starts` in groups that are computed together. After the first, they fill a GPU.
+        """Split the window `starts` into batches. All batches after the first are large enough to fill a GPU.
 
-        The first is the same on every device, since its masks decide whether another adaptation is tried.
+        The first has the same size on every device, since its masks decide whether another normalisation is tried.
         """
         starts = self.starts(frames)
         size = max(self.batch_size, count_filling_windows(self.clip, self.device))
@@ -72,54 +74,63 @@ class Windows(PlainWindows):
         """Return the samples of `batches` or `steps` as the batch that a network gets, on its device."""
         return upload(samples, self.clips, self.device)
 
-    def run(self, model: nn.Module, samples: list[Sample], keep: Keep) -> Computed:
-        """Compute a chunk, in smaller batches if the memory runs out; in a group of videos, together with theirs."""
+    def run(self, model: nn.Module, samples: list[Sample], keep: Keep) -> NetworkResult:
+        """Run the model on a chunk. The batch is split if memory runs out, and merged across a group of videos."""
         return run_network(NetworkCall(model, self, samples, keep))
 
     def batches(self, case: Case) -> Iterator[Chunk]:
-        """Yield first frames and compact samples of the windows that are computed together, in order.
+        """Yield the start frames and the compact samples of each batch of windows, in order.
 
-        The next ones are read meanwhile. If clips contain only the video, windows that overlap share their frames.
+        The next batch is prefetched. If clips contain only the video, overlapping windows share their frames.
         """
-        return self._ahead(case, self._batch_reads)
+        return self._prefetch(case, self._plan_batch_reads)
 
     def steps(self, case: Case, rising: bool = False) -> Iterator[Chunk]:
         """Yield single windows without overlap or padding, for a network that carries its state from one to the next.
 
-        With a stride, they come pass after pass, which decodes fastest, or else with ``rising`` first frames.
+        With a stride s, the video is covered by s interleaved passes. They come one after the other, which decodes
+        fastest. With ``rising``, the windows of all passes are sorted by their start frame instead.
         """
-        return self._ahead(case, self._rising_reads if rising else self._step_reads)
+        return self._prefetch(case, self._plan_sorted_step_reads if rising else self._plan_step_reads)
 
-    def _ahead(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
-        if self.adaptation:  # as another case, it keeps the next video from being read ahead in the same way
+    def _prefetch(self, case: Case, reads: Reads[Chunk]) -> Iterator[Chunk]:
+        """Execute the planned reads, in a background thread if that is safe, and report progress."""
+        if self.adaptation:  # this makes it another case, so the next video is not prefetched with this normalisation
             case = self.adaptation.apply(case)
-        ahead = self.has_safe_code and has_safe_readers(case)
-        for chunk in read_ahead(case, (self, reads.__name__), reads) if ahead else (read() for read in reads(case)):
+        chunks: Iterable[Chunk]
+        if self.has_safe_code and has_safe_readers(case):
+            chunks = read_ahead(case, (self, reads.__name__), reads)
+        else:
+            chunks = (read() for read in reads(case))
+        for chunk in chunks:
             self.watch(max(0, chunk[0][0]), case.frames)
             yield chunk
 
-    def _batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        on_gpu = self.device.type == "cuda"  # a network on the CPU has a use for all cores
-        spread = replace(self, clips=replace(self.clips, map_images=map_on_cores)) if on_gpu else self
-        shared = _SharedFrames(case, spread.clips)
+    def _plan_batch_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
+        on_gpu = self.device.type == "cuda"  # a network on the CPU needs all cores itself
+        reader = replace(self, clips=replace(self.clips, map_images=map_on_cores)) if on_gpu else self
+        shared_frames = _SharedFrames(case, reader.clips)
         span = self.clip.stride * (self.clip.frames - 1)
-        together = max(self.batch_size, _FRAMES_AT_ONCE // self.clip.frames)
+        windows_per_read = max(self.batch_size, _MAX_FRAMES_PER_READ // self.clip.frames)
 
         def read(starts: list[int]) -> Chunk:
-            overlap = self.clip.blend == "centre" or any(b - a <= span for a, b in itertools.pairwise(starts))
-            are_short = self.clip.frames * len(starts[:together]) <= _FRAMES_AT_ONCE and has_frame_readers(case)
-            if (overlap or are_short) and _consist_of_frames(self.clips):
-                parts = while_wanted(itertools.batched(starts, together, strict=False))
-                return starts, [sample for part in parts for sample in shared.read_windows(part)]
-            return starts, [spread.read(case, start, compact=True) for start in while_wanted(starts)]
+            gaps = (later - earlier for earlier, later in itertools.pairwise(starts))
+            overlap = self.clip.blend == "centre" or any(gap <= span for gap in gaps)
+            are_short = self.clip.frames * len(starts[:windows_per_read]) <= _MAX_FRAMES_PER_READ and has_frame_readers(
+                case
+            )
+            if (overlap or are_short) and _can_share_frames(self.clips):
+                groups = while_wanted(itertools.batched(starts, windows_per_read, strict=False))
+                return starts, [sample for group in groups for sample in shared_frames.read_windows(group)]
+            return starts, [reader.read(case, start, compact=True) for start in while_wanted(starts)]
 
         for starts in self.group_starts(case.frames):
             yield partial(read, starts)
 
-    def _rising_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
-        return iter(sorted(self._step_reads(case), key=lambda read: read.args))
+    def _plan_sorted_step_reads(self, case: Case) -> Iterator[Callable[[], Chunk]]:
+        return iter(sorted(self._plan_step_reads(case), key=lambda read: read.args))
 
-    def _step_reads(self, case: Case) -> Iterator[partial[Chunk]]:
+    def _plan_step_reads(self, case: Case) -> Iterator[partial[Chunk]]:
         def read(start: int) -> Chunk:
             return [start], [self.read(case, start, real_only=True, compact=True)]
 
@@ -128,48 +139,55 @@ class Windows(PlainWindows):
                 yield partial(read, start)
 
 
-def _consist_of_frames(clips: ClipPlan) -> bool:
-    """Whether windows can be put together from frames: they hold only the video; other streams depend on the window."""
-    alone = all(name in LOADED_STREAMS for name in clips.spec.streams)
-    return alone and not (clips.steps or clips.framing or clips.features)
+def _can_share_frames(clips: ClipPlan) -> bool:
+    """Return whether windows can be assembled from cached frames. Derived streams depend on the window, and cannot."""
+    has_only_loaded_streams = all(name in LOADED_STREAMS for name in clips.spec.streams)
+    return has_only_loaded_streams and not (clips.steps or clips.framing or clips.features)
 
 
 class _SharedFrames:
-    """Reads windows that overlap or interleave, and each of their frames once, since a decoder cannot go back.
+    """A frame cache for overlapping or interleaved windows. Each frame is read once, as a decoder cannot go back.
 
-    A frame's key is twice its number, plus 1 unless it stands for padding.
+    A frame's key is ``2 * index + is_real``, where ``is_real`` is 0 for padding.
     """
 
     def __init__(self, case: Case, clips: ClipPlan) -> None:
         self._case = case
         self._clips = clips
         self._keys = np.zeros(0, np.int64)
-        self._held: Sample = {}
+        self._cached: Sample = {}
 
     def read_windows(self, starts: Sequence[int]) -> list[Sample]:
-        """Return windows without annotation, and forget the frames before them. DataError: a frame cannot be read."""
+        """Return windows without annotation, and evict the frames before them. Raises `DataError` if unreadable."""
         clips = self._clips
-        wanted = np.stack([2 * indices + real for indices, real in (clips.window(self._case, each) for each in starts)])
-        is_kept = self._keys >= wanted.min()
+        windows = (clips.window(self._case, start) for start in starts)
+        window_keys = np.stack([2 * indices + is_real for indices, is_real in windows])
+        is_kept = self._keys >= window_keys.min()
         self._keys = self._keys[is_kept]
-        self._held = _cut(self._held, is_kept)
-        if len(new := np.setdiff1d(wanted, self._keys)):
-            read = load_sample(self._case, new // 2, new % 2 == 1, clips, masks=False, compact=True)
-            self._held = _join(self._held, read) if len(self._keys) else read
-            self._keys = np.append(self._keys, new)
-        places = (wanted[..., None] == self._keys).argmax(-1)
-        return [_cut(self._held, own) for own in places]
+        self._cached = _select_frames(self._cached, is_kept)
+        missing_keys = np.setdiff1d(window_keys, self._keys)
+        if len(missing_keys):
+            loaded = load_sample(self._case, missing_keys // 2, missing_keys % 2 == 1, clips, masks=False, compact=True)
+            self._cached = _concatenate_frames(self._cached, loaded) if len(self._keys) else loaded
+            self._keys = np.append(self._keys, missing_keys)
+        cache_indices = (window_keys[..., None] == self._keys).argmax(-1)
+        return [_select_frames(self._cached, indices) for indices in cache_indices]
 
 
-def _cut(sample: Sample, part: Array) -> Sample:
-    """Return some frames of a sample."""
-    cut = sample | {key: torch.from_numpy(sample[key].numpy()[part]) for key in _OF_FRAMES if key in sample}
-    return cut | {key: {name: each[part] for name, each in sample[key].items()} for key in _TARGETS if key in sample}
+def _select_frames(sample: Sample, indices: Array) -> Sample:
+    """Select frames of a sample, by their indices or by a boolean mask."""
+    selected = sample | {
+        key: torch.from_numpy(sample[key].numpy()[indices]) for key in _PER_FRAME_KEYS if key in sample
+    }
+    for key in _PER_FRAME_TARGET_KEYS:
+        if key in sample:
+            selected[key] = {name: values[indices] for name, values in sample[key].items()}
+    return selected
 
 
-def _join(first: Sample, second: Sample) -> Sample:
-    """Return the frames of one sample, and then those of another."""
-    joined = first | {key: torch.cat([first[key], second[key]]) for key in _OF_FRAMES}
-    for key in _TARGETS:
+def _concatenate_frames(first: Sample, second: Sample) -> Sample:
+    """Concatenate two samples along time."""
+    joined = first | {key: torch.cat([first[key], second[key]]) for key in _PER_FRAME_KEYS}
+    for key in _PER_FRAME_TARGET_KEYS:
         joined[key] = {name: torch.cat([value, second[key][name]]) for name, value in first[key].items()}
     return joined

@@ -1,4 +1,4 @@
-"""The files of predictions: masks, written frame by frame as they come, and tables."""
+"""Write predictions to files: masks as palette PNGs, block by block, and the table of all videos."""
 
 import json
 import math
@@ -21,8 +21,11 @@ from medvid_core.io.json import read_json, write_json
 from medvid_core.io.tables import read_rows, write_rows
 from medvid_core.metrics.base import Integers
 
-TABLE, LIST = "prediction.csv", "predictions.csv"
-"""What is predicted for one video, in its folder; and for all videos, beside their folders."""
+TABLE = "prediction.csv"
+"""The results for one video, in its folder."""
+
+SUMMARY_TABLE = "predictions.csv"
+"""The results for all videos, beside their folders."""
 
 
 def read_mask(path: Path) -> Array:
@@ -36,19 +39,22 @@ def _decode_mask(path: str) -> Array:
 
 
 def write_list(out: Path) -> Path | None:
-    """Write one table of all predictions in a folder, those of earlier commands too; return the file, None for none."""
+    """Merge the tables of all videos in a folder, also from earlier commands. Return the file; None without any.
+
+    Videos with unreliable masks come first, sorted by their estimated Dice.
+    """
     rows = []
     for table in sorted(out.glob(f"*/{TABLE}")):
         model = read_json(table.with_name(MADE)).get("model", {})
-        made = {"folder": table.parent.name, "model": f"{model.get('name')} {model.get('weights', '')[:8]}"}
+        provenance = {"folder": table.parent.name, "model": f"{model.get('name')} {model.get('weights', '')[:8]}"}
         if "calibration" in model:  # the weights are those of the uncalibrated model
-            made["model"] += f" calibration {model['calibration'][:8]}"
-        rows += [{**made, **row} for row in read_rows(table)]
+            provenance["model"] += f" calibration {model['calibration'][:8]}"
+        rows += [{**provenance, **row} for row in read_rows(table)]
     if not rows:
         return None
     rows.sort(key=lambda row: float(row["estimated_dice"]) if row.get("doubtful") == "yes" else math.inf)
-    write_rows(out / LIST, rows)
-    return out / LIST
+    write_rows(out / SUMMARY_TABLE, rows)
+    return out / SUMMARY_TABLE
 
 
 def write_masks(
@@ -61,7 +67,7 @@ def write_masks(
 
     Args:
         blocks: from `segment_case`.
-        folder: where to.
+        folder: the folder for the PNG files.
         classes: of the output; with one (binary) the masks hold 0 and 1.
         names: of all frames of the video.
 
@@ -71,16 +77,17 @@ def write_masks(
     folder.mkdir(parents=True, exist_ok=True)
     checksums = dict.fromkeys(names, 0)
 
-    def write_frame(counted: tuple[int, Array, Integers]) -> tuple[Path, Integers]:
-        frame, mask, pixels = counted
+    def write_frame(frame_result: tuple[int, Array, Integers]) -> tuple[Path, Integers]:
+        frame, mask, pixels = frame_result
         mask = np.array(mask, order="C")
-        save_mask(mask, file := folder / f"{names[frame]}.png", classes)
+        file = folder / f"{names[frame]}.png"
+        save_mask(mask, file, classes)
         get_held_frames().offer_image(FileVersion.of(str(file)), mask)
         checksums[names[frame]] = zlib.crc32(mask.data)
         return file, pixels
 
     def write(block: FrameBlock) -> list[tuple[Path, Integers]]:
-        map_frames = map_on_cores if block.probabilities.is_cuda else map  # else the network has a use for all cores
+        map_frames = map_on_cores if block.probabilities.is_cuda else map  # a network on the CPU needs all cores
         return list(map_frames(write_frame, while_wanted(block.count_masks())))
 
     frames = [frame for block in map_behind(write, blocks) for frame in block]
@@ -89,11 +96,13 @@ def write_masks(
 
 
 def save_mask(mask: Array, file: Path, classes: Sequence[str]) -> None:
-    """Write the classes of one frame, uint8 [H,W].
+    """Write the label map of one frame, uint8 [H,W], as a palette PNG.
 
-    Their names go into a chunk ``mdVD``, which is unsafe to copy: a program that changes the pixels must drop it.
+    The class names go into the private PNG chunk ``mdVD``, which marks the mask as model-labelled. Its name declares it
+    unsafe to copy, so an editor that changes the pixels must drop it.
     """
-    image, mark = Image.fromarray(mask), PngImagePlugin.PngInfo()
+    image = Image.fromarray(mask)
     image.putpalette(palette(len(classes)).tobytes())  # mode L becomes P, its values unchanged
-    mark.add(b"mdVD", json.dumps(list(classes)).encode())
-    image.save(file, compress_type=zlib.Z_RLE, pnginfo=mark)  # masks are runs: faster than the default, and no larger
+    png_info = PngImagePlugin.PngInfo()
+    png_info.add(b"mdVD", json.dumps(list(classes)).encode())
+    image.save(file, compress_type=zlib.Z_RLE, pnginfo=png_info)  # for masks, faster than the default and no larger

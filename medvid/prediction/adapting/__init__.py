@@ -1,11 +1,15 @@
-"""Make a model hold on the videos of other scanners, and say when it does not.
+"""Test-time normalisation and label-free quality estimation, for videos from other scanners than those of training.
 
-- After training, ``fitting`` records the `ScannerForm` (``form``) from the ``appearance`` of the training videos.
-- Before the network, ``timeline`` divides a video into stretches, and ``matching`` brings each into that form with a
-  `Warp` (``warp``). If the network is unsure, ``choosing`` tries the stretch as it is, and turned.
-- After the network, ``quality`` estimates the Dice of the masks, and ``judging`` says which are doubtful.
-- ``changes`` imitates other scanners, to fit that estimate and to show in the report where a model breaks.
+- After training, ``fitting`` stores the appearance statistics of the training videos as a `ScannerForm` (``form``).
+  ``appearance`` measures them for one video.
+- Before the network, ``timeline`` cuts a video into temporal segments (``stretches``), and ``matching`` normalises each
+  to those statistics with a `Warp` (``warp``). If the network's confidence is low, ``choosing`` also tries the segment
+  unchanged, flipped and rotated.
+- After the network, ``quality`` estimates the Dice of the masks, and ``judging`` flags the unreliable ones.
+- ``changes`` simulates other scanners, to fit that estimate and for the robustness test in the report.
+- ``levels`` and ``reading`` normalise the intensity range and the orientation of files, and ``unusable`` warns of input
+  that no normalisation can repair.
 
-An exported script runs copies of most of these modules without PyTorch; the export of medvid-deploy ships them. So they
-take a block's probabilities with ``np.asarray``, and what they need of the core has a stand-in there.
+The script that medvid-deploy exports runs copies of most of these modules without PyTorch. So they read a block's
+probabilities with ``np.asarray``, and whatever they import from the core has a replacement in that script.
 """

@@ -1,4 +1,4 @@
-"""What a video looks like, as far as a scanner and its settings decide that. It is measured on a few small frames."""
+"""Appearance statistics of a video that depend on the scanner and its settings, measured on a few small frames."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -14,26 +14,29 @@ from medvid_core.config.settings import ClipConfig
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import each_image
 
-_SIDE = 192
+_THUMBNAIL_SIDE = 192
 """The longer side, in pixels, to which frames are reduced."""
 
-_GREY, _STILL = 3.0, 4
-"""In grey values: the mean difference between the channels of a grey video, and the noise of a frozen one."""
+_MAX_GREY_CHANNEL_DIFFERENCE = 3.0
+"""A video is grey if its colour channels differ from its luma by less than this, in grey levels, summed over RGB."""
+
+_MAX_FROZEN_NOISE = 4
+"""A pixel moves if it varies by more than this many grey levels over time."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Appearance:
-    """The measurements of one video.
+    """The appearance statistics of one video. Its *image area* is the region of the screen that shows the patient.
 
     Attributes:
         size: the height and width of its frames.
-        frame: the part of them that the model would see without any adaptation.
-        picture: the part of the screen that shows the patient, at the reduced size.
-        outline: the corners (x, y) of that part in the video's pixels, [N,2].
-        is_grey: whether the picture has no colour.
-        tone: the grey values, from 0 to 1, at the picture's median and near its brightest.
-        moves: whether the picture differs between the frames.
-        is_on_plain_ground: whether most of what surrounds the picture has one grey value, unlike dark tissue.
+        frame: the crop that the model would see without any normalisation.
+        picture: the image area, at the reduced size.
+        outline: the corners (x, y) of the image area in the video's pixels, [N,2].
+        is_grey: whether the image area has no colour.
+        tone: the median and the 99th percentile of its grey values, from 0 to 1.
+        moves: whether it differs between the frames.
+        has_plain_background: whether most of its surroundings have a single grey value, unlike dark tissue.
     """
 
     size: tuple[int, int]
@@ -43,11 +46,11 @@ class Appearance:
     is_grey: bool
     tone: tuple[float, float]
     moves: bool
-    is_on_plain_ground: bool
+    has_plain_background: bool
 
     @property
     def edges(self) -> Floats:
-        """The left, top, right and bottom edge of the picture, as shares of the frame."""
+        """The left, top, right and bottom edge of the image area, as fractions of the frame."""
         corners = (self.outline + 0.5 - (self.frame.left, self.frame.top)) / (self.frame.width, self.frame.height)
         return np.concatenate([corners.min(0), corners.max(0)])
 
@@ -57,51 +60,56 @@ class Appearance:
         return not self.moves and self.tone[1] - self.tone[0] < 1 / 255
 
 
-def spread_frames(video: Case, count: int, stretch: range | None = None) -> list[int]:
-    """Return up to ``count`` frames of a video or a stretch, at uneven steps that meet several phases of a beat."""
-    frames = stretch or range(video.frames)
-    return sorted({frames[int(len(frames) * ((number + 0.5) / count) ** 1.15)] for number in range(count)})
+def spread_frames(video: Case, count: int, segment: range | None = None) -> list[int]:
+    """Return up to ``count`` frames of a video or a segment. Uneven steps avoid hitting one phase of each heartbeat."""
+    frames = segment or range(video.frames)
+    return sorted({frames[int(len(frames) * ((index + 0.5) / count) ** 1.15)] for index in range(count)})
 
 
 def measure_video(video: Case, frames: Sequence[int], clip: ClipConfig) -> Appearance:
-    """Measure some frames of a video, cropped and blacked out as the settings say. DataError: they cannot be read."""
+    """Measure frames of a video, cropped and blacked out as in ``clip``. Raises `DataError` if they are unreadable."""
     source = video.streams["video"] if clip.black_out else replace(video.streams["video"], as_recorded=True)
     return measure_frames((image for _, image in each_image(source, frames)), find_crop(video, clip))
 
 
 def measure_frames(frames: Iterable[Array], crop: Box | None = None) -> Appearance:
     """Measure frames of one video, each uint8 [H,W,3]."""
-    small = []
+    thumbnails = []
     for image in frames:
         box = crop or Box(0, 0, *image.shape[:2])
         extent = np.array([box.width, box.height])
-        reduced = np.rint(extent * min(1, _SIDE / extent.max())).clip(1).astype(int)
-        method = cv2.INTER_AREA if extent.max() > 2 * _SIDE else cv2.INTER_LINEAR
-        small.append(cv2.resize(box.cut_image(image), reduced.tolist(), interpolation=method))
-    levels = [sum(cv2.mean(each)) for each in small]
-    # While a video fades in, its lettering would seem to move. While the probe is lifted, the picture seems small.
-    least = 0.6 * sorted(levels)[9 * len(levels) // 10]
-    small = [each for each, level in zip(small, levels, strict=True) if level >= least]
-    grey = np.stack([cv2.cvtColor(each, cv2.COLOR_RGB2GRAY) for each in small])
-    picture = find_picture(grey)
-    around = grey[0][~picture.inside]
-    is_on_plain_ground = bool(around.size and np.median(abs(around - np.median(around))) < 1)
-    inside = (picture.inside | (not is_on_plain_ground)).view(np.uint8)  # it may be a lesion in dark tissue
-    colour = max(
-        sum(cv2.mean(cv2.absdiff(each, cv2.merge([plane] * 3)), inside))
-        for each, plane in zip(small, grey, strict=True)
+        reduced_extent = np.rint(extent * min(1, _THUMBNAIL_SIDE / extent.max())).clip(1).astype(int)
+        method = cv2.INTER_AREA if extent.max() > 2 * _THUMBNAIL_SIDE else cv2.INTER_LINEAR
+        thumbnails.append(cv2.resize(box.cut_image(image), reduced_extent.tolist(), interpolation=method))
+
+    # Drop dark frames. During a fade-in, burnt-in text would seem to move; with a lifted probe, the area seems small.
+    levels = [sum(cv2.mean(thumbnail)) for thumbnail in thumbnails]
+    min_level = 0.6 * sorted(levels)[9 * len(levels) // 10]
+    thumbnails = [thumbnail for thumbnail, level in zip(thumbnails, levels, strict=True) if level >= min_level]
+
+    grey = np.stack([cv2.cvtColor(thumbnail, cv2.COLOR_RGB2GRAY) for thumbnail in thumbnails])
+    image_area = find_picture(grey)
+    surroundings = grey[0][~image_area.inside]
+    has_plain_background = bool(surroundings.size and np.median(abs(surroundings - np.median(surroundings))) < 1)
+    # Without a plain background, the detected area may be a lesion in dark tissue, so the whole frame is measured.
+    measured_mask = (image_area.inside | (not has_plain_background)).view(np.uint8)
+    channel_difference = max(
+        sum(cv2.mean(cv2.absdiff(thumbnail, cv2.merge([plane] * 3)), measured_mask))
+        for thumbnail, plane in zip(thumbnails, grey, strict=True)
     )
-    counts = np.sum([cv2.calcHist([plane], [0], inside, [256], [0, 256]) for plane in grey], axis=0).cumsum()
-    median, bright = np.searchsorted(counts, counts[-1] * np.array([0.5, 0.99])) / 255
-    outward = 0.5 * np.sign(picture.outline - picture.outline.mean(0))  # from the centres of pixels to their corners
-    calm = [cv2.blur(plane, (3, 3)) for plane in grey]  # the noise of a recording is no movement
+    histograms = [cv2.calcHist([plane], [0], measured_mask, [256], [0, 256]) for plane in grey]
+    cumulative_counts = np.sum(histograms, axis=0).cumsum()
+    median, bright = np.searchsorted(cumulative_counts, cumulative_counts[-1] * np.array([0.5, 0.99])) / 255
+    outward = 0.5 * np.sign(image_area.outline - image_area.outline.mean(0))  # from pixel centres to pixel corners
+    denoised = [cv2.blur(plane, (3, 3)) for plane in grey]  # so that noise does not count as movement
+    moving_fraction = np.mean(np.ptp(denoised, axis=0)[image_area.inside] > _MAX_FROZEN_NOISE)
     return Appearance(
         size=(image.shape[0], image.shape[1]),
         frame=box,
-        picture=picture,
-        outline=(picture.outline + outward + 0.5) * extent / reduced - 0.5 + (box.left, box.top),
-        is_grey=colour < _GREY,
+        picture=image_area,
+        outline=(image_area.outline + outward + 0.5) * extent / reduced_extent - 0.5 + (box.left, box.top),
+        is_grey=channel_difference < _MAX_GREY_CHANNEL_DIFFERENCE,
         tone=(float(median), float(bright)),
-        moves=bool(np.mean(np.ptp(calm, axis=0)[picture.inside] > _STILL) > 0.002),
-        is_on_plain_ground=is_on_plain_ground,
+        moves=bool(moving_fraction > 0.002),
+        has_plain_background=has_plain_background,
     )

@@ -1,4 +1,4 @@
-"""A standard set of changes that make a video, with its annotation, look as if it came from another scanner."""
+"""A fixed set of perturbations that simulate another scanner, applied to a video together with its annotation."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -20,8 +20,8 @@ from medvid_core.errors import DataError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Change:
-    """A movement about the centre of the frame, and then new pixels.
+class Perturbation:
+    """An affine transform about the centre of the frame, followed by a change of the pixel values.
 
     Attributes:
         zoom: the factors on x and y; a negative one flips that axis.
@@ -36,11 +36,12 @@ class Change:
     paint: Callable[[Array, int], Array] = lambda frame, seed: frame
 
 
-def _write_lettering(frame: Array, seed: int) -> Array:
+def _burn_in_text(frame: Array, seed: int) -> Array:
+    """Draw scanner settings and an ECG trace onto a frame, as in a screen capture."""
     height, width = frame.shape[:2]
     for line, text in enumerate(("FR 50Hz", "15cm", "2D 64%", "C 50", "P Low")):
-        place = (width // 100, height * (line + 2) // 14)
-        cv2.putText(frame, text, place, cv2.FONT_HERSHEY_SIMPLEX, width / 1100, (230, 230, 230), 1, cv2.LINE_AA)
+        origin = (width // 100, height * (line + 2) // 14)
+        cv2.putText(frame, text, origin, cv2.FONT_HERSHEY_SIMPLEX, width / 1100, (230, 230, 230), 1, cv2.LINE_AA)
     x = np.arange(width // 20, width // 2)
     trace = np.column_stack([x, height * (0.97 - 0.05 * np.sin(25 * x / width + seed) ** 20)])
     return cv2.polylines(frame, [trace.astype(np.int32)], False, (60, 220, 120))
@@ -54,7 +55,7 @@ def _smooth(frame: Array, seed: int) -> Array:
     return cv2.GaussianBlur(frame, (0, 0), 0.01 * max(frame.shape))
 
 
-def _clutter(frame: Array, seed: int) -> Array:
+def _add_clutter(frame: Array, seed: int) -> Array:
     video = frame.transpose(2, 0, 1)[None]
     cluttered = apply_change(Clutter.draw(video.shape, np.random.default_rng(seed)), Pixels(video[None]))
     return np.asarray(cluttered.frames[0, 0].transpose(1, 2, 0))
@@ -64,38 +65,41 @@ def _tint(frame: Array, seed: int) -> Array:
     return np.asarray(frame * np.array([1.0, 0.85, 0.65], np.float32), np.uint8)
 
 
-CHANGES: Mapping[str, Change] = {
-    "on a whole screen": Change(canvas=(1.3, 1.5), paint=_write_lettering),
-    "smaller": Change(zoom=(0.7, 0.7)),
-    "tilted": Change(tilt_deg=20),
-    "mirrored": Change(zoom=(-1, 1)),
-    "upside down": Change(zoom=(1, -1)),
-    "darker": Change(paint=_darken),
-    "smoothed": Change(paint=_smooth),
-    "cluttered": Change(paint=_clutter),
-    "tinted": Change(paint=_tint),
+CHANGES: Mapping[str, Perturbation] = {
+    "on a whole screen": Perturbation(canvas=(1.3, 1.5), paint=_burn_in_text),
+    "smaller": Perturbation(zoom=(0.7, 0.7)),
+    "tilted": Perturbation(tilt_deg=20),
+    "mirrored": Perturbation(zoom=(-1, 1)),
+    "upside down": Perturbation(zoom=(1, -1)),
+    "darker": Perturbation(paint=_darken),
+    "smoothed": Perturbation(paint=_smooth),
+    "cluttered": Perturbation(paint=_add_clutter),
+    "tinted": Perturbation(paint=_tint),
 }
 
 
 def change_case(case: Case, name: str, seed: int) -> Case:
-    """Return a video, or a study, whose frames are changed as they are read. DataError: it cannot be opened."""
+    """Return a video or study whose frames are perturbed as they are read. Raises `DataError` if it is unreadable."""
     if case.clips:
         clips = list(case.clips)
-        for place, video in enumerate(case.clips):
+        for index, video in enumerate(case.clips):
             with suppress(DataError):  # a study is scored without the videos that cannot be opened
-                clips[place] = change_case(video, name, seed)
+                clips[index] = change_case(video, name, seed)
         return replace(case, clips=tuple(clips), streams=clips[0].streams)
-    change = CHANGES[name]
-    warp = _build_warp(change, frame_size(case), seed)
-    moved = warp.move_case(replace(case, streams={key: each for key, each in case.streams.items() if key != "fan"}))
+    perturbation = CHANGES[name]
+    warp = _build_warp(perturbation, frame_size(case), seed)
+    moved = warp.move_case(replace(case, streams={key: stream for key, stream in case.streams.items() if key != "fan"}))
     source = moved.streams["video"]
     painted = replace(source, reader=f"{__name__}:read_painted", options=(source, name, seed))
-    spacing = case.spacing and (case.spacing[0] / abs(change.zoom[1]), case.spacing[1] / abs(change.zoom[0]))
+    spacing = case.spacing and (
+        case.spacing[0] / abs(perturbation.zoom[1]),
+        case.spacing[1] / abs(perturbation.zoom[0]),
+    )
     return replace(moved, streams={**moved.streams, "video": painted, **_move_fan(case, warp)}, spacing=spacing)
 
 
 def _move_fan(case: Case, warp: Warp) -> dict[str, Source]:
-    """Return the stream ``fan`` with the moved rectangle of the video's fan mask; nothing if it has no usable one."""
+    """Return the stream ``fan`` with the transformed bounding box of the fan mask; empty without a usable mask."""
     try:
         box = fan_box(case, "mask")
     except DataError:
@@ -103,22 +107,22 @@ def _move_fan(case: Case, warp: Warp) -> dict[str, Source]:
     assert box is not None
     corners = np.array([(box.left + x, box.top + y) for x in (0, box.width) for y in (0, box.height)])
     moved = np.rint(warp.move_points(corners - 0.5)[:, ::-1] + 0.5).astype(int).clip(0, warp.size)
-    numbers = (*moved.min(0).tolist(), *np.ptp(moved, axis=0).clip(1).tolist())
-    return {"fan": Source(reader="", kind="numbers", options=numbers)}
+    box_values = (*moved.min(0).tolist(), *np.ptp(moved, axis=0).clip(1).tolist())
+    return {"fan": Source(reader="", kind="numbers", options=box_values)}
 
 
-def _build_warp(change: Change, size: tuple[int, int], seed: int) -> Warp:
+def _build_warp(perturbation: Perturbation, size: tuple[int, int], seed: int) -> Warp:
     height, width = (
-        side + 2 * round(side * (factor - 1) / 2) for side, factor in zip(size, change.canvas, strict=True)
+        side + 2 * round(side * (factor - 1) / 2) for side, factor in zip(size, perturbation.canvas, strict=True)
     )
-    linear = cv2.getRotationMatrix2D((0, 0), change.tilt_deg * (-1) ** seed, 1)[:, :2] * change.zoom
+    linear = cv2.getRotationMatrix2D((0, 0), perturbation.tilt_deg * (-1) ** seed, 1)[:, :2] * perturbation.zoom
     shift = (np.array([width, height]) - 1) / 2 - linear @ (np.array(size[::-1]) - 1) / 2
     rows = to_rows(np.column_stack([linear, shift]))
     return Warp(source_size=size, rows=rows, canvas=(height, width), size=(height, width))
 
 
 def read_painted(source: Source, frames: Sequence[int]) -> Array:
-    """Read the frames of a changed video."""
+    """Read the frames of a perturbed video."""
     moved, name, seed = source.options
     images = read_images(replace(moved, as_recorded=source.as_recorded), frames)
     for image in images:

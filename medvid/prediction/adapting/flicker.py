@@ -1,4 +1,8 @@
-"""Measure how much masks flicker: how often they jump away, and come back to what they were."""
+"""Measure temporal flicker in masks: how often they jump to another shape and then jump back.
+
+A pixel that changes its class for a single frame always counts. A longer *excursion* of the whole mask counts only if
+one of the same length recurs, as it does when the prediction depends on a frame's position in its window.
+"""
 
 import math
 from collections import deque
@@ -7,69 +11,76 @@ import numpy as np
 
 from medvid_core.arrays import Array
 
-_REMEMBERED = 128
-"""So many masks are remembered, which is twice as many as a long window has."""
+_HISTORY_LENGTH = 128
+"""The number of earlier masks that are kept: twice the length of a long window."""
 
-_JUMP = 0.2
-"""Masks jump if this share of their largest area changes at once."""
+_JUMP_FRACTION = 0.2
+"""Masks jump if this fraction of their largest area changes at once."""
 
-_PLATEAU = 1.5
-"""Masks that go on to differ by this many times their jump are moving, as in a fast heartbeat."""
+_MAX_PLATEAU_RATIO = 1.5
+"""If the difference grows to this many times the jump, the masks are really moving, as in a fast heartbeat."""
 
 
-class Flicker:
+class FlickerMeter:
     """Counts the pixels that flicker in consecutive masks, in memory that does not grow with their number."""
 
     def __init__(self) -> None:
-        self._next_frame, self._flickering, self._area, self._largest = 0, 0.0, 0, 0.0
-        self._latest = deque[Array](maxlen=2)
-        self._earlier = deque[Array](maxlen=_REMEMBERED)
-        self._counted = deque[float](maxlen=_REMEMBERED)  # the flickering pixels of each earlier mask
+        self._next_frame = 0
+        self._flickering_pixels = 0.0
+        self._area = 0
+        self._largest_area = 0.0
+        self._last_two_masks = deque[Array](maxlen=2)
+        self._history = deque[Array](maxlen=_HISTORY_LENGTH)
+        self._counted_pixels = deque[float](maxlen=_HISTORY_LENGTH)  # the flickering pixels of each earlier mask
         self._latest_excursions: dict[int, tuple[int, float]] = {}  # by their length: the next frame, and the pixels
 
     @property
-    def share(self) -> float:
-        """The share of the masks' pixels that flicker; NaN without three masks in a row."""
-        return min(1.0, self._flickering / self._area) if self._area else math.nan
+    def fraction(self) -> float:
+        """The fraction of the masks' pixels that flicker; NaN without three consecutive masks."""
+        return min(1.0, self._flickering_pixels / self._area) if self._area else math.nan
 
-    def add(self, frame: int, mask: Array, small: Array) -> None:
-        """Take in the mask [H,W] of a frame, and what `shrink_classes` makes of it."""
-        if frame != self._next_frame or any(earlier.shape != mask.shape for earlier in self._latest):
-            for memory in (self._latest, self._earlier, self._counted, self._latest_excursions):
+    def add(self, frame: int, mask: Array, shrunk_mask: Array) -> None:
+        """Add the mask [H,W] of a frame, and its small version from `shrink_classes`."""
+        if frame != self._next_frame or any(earlier.shape != mask.shape for earlier in self._last_two_masks):
+            for memory in (self._last_two_masks, self._history, self._counted_pixels, self._latest_excursions):
                 memory.clear()
-        self._largest = max(self._largest, float(small.sum()))
-        if len(self._latest) == 2:
-            before, middle = self._latest
+        self._largest_area = max(self._largest_area, float(shrunk_mask.sum()))
+        if len(self._last_two_masks) == 2:
+            before, middle = self._last_two_masks
             self._area += int(np.count_nonzero(middle | mask))
-            self._count(range(-1, 0), int(np.count_nonzero((before == mask) & (middle != mask))))
-            self._count_if_repeated(frame, *self._find_excursion(small))
-        self._latest.append(mask)
-        self._earlier.append(small)
-        self._counted.append(0.0)
+            self._add_flicker(range(-1, 0), int(np.count_nonzero((before == mask) & (middle != mask))))
+            self._count_if_repeated(frame, *self._find_excursion(shrunk_mask))
+        self._last_two_masks.append(mask)
+        self._history.append(shrunk_mask)
+        self._counted_pixels.append(0.0)
         self._next_frame = frame + 1
 
     def _find_excursion(self, mask: Array) -> tuple[int, float]:
-        """If a mask jumps back to an earlier one, return the number of masks between, and their least difference."""
-        least, most, jump = math.inf, 0.0, _JUMP * self._largest
-        for between, earlier in enumerate(reversed(self._earlier)):
+        """If a mask jumps back to an earlier one, return the number of masks between, and the pixels that flickered."""
+        min_difference = math.inf
+        max_difference = 0.0
+        jump = _JUMP_FRACTION * self._largest_area
+        for num_between, earlier in enumerate(reversed(self._history)):
             difference = float(np.abs(earlier - mask).sum())
-            if between and least - 2 * difference > jump:
-                return between, least - 2 * difference
-            least, most = min(least, difference), max(most, difference)
-            if least <= jump or most > _PLATEAU * least:
+            if num_between and min_difference - 2 * difference > jump:
+                return num_between, min_difference - 2 * difference
+            min_difference = min(min_difference, difference)
+            max_difference = max(max_difference, difference)
+            if min_difference <= jump or max_difference > _MAX_PLATEAU_RATIO * min_difference:
                 break
         return 0, 0.0
 
     def _count_if_repeated(self, frame: int, length: int, pixels: float) -> None:
-        """Count an excursion together with the previous one of its length. A single one may be a real visit."""
-        previous, previous_pixels = self._latest_excursions.get(length, (-_REMEMBERED, 0.0))
+        """Count an excursion together with the previous one of its length. A single one may be a real change."""
+        previous, previous_pixels = self._latest_excursions.get(length, (-_HISTORY_LENGTH, 0.0))
         self._latest_excursions[length] = frame, pixels
-        if (gap := frame - previous) + length <= len(self._counted):
-            self._count(range(-length, 0), pixels)
-            self._count(range(-gap - length, -gap), previous_pixels)
+        gap = frame - previous
+        if gap + length <= len(self._counted_pixels):
+            self._add_flicker(range(-length, 0), pixels)
+            self._add_flicker(range(-gap - length, -gap), previous_pixels)
 
-    def _count(self, places: range, pixels: float) -> None:
-        """Count at least so many pixels in some of the earlier masks."""
-        for place in places:
-            self._flickering += max(0.0, pixels - self._counted[place])
-            self._counted[place] = max(pixels, self._counted[place])
+    def _add_flicker(self, indices: range, pixels: float) -> None:
+        """Raise the count of flickering pixels to at least ``pixels`` for the earlier masks at these indices."""
+        for index in indices:
+            self._flickering_pixels += max(0.0, pixels - self._counted_pixels[index])
+            self._counted_pixels[index] = max(pixels, self._counted_pixels[index])

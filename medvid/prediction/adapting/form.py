@@ -1,4 +1,4 @@
-"""The form of a model's training videos: summarise it, so that other videos can be brought into it."""
+"""Fit the appearance statistics of a model's training videos (`ScannerForm`), the target of test-time normalisation."""
 
 import math
 from collections.abc import Sequence
@@ -14,11 +14,19 @@ from medvid_core.models.training_videos import ScannerForm, Span
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import without_masks
 
-EDGES, TONES, FIELDS = ("left", "top", "right", "bottom"), ("median", "bright"), ("width_mm", "height_mm")
+# Keys of `ScannerForm.spans`.
+EDGES = ("left", "top", "right", "bottom")
+"""The edges of the image area, as fractions of the frame."""
+
+TONES = ("median", "bright")
+"""The median and the 99th percentile of the grey values."""
+
+FIELDS = ("width_mm", "height_mm")
+"""The field of view."""
 
 
 def read_form(info: ModelInfo) -> ScannerForm:
-    """Return the form of a model's pictures. For a file without one, it holds what the rest of the file tells."""
+    """Return a model's appearance statistics. If its file has none, they are approximated from its other fields."""
     if info.form.scanner:
         return info.form.scanner
     colour = info.pictures.statistics.get("colour")
@@ -28,7 +36,7 @@ def read_form(info: ModelInfo) -> ScannerForm:
 
 
 def assume_sectors(form: ScannerForm) -> ScannerForm:
-    """Return a form whose videos are upright sectors that fill their frames, as those of public data sets do."""
+    """Return statistics that assume upright sectors which fill their frames, as those of public data sets do."""
     spans = {
         name: Span(value, value, value) for name, value in zip((*EDGES, "lettering"), (0, 0, 1, 1, 0), strict=True)
     }
@@ -36,15 +44,19 @@ def assume_sectors(form: ScannerForm) -> ScannerForm:
 
 
 def summarise_form(videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[OutputSpec]) -> ScannerForm:
-    """Return the form of at least one video, as far as it does not depend on the network."""
-    looks, rare = [look for _, look in videos], len(videos) // 20
-    sector_deg = find_sector_direction(looks)
-    rows = [_list_measurements(video, look, sector_deg) for video, look in videos]
+    """Return the appearance statistics of at least one video, except those that depend on the network."""
+    appearances = [appearance for _, appearance in videos]
+    max_exceptions = len(videos) // 20  # 5 %
+    sector_deg = find_sector_direction(appearances)
+    rows = [_list_measurements(video, appearance, sector_deg) for video, appearance in videos]
     columns = {name: [row[name] for row in rows if name in row] for name in sorted(set().union(*rows))}
+    num_coloured = sum(not appearance.is_grey for appearance in appearances)
+    max_coloured = 0 if without_masks(outputs) else max_exceptions  # a label may depend on even a rare colour
+    num_frozen = sum(not appearance.moves for video, appearance in videos if video.frames > 2)
     return ScannerForm(
         sector_deg=sector_deg,
-        is_grey=sum(not look.is_grey for look in looks) <= (0 if without_masks(outputs) else rare),  # it may be a label
-        moves=sum(not look.moves for video, look in videos if video.frames > 2) <= rare,
+        is_grey=num_coloured <= max_coloured,
+        moves=num_frozen <= max_exceptions,
         is_sided=names_sides(outputs),
         spans={
             name: find_span(values) for name, values in columns.items() if 2 * len(values) > len(rows) or name == "tilt"
@@ -53,18 +65,22 @@ def summarise_form(videos: Sequence[tuple[Case, Appearance]], outputs: Sequence[
 
 
 def find_span(values: Sequence[float]) -> Span:
-    """Keep two digits only: the form is published, and an exact value could be traced to one recording."""
-    return Span(*(float(f"{each:.2g}") for each in np.quantile(values, (0.01, 0.5, 0.99)).round(4)))
+    """Return the 1st, 50th and 99th percentile, to two digits: a published exact value could identify a recording."""
+    return Span(*(float(f"{quantile:.2g}") for quantile in np.quantile(values, (0.01, 0.5, 0.99)).round(4)))
 
 
-def find_sector_direction(looks: Sequence[Appearance]) -> float | None:
+def find_sector_direction(appearances: Sequence[Appearance]) -> float | None:
     """Return the direction in which the videos' sectors open, or None if they show none.
 
     A third of the videos suffice, because dark or cropped sectors hide their flanks.
     """
-    found = [look.picture.direction_deg for look in looks if look.picture.direction_deg is not None]
-    counts = {way: sum(abs(wrap_angle(each - way)) < 12 for each in found) for way in (0.0, 180.0, 90.0, -90.0)}
-    return max(counts, key=counts.__getitem__) if 3 * max(counts.values()) > len(looks) else None
+    image_areas = [appearance.picture for appearance in appearances]
+    directions = [area.direction_deg for area in image_areas if area.direction_deg is not None]
+    counts = {
+        axis_deg: sum(abs(wrap_angle(direction - axis_deg)) < 12 for direction in directions)
+        for axis_deg in (0.0, 180.0, 90.0, -90.0)
+    }
+    return max(counts, key=counts.__getitem__) if 3 * max(counts.values()) > len(appearances) else None
 
 
 def wrap_angle(degrees: float) -> float:
@@ -72,12 +88,16 @@ def wrap_angle(degrees: float) -> float:
     return (degrees + 180) % 360 - 180
 
 
-def _list_measurements(video: Case, look: Appearance, sector_deg: float | None) -> dict[str, float]:
-    picture, frame = look.picture, look.frame
-    row = dict(zip((*EDGES, *TONES), (*look.edges, *look.tone), strict=True))
+def _list_measurements(video: Case, appearance: Appearance, sector_deg: float | None) -> dict[str, float]:
+    """Return one video's value for each key of `ScannerForm.spans` that applies to it."""
+    picture = appearance.picture
+    frame = appearance.frame
+    row = dict(zip((*EDGES, *TONES), (*appearance.edges, *appearance.tone), strict=True))
     row |= {"lettering": picture.lettering, "aspect": frame.width * video.shown_aspect / frame.height}
     if sector_deg is not None and picture.direction_deg is not None and picture.has_sharp_flanks:
         row["tilt"] = wrap_angle(picture.direction_deg - sector_deg)
     if video.spacing:
         row |= zip(FIELDS, (frame.width * video.spacing[1], frame.height * video.spacing[0]), strict=True)
-    return row | ({"fps": video.fps} if video.fps else {})
+    if video.fps:
+        row["fps"] = video.fps
+    return row

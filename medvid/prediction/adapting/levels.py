@@ -1,4 +1,4 @@
-"""Which values of a video become black and white, whatever its number type and its extreme values."""
+"""Robust intensity scaling to uint8: which values become black and white, whatever the dtype and the outliers."""
 
 import functools
 import math
@@ -15,18 +15,22 @@ from medvid_core.arrays import Array, Floats
 from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import image_size, read_images
 
-_RARE, _FENCE = 0.005, 0.25
-"""The share of the values at each end that may be outliers, and how far beyond the others they lie, in their range."""
+_OUTLIER_FRACTION = 0.005
+"""The fraction of the values at each end that may be outliers."""
 
-_SPECK = 9
+_FENCE_FACTOR = 0.25
+"""A value is an outlier if it lies beyond the other values by more than this fraction of their range."""
+
+_MAX_IGNORED_OUTLIERS = 9
 """Up to this many outliers in a frame, on average, have no effect on the scale."""
 
-_MOST_FRAMES, _MOST_PIXELS = 64, 2**22
-"""A longer or larger video is measured on evenly spread frames."""
+# A longer or larger video is measured on evenly spaced frames, within these two limits.
+_MAX_FRAMES = 64
+_MAX_PIXELS = 2**22
 
 
 class Levels(NamedTuple):
-    """The values of one video.
+    """The intensity range of one video.
 
     Attributes:
         low: the lower end of their range, without outliers.
@@ -41,13 +45,13 @@ class Levels(NamedTuple):
 
 @dataclass(frozen=True)
 class Scaling:
-    """How one video becomes bytes. It is the ``options`` of a source that `read_scaled` reads.
+    """How one video is scaled to uint8. It is the ``options`` of a source that `read_scaled` reads.
 
     Attributes:
         source: the video as it is stored.
         frames: its length.
-        is_deep: whether its own values are read, and not the bytes that its reader makes of them.
-        stretches: whether its values are spread from black to white even if they are bytes.
+        is_deep: whether its raw values of more than 8 bits are read, rather than its reader's conversion to uint8.
+        stretches: whether its contrast is stretched from black to white even if its values are bytes.
         known: its levels, if they are measured already. Those of files are measured when they are first read.
     """
 
@@ -63,48 +67,65 @@ class Scaling:
 
     def choose_frames(self) -> list[int]:
         """Return the frames on which the levels are measured."""
-        count = np.clip(_MOST_PIXELS // math.prod(image_size(self.source)), 3, _MOST_FRAMES)
+        count = np.clip(_MAX_PIXELS // math.prod(image_size(self.source)), 3, _MAX_FRAMES)
         return sorted(set(np.linspace(0, self.frames - 1, count).round().astype(int).tolist()))
 
     def measure(self) -> Levels:
-        """Return the levels. DataError: the video cannot be read."""
+        """Measure the levels. Raises `DataError` if the video cannot be read."""
         frames = self.choose_frames()
         values = self.read_values(frames)
         is_grey = np.array_equal(values[..., 0], values[..., -1], equal_nan=True)
         values = values[..., 0] if is_grey else values
         values = values[np.isfinite(values)]
         if self.is_deep and (not values.size or values.min() == values.max()):
-            read_images(self.source, [0])  # the reader refuses a blank file, but not a blank slice of a stack
+            read_images(self.source, [0])  # the reader raises for a blank file, but not for a blank slice of a stack
             return Levels(0.0, 0.0, 255.0)
         levels = measure_levels(values, len(frames))
         return levels if self.is_deep else levels._replace(white=255.0)
 
     def find_limits(self) -> tuple[float, float]:
         """Return the values that become black and white."""
-        low, high, white = self.known or _recall_levels(self)
+        low, high, white = self.known or _get_cached_levels(self)
         if white and (not self.stretches or high - low < white / 32):  # a black video must not be turned into noise
             return 0.0, white
-        return (low if self.stretches or not 0 < low < high / 2 else 0.0), high  # as in bytes, 0 is black
+        starts_near_zero = 0 < low < high / 2
+        black = 0.0 if starts_near_zero and not self.stretches else low  # as in bytes, 0 is black
+        return black, high
 
 
 def measure_levels(values: Floats, frames: int = 1) -> Levels:
     """Return the levels of the finite values of some frames. Without outliers, these are the smallest and largest."""
-    low, high = np.quantile(values, (_RARE, 1 - _RARE), method="nearest")
-    margin = (_FENCE + 1e-4) * (high - low) or math.inf  # no whole number lies on a fence, where rounding would decide
-    fences = float(low - margin), float(high + margin)
-    below, above = values < fences[0], values > fences[1]
-    values = values[~below & ~above]
-    low, high = float(values.min()), float(values.max())
-    white = 1.0 if high <= 1.001 else 255.0 if high <= 255.1 else 65535.0
+    low, high = np.quantile(values, (_OUTLIER_FRACTION, 1 - _OUTLIER_FRACTION), method="nearest")
+    margin = (_FENCE_FACTOR + 1e-4) * (
+        high - low
+    ) or math.inf  # no whole number lies on a fence, where rounding would decide
+    lower_fence = float(low - margin)
+    upper_fence = float(high + margin)
+    is_below = values < lower_fence
+    is_above = values > upper_fence
+    values = values[~is_below & ~is_above]
+    low = float(values.min())
+    high = float(values.max())
+
+    # Detect bytes that were saved as another type, with 255 scaled to 1, 255 or 65,535.
+    if high <= 1.001:
+        white = 1.0
+    elif high <= 255.1:
+        white = 255.0
+    else:
+        white = 65535.0
     as_bytes = values[:: 1 + len(values) // 10_000] * (255 / white)
     are_bytes = low > -0.001 * white and np.allclose(as_bytes, np.rint(as_bytes).clip(0, 255), atol=0.1)
+
     # Many outliers may be a small lesion. The scale then reaches to the fence, so that they stand out from the rest.
-    low = fences[0] if below.sum() > _SPECK * frames else low
-    high = fences[1] if above.sum() > _SPECK * frames else high
+    if is_below.sum() > _MAX_IGNORED_OUTLIERS * frames:
+        low = lower_fence
+    if is_above.sum() > _MAX_IGNORED_OUTLIERS * frames:
+        high = upper_fence
     return Levels(low, high, white if are_bytes and as_bytes.max() > 0.5 else 0.0)
 
 
-def _recall_levels(scaling: Scaling) -> Levels:
+def _get_cached_levels(scaling: Scaling) -> Levels:
     paths = scaling.source.paths
     files = FileVersion.of_frames(paths, scaling.frames, scaling.choose_frames() if len(paths) > 1 else [0])
     with suppress(TypeError):  # a plugin's options may not be hashable
@@ -114,16 +135,19 @@ def _recall_levels(scaling: Scaling) -> Levels:
 
 @functools.lru_cache(maxsize=32768)
 def _measure_once(scaling: Scaling, files: tuple[FileVersion, ...]) -> Levels:
+    """Measure the levels. ``files`` is only a cache key, so that a changed file is measured again."""
     return scaling.measure()
 
 
 def scale_video(video: Case, stretches: bool) -> Case:
-    """Return a video with robustly scaled values; see `Scaling.stretches`. DataError: it cannot be read."""
-    source, is_deep = video.streams["video"], has_deep_values(video, ignore_windows=stretches)
+    """Return a video with robustly scaled values; see `Scaling.stretches`. Raises `DataError` if it is unreadable."""
+    source = video.streams["video"]
+    is_deep = has_deep_values(video, ignore_windows=stretches)
     if not is_deep and not stretches:
         return video
     scaling = Scaling(source, video.frames, is_deep, stretches)
-    scaling = scaling if source.paths else replace(scaling, known=scaling.measure())
+    if not source.paths:  # only the levels of files can be cached
+        scaling = replace(scaling, known=scaling.measure())
     scaled = replace(source, reader=f"{__name__}:read_scaled", options=scaling)
     return replace(video, streams={**video.streams, "video": scaled})
 
@@ -132,6 +156,6 @@ def read_scaled(source: Source, frames: Sequence[int]) -> Array:
     """Read a source from `scale_video`. What is not a finite number becomes black."""
     scaling: Scaling = replace(source.options, source=replace(source.options.source, as_recorded=source.as_recorded))
     black, white = scaling.find_limits()
-    shares = np.nan_to_num((scaling.read_values(frames) - black) / (white - black), posinf=0)
-    images: Array = (255 * shares + 0.501).clip(0, 255).astype(np.uint8)  # halves round up in every number type
+    unit_values = np.nan_to_num((scaling.read_values(frames) - black) / (white - black), posinf=0)
+    images: Array = (255 * unit_values + 0.501).clip(0, 255).astype(np.uint8)  # halves round up in every number type
     return images[..., 0] if images.shape[-1] == 1 else images

@@ -2,9 +2,11 @@
 
 - *Uncertainty* is one minus the soft Dice between the probabilities of a class and its mask. The probabilities of an
   ensemble are a mean, so this includes the disagreement between its folds.
-- *Fragments* is the share of a mask that lies outside its largest piece. A class that should be there and is missing
-  counts as all fragments, and as wholly uncertain.
-- *Flicker* is the share of the masks' pixels that change their class and then change it back, see ``flicker.py``.
+- *Fragments* is the fraction of a mask that lies outside its largest connected component. An expected class that is
+  missing gets 1 for both fragments and uncertainty.
+- *Flicker* is the fraction of the masks' pixels that change their class and then change it back, see ``flicker.py``.
+
+The estimate is ``fit.dice * exp(-sum(fit.weights * (symptoms - fit.usual)))``, with the model's `QualityFit`.
 """
 
 import copy
@@ -14,7 +16,7 @@ from dataclasses import replace
 import cv2
 import numpy as np
 
-from medvid.prediction.adapting.flicker import Flicker
+from medvid.prediction.adapting.flicker import FlickerMeter
 from medvid.prediction.batching.masks import read_pixels, write_pixels
 from medvid.prediction.batching.summary import is_on_gpu
 from medvid.prediction.blocks import FrameBlock
@@ -23,11 +25,11 @@ from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.metrics import likeliest
 from medvid_core.models.training_videos import QualityFit
 
-_MOST_USUAL_FLICKER = 0.1
+_MAX_USUAL_FLICKER = 0.1
 """More flicker than this lowers the estimate even if the model has flickered as much on its own data."""
 
-_STEEPEST_UNFITTED = 2.5
-"""The largest weight of uncertainty without validation patients. A network is too sure of the few that it has seen."""
+_MAX_UNFITTED_WEIGHT = 2.5
+"""The largest weight of a symptom without validation patients. A network is overconfident on its training patients."""
 
 
 class Symptoms:
@@ -35,28 +37,28 @@ class Symptoms:
 
     def __init__(self) -> None:
         self._rows: list[list[tuple[float, float, float]]] = []
-        self.flicker = Flicker()
+        self.flicker = FlickerMeter()
 
     def add(self, block: FrameBlock) -> None:
-        """Take in some frames, which follow the earlier ones."""
+        """Add a block of frames, which must follow the earlier ones."""
         for frame, summary in zip(block.frames, block.summary, strict=True):
             self._rows.append(summary.symptoms)
             self.flicker.add(frame, summary.classes, summary.shrunk)
 
     @property
     def areas(self) -> Floats:
-        """The share of each frame that each class covers, [T,K]."""
+        """The fraction of each frame that each class covers, [T,K]."""
         return np.array(self._rows)[..., 0]
 
     def tabulate(self, is_expected: Bools) -> Floats:
         """Return uncertainty and fragments [T,K,2], given where a class is expected."""
-        found = np.array(self._rows)[..., 1:]
-        found[is_expected & (self.areas == 0)] = 1
-        return found
+        symptoms = np.array(self._rows)[..., 1:]
+        symptoms[is_expected & (self.areas == 0)] = 1
+        return symptoms
 
 
 def remove_strays(block: FrameBlock, labels: Sequence[int]) -> FrameBlock:
-    """Return a block without the small pieces of these classes. A piece near the largest in size stays."""
+    """Return a block without the stray components of these classes: those below a third of the largest one's area."""
     classes = {index: frame.classes.copy() for index, frame in enumerate(block.summary) if frame.has_fragments}
     if not classes:
         return block
@@ -64,7 +66,8 @@ def remove_strays(block: FrameBlock, labels: Sequence[int]) -> FrameBlock:
     maps = block.probabilities.clone() if on_gpu else copy.deepcopy(block.probabilities)
     for label in labels:
         masks = [mask == label for mask in classes.values()]
-        strays = dict(zip(classes, (map_on_cores if on_gpu else map)(_find_strays, masks), strict=True))
+        map_frames = map_on_cores if on_gpu else map
+        strays = dict(zip(classes, map_frames(_find_strays, masks), strict=True))
         counts = [len(indices) for indices in strays.values()]
         if not any(counts):
             continue
@@ -76,25 +79,25 @@ def remove_strays(block: FrameBlock, labels: Sequence[int]) -> FrameBlock:
         else:
             values = _erase_class(np.asarray(maps)[frames, :, rows, columns], label)
             np.asarray(maps)[frames, :, rows, columns] = values
-        for index, own in zip(strays, np.split(likeliest(values.T), np.cumsum(counts)[:-1]), strict=True):
-            classes[index].flat[strays[index]] = own
+        for index, new_classes in zip(strays, np.split(likeliest(values.T), np.cumsum(counts)[:-1]), strict=True):
+            classes[index].flat[strays[index]] = new_classes
     return replace(block, probabilities=maps)
 
 
 def _find_strays(mask: Bools) -> Array:
-    """Return the flat indices of the pixels in the small pieces of a mask."""
-    count, pieces = cv2.connectedComponents(mask.view(np.uint8))
-    if count <= 2:
+    """Return the flat indices of the pixels in the small connected components of a mask."""
+    count, components = cv2.connectedComponents(mask.view(np.uint8))
+    if count <= 2:  # the background, and at most one component
         return np.empty(0, int)
     indices = np.flatnonzero(mask)
-    numbers = pieces.ravel()[indices].astype(int)
-    areas = np.bincount(numbers)
-    strays: Array = indices[(areas < areas.max() / 3)[numbers]]
+    component_ids = components.ravel()[indices].astype(int)
+    areas = np.bincount(component_ids)
+    strays: Array = indices[(areas < areas.max() / 3)[component_ids]]
     return strays
 
 
 def _erase_class(values: Array, label: int) -> Array:
-    """Take a class out of the probabilities [N,K] of some pixels, in place, and return them."""
+    """Remove a class from the probabilities [N,K] of some pixels and renormalise them, in place. Return them."""
     channels = values.shape[1]
     values[:, min(label, channels - 1)] = 0
     if channels > 1:
@@ -111,8 +114,8 @@ def measure_symptoms(blocks: Iterable[FrameBlock], fit: QualityFit) -> Floats:
     symptoms = Symptoms()
     for block in blocks:
         symptoms.add(block)
-    found = symptoms.tabulate(np.isin(np.arange(symptoms.areas.shape[1]) + 1, fit.always))
-    return np.append(found.mean((0, 1)), symptoms.flicker.share)
+    per_mask = symptoms.tabulate(np.isin(np.arange(symptoms.areas.shape[1]) + 1, fit.always))
+    return np.append(per_mask.mean((0, 1)), symptoms.flicker.fraction)
 
 
 def estimate_dice(symptoms: Floats, fit: QualityFit) -> float:
@@ -122,11 +125,11 @@ def estimate_dice(symptoms: Floats, fit: QualityFit) -> float:
 
 def weigh_symptoms(symptoms: Floats, fit: QualityFit) -> Floats:
     """Return by how much each of the symptoms [...,3] lowers the logarithm of Dice. One that is NaN does not."""
-    usual = np.minimum(fit.usual, (1, 1, _MOST_USUAL_FLICKER))
-    weights = fit.weights if fit.patients else np.minimum(fit.weights, _STEEPEST_UNFITTED)
+    usual = np.minimum(fit.usual, (1, 1, _MAX_USUAL_FLICKER))
+    weights = fit.weights if fit.patients else np.minimum(fit.weights, _MAX_UNFITTED_WEIGHT)
     return np.asarray(np.nan_to_num(symptoms - usual) * weights)
 
 
 def apply_penalties(penalties: Floats, fit: QualityFit) -> Floats:
-    """Return the Dice that remains after these sums of `weigh_symptoms`."""
+    """Return the estimated Dice for these sums of `weigh_symptoms`."""
     return np.minimum(1.0, fit.dice * np.exp(-penalties))

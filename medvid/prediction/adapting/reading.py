@@ -1,8 +1,9 @@
-"""How a model reads files, so that a recording gives the same pictures in any format, orientation and number type.
+"""Harmonise the intensity range and orientation of files, so that format, orientation and dtype do not matter.
 
-Unlike the rest of a model's form, this is settled before training, and the training videos are read in this way too.
+The rules are stored in a model as its `Reading`. Unlike its other appearance statistics, they are determined before
+training, and also apply to the training videos. A *turn* is one of the eight flips and quarter rotations of a frame.
 
-Deep values are those of NIfTI, NRRD and MR DICOM that are not bytes. Bytes that were saved as another type (from 0 to
+*Deep* values are those of NIfTI, NRRD and MR DICOM that are not bytes. Bytes that were saved as another type (from 0 to
 1, 255 or 65,535) still count as bytes. Scaling clips values that lie beyond the central 99 % by more than a quarter of
 its range.
 
@@ -35,51 +36,68 @@ from medvid_core.models.training_videos import Reading, VideoForm
 _TURNS = np.array([np.diag([x, y])[::order] for order in (1, -1) for y in (1.0, -1.0) for x in (1.0, -1.0)])
 """The eight orientations of a frame, as maps of (x, y). The first changes nothing."""
 
-_MOST_HEADERS, _MOST_MEASURED = 256, 9
-"""The number of videos whose headers are read before training, and of those whose values are."""
+_MAX_HEADERS = 256
+"""The largest number of videos whose headers are read before training."""
 
-_SAME_PLANE, _NEAR_PLANE = 0.7, 0.5
-"""The cosines between the normals of planes that share one orientation, and of those that can still be compared."""
+_MAX_MEASURED_VIDEOS = 9
+"""The largest number of videos whose pixel values are read before training."""
 
-AS_DISPLAYED = (((1, 0, 0), (0, 1, 0)), ((1, 0, 0), (0, 0, -1)), ((0, 1, 0), (0, 0, -1)))
-"""How scanners store transverse, coronal and sagittal slices in DICOM. It holds for planes that training lacked."""
+_SAME_PLANE_COSINE = 0.7
+"""Two imaging planes share one orientation if the cosine between their normals is at least this."""
 
-_TURNED = "turned into the orientation of the training videos"
+_NEAR_PLANE_COSINE = 0.5
+"""The orientations of two planes can be compared if that cosine is above this."""
+
+STANDARD_PLANES = (((1, 0, 0), (0, 1, 0)), ((1, 0, 0), (0, 0, -1)), ((0, 1, 0), (0, 0, -1)))
+"""The standard DICOM directions of transverse, coronal and sagittal slices. Used for planes that training lacked."""
+
+_TURNED_STEP = "turned into the orientation of the training videos"
 
 
 def get_reading(info: ModelInfo) -> Reading:
-    """Return how a model reads files."""
+    """Return a model's rules for reading files."""
     return info.form.reading or Reading()
 
 
 def propose_turn(reading: Reading, pose: Pose) -> Floats | None:
-    """Return the map [2,2] that gives a pose the usual directions; None if it has them, or they are unknown."""
-    for planes in map(np.array, (reading.planes, AS_DISPLAYED) if reading.planes else ()):
-        if (cosines := _compare_planes(planes, pose.directions)).max() > _NEAR_PLANE:
-            number = (_TURNS @ pose.directions * planes[cosines.argmax()]).sum((1, 2)).argmax()
-            return _TURNS[number] if number else None
+    """Return the turn [2,2] that best aligns a pose with the training orientation; None if aligned or unknown."""
+    if not reading.planes:
+        return None
+    for planes in map(np.array, (reading.planes, STANDARD_PLANES)):
+        cosines = _compare_planes(planes, pose.directions)
+        if cosines.max() > _NEAR_PLANE_COSINE:
+            alignments = (_TURNS @ pose.directions * planes[cosines.argmax()]).sum((1, 2))
+            best_index = alignments.argmax()
+            return _TURNS[best_index] if best_index else None
     return None
 
 
 def find_turn(reading: Reading, pose: Pose | None) -> Floats | None:
-    """Return the proposed turn, unless a placeholder on either side leaves it in doubt."""
+    """Return the proposed turn, unless the video's or the model's orientation is only a placeholder."""
     if pose is None or pose.is_placeholder or (reading.is_made_up and not pose.is_made_up):
         return None
     return propose_turn(reading, pose)
 
 
 def survey_files(info: ModelInfo, videos: Sequence[Case]) -> VideoForm:
-    """Return the form that says how files are to be read; an empty one for plain videos, or with a preprocessor."""
-    some, deep, poses = () if info.preprocess else videos[:: 1 + len(videos) // _MOST_HEADERS], [], []
-    for video in some:
+    """Derive the `Reading` from the training files. The result is empty for plain videos, or with a preprocessor."""
+    sampled = () if info.preprocess else videos[:: 1 + len(videos) // _MAX_HEADERS]
+    deep_videos = []
+    poses = []
+    for video in sampled:
         with suppress(DataError):  # training will report it
-            deep += [video] if has_deep_values(video) else []
-            poses += [pose] if (pose := find_pose(video)) else []
-    votes = []
-    for video in deep[:: 1 + len(deep) // _MOST_MEASURED]:
+            if has_deep_values(video):
+                deep_videos.append(video)
+            if pose := find_pose(video):
+                poses.append(pose)
+
+    # Contrast is stretched if at least half of all videos are deep, and not merely bytes in another type.
+    is_truly_deep = []
+    for video in deep_videos[:: 1 + len(deep_videos) // _MAX_MEASURED_VIDEOS]:
         with suppress(DataError):
-            votes.append(not Scaling(video.streams["video"], video.frames, is_deep=True).measure().white)
-    stretches = bool(votes) and 2 * len(deep) * sum(votes) >= len(some) * len(votes)
+            is_truly_deep.append(not Scaling(video.streams["video"], video.frames, is_deep=True).measure().white)
+    stretches = bool(is_truly_deep) and 2 * len(deep_videos) * sum(is_truly_deep) >= len(sampled) * len(is_truly_deep)
+
     is_made_up = any(pose.is_placeholder for pose in poses) and all(pose.is_made_up for pose in poses)
     directions = []
     for pose in poses:
@@ -87,18 +105,19 @@ def survey_files(info: ModelInfo, videos: Sequence[Case]) -> VideoForm:
             turn = find_turn(get_reading(info), pose) if can_turn(info) else None  # fine-tuning keeps its orientation
             directions.append(pose.directions if turn is None else turn @ pose.directions)
     reading = Reading(stretches, _find_planes(np.array(directions)), is_made_up)
-    return VideoForm(reading if deep or poses else None)
+    return VideoForm(reading if deep_videos or poses else None)
 
 
 def _find_planes(directions: Floats) -> tuple[Any, ...]:
     """Group directions [N,2,3] by their plane, and return the commonest orientation of each group."""
     planes = []
     while len(directions):
-        are_alike = np.einsum("aij,bij->ab", directions, directions) > 1 + _SAME_PLANE
+        are_alike = np.einsum("aij,bij->ab", directions, directions) > 1 + _SAME_PLANE_COSINE
         central = are_alike.sum(1).argmax()
         mean = directions[are_alike[central]].mean(0)
-        planes.append(to_rows((mean / np.linalg.norm(mean, axis=1, keepdims=True)).round(1)))  # it is published
-        directions = directions[_compare_planes(directions, directions[central]) < _SAME_PLANE]
+        unit_directions = mean / np.linalg.norm(mean, axis=1, keepdims=True)
+        planes.append(to_rows(unit_directions.round(1)))  # rounded, since it is published with the model
+        directions = directions[_compare_planes(directions, directions[central]) < _SAME_PLANE_COSINE]
     return tuple(planes)
 
 
@@ -110,30 +129,32 @@ def _compare_planes(planes: Floats, other: Floats) -> Floats:
 
 
 def can_turn(info: ModelInfo) -> bool:
-    """Whether a model's videos may be turned. A fan mask beside a video would not turn with it."""
+    """Return whether a model's videos may be turned. A fan mask in a separate file would not turn with its video."""
     return info.fan_crop == "none"
 
 
 def harmonise_video(info: ModelInfo, video: Case) -> tuple[Case, Warp | None]:
-    """Return a video as the model reads it, with its labels, and how it was turned. DataError: it cannot be read."""
+    """Return a video and its labels scaled and turned for a model, and the turn. Raises `DataError` if unreadable."""
     if info.preprocess:
         return video, None
     reading = get_reading(info)
     scaled = scale_video(video, reading.stretches)
-    if not can_turn(info) or (turn := find_turn(reading, find_pose(video))) is None:
+    turn = find_turn(reading, find_pose(video)) if can_turn(info) else None
+    if turn is None:
         return scaled, None
-    size, order = image_size(video.streams["video"]), 1 if turn[0, 0] else -1
+    size = image_size(video.streams["video"])
+    order = 1 if turn[0, 0] else -1  # -1 if the turn swaps x and y
     shift = np.maximum(0, -turn @ np.subtract(size[::-1], 1))
     height, width = size[::order]
     rows = to_rows(np.column_stack([turn, shift]))
     warp = Warp(source_size=size, rows=rows, canvas=(height, width), size=(height, width))
     spacing = video.spacing and (video.spacing if order == 1 else (video.spacing[1], video.spacing[0]))
-    notes = (*video.notes, f"the header states another orientation, so the video is {_TURNED}")
+    notes = (*video.notes, f"the header states another orientation, so the video is {_TURNED_STEP}")
     return replace(warp.move_case(scaled), spacing=spacing, pixel_aspect=video.pixel_aspect**order, notes=notes), warp
 
 
 def harmonise_all(info: ModelInfo, videos: Sequence[Case]) -> Sequence[Case]:
-    """Return the videos that a model learns from, with their labels, as they are to be read according to its form."""
+    """Apply `harmonise_video` to the training videos and their labels."""
 
     def harmonise(video: Case) -> Case:
         if video.clips:
@@ -145,19 +166,21 @@ def harmonise_all(info: ModelInfo, videos: Sequence[Case]) -> Sequence[Case]:
     return list(map(harmonise, videos)) if info.form.reading else videos
 
 
-def refer_to_original(adaptation: Adaptation, original: Case, harmonised: Case, turn: Warp | None) -> Adaptation:
-    """Turn the adaptation of a harmonised video into that of the video as it is stored."""
-    streams = {name: each for name, each in harmonised.streams.items() if each is not original.streams[name]}
+def compose_with_harmonisation(
+    adaptation: Adaptation, original: Case, harmonised: Case, turn: Warp | None
+) -> Adaptation:
+    """Return the adaptation of a harmonised video, composed with the harmonisation, so that it fits the original."""
+    streams = {name: source for name, source in harmonised.streams.items() if source is not original.streams[name]}
     streams.pop("mask", None)
     adaptation = replace(adaptation, streams={**streams, **adaptation.streams})
     if turn is None:
         return adaptation
-    first = np.vstack([turn.matrix, (0, 0, 1)])
-    outline = np.reshape([(x, y, 1) for x, y in adaptation.outline], (-1, 3)) @ np.linalg.inv(first)[:2].T
+    turn_matrix = np.vstack([turn.matrix, (0, 0, 1)])
+    outline = np.reshape([(x, y, 1) for x, y in adaptation.outline], (-1, 3)) @ np.linalg.inv(turn_matrix)[:2].T
     return replace(
         adaptation,
-        steps=(_TURNED, *adaptation.steps),
-        matrix=to_rows(np.array(adaptation.matrix) @ first if adaptation.matrix else turn.matrix),
+        steps=(_TURNED_STEP, *adaptation.steps),
+        matrix=to_rows(np.array(adaptation.matrix) @ turn_matrix if adaptation.matrix else turn.matrix),
         source_size=turn.source_size,
         outline=to_rows(outline),
     )

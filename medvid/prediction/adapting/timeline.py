@@ -1,11 +1,11 @@
-"""Divide a video into stretches, in one pass over small copies of its frames.
+"""Shot boundary detection: cut a video into temporal segments (``stretches``), in one pass over small thumbnails.
 
-A stretch ends where the picture changes for good: where layout, depth or exposure are switched, where the brightness
-has drifted far, and where the picture freezes or is empty. A disturbance of a few frames, such as a shadow, ends none,
-because the neighbouring frames can mend its masks.
+A segment ends where the image changes lastingly: where layout, depth or exposure are switched, where the brightness
+has drifted far, and where the image freezes or is empty. A disturbance of a few frames, such as a shadow, is no cut,
+because the temporal stage can repair its masks from the neighbouring frames.
 
-A stretch whose first frames look familiar is not examined further. Its masks are not cut to the sector, since some data
-sets outline a wall beyond it.
+A segment whose first frames match the training statistics is not examined further. Its masks are not clipped to the
+sector, since some data sets annotate a wall beyond it.
 """
 
 import itertools
@@ -29,30 +29,45 @@ from medvid_core.data.cases import Case, Source
 from medvid_core.data.readers import read_images, read_stream
 from medvid_core.models.info import ModelInfo
 
-FLOW = "the picture shows colour, such as Doppler flow, and the model knows only grey videos"
-FLOW_CAUTION = f"The answer may be wrong, because {FLOW}."
+FLOW_REASON = "the picture shows colour, such as Doppler flow, and the model knows only grey videos"
+FLOW_WARNING = f"The answer may be wrong, because {FLOW_REASON}."
 
-LASTING = 7
-"""A change ends a stretch if it lasts for this many frames. The temporal stage bridges anything shorter."""
+MIN_CUT_FRAMES = 7
+"""A change is a cut if it lasts for this many frames. The temporal stage bridges anything shorter."""
 
-_SHORTEST, _LEAST_COMPARED, _SHORTEST_FREEZE = 3, 10, 5
-"""The fewest frames on each side of a change, on both sides together, and in a frozen stretch."""
+_MIN_FRAMES_PER_SIDE = 3
+"""The fewest frames on each side of a cut."""
 
-_JUMP, _LEAST_JUMP = 1.8, 1.0
-"""A jump is this many times as large as any other step near it, and at least this many grey values."""
+_MIN_COMPARED_FRAMES = 10
+"""The fewest frames on both sides of a cut together."""
 
-_FREEZE, _DRIFT = 10.0, 1.6
-"""The factors by which movement falls when a picture freezes, and by which the brightness may drift in a stretch."""
+_MIN_FROZEN_FRAMES = 5
+"""The fewest frames in a frozen segment."""
 
-_BLACK, _NOISE = 8, 2
-"""A frame is empty if no grey value exceeds the first, or if all lie within the second of each other."""
+_JUMP_RATIO = 1.8
+"""A jump is a frame difference that is this many times as large as any other near it."""
 
-_SIDE = 32
-"""The side of the small frames."""
+_MIN_JUMP = 1.0
+"""A jump is also at least this many grey levels."""
+
+_FREEZE_RATIO = 10.0
+"""The factor by which the frame difference falls when the image freezes."""
+
+_MAX_DRIFT_RATIO = 1.6
+"""The factor by which the brightness may drift within a segment."""
+
+_MAX_BLACK_LEVEL = 8
+"""A frame is empty if no grey value exceeds this."""
+
+_MAX_EMPTY_RANGE = 2
+"""A frame is also empty if all its grey values lie within this of each other."""
+
+_THUMBNAIL_SIDE = 32
+"""The side of the thumbnails, in pixels."""
 
 
-class _Glance(NamedTuple):
-    """A frame's mean grey value, the root mean square of its difference from the frame before, and if it is empty."""
+class _FrameStatistics(NamedTuple):
+    """A frame's mean grey value (``level``), its RMS difference from the frame before (``step``), and its emptiness."""
 
     level: float
     step: float
@@ -60,83 +75,90 @@ class _Glance(NamedTuple):
 
 
 class CutFinder:
-    """Finds the first frames of stretches, in constant memory. It knows of each `LASTING` frames later."""
+    """An online cut detector in constant memory. It needs `MIN_CUT_FRAMES` frames to confirm a cut."""
 
     def __init__(self) -> None:
-        self._before, self._after = deque[_Glance](maxlen=LASTING), deque[_Glance]()
+        self._before = deque[_FrameStatistics](
+            maxlen=MIN_CUT_FRAMES
+        )  # the latest decided frames of the current segment
+        self._after = deque[_FrameStatistics]()  # the frames that are not decided yet
         self._previous: Array | None = None
-        self._decided, self._first_level = 0, 0.0
+        self._num_decided = 0
+        self._first_level = 0.0  # the brightness at the start of the current segment
 
     def add(self, image: Array) -> int | None:
-        """Take in the next frame, uint8 [H,W,3]. Return the number of an earlier one if a stretch begins with it."""
-        return self.add_small(*_shrink_frame(image))
+        """Add the next frame, uint8 [H,W,3]. Return the index of an earlier frame if a segment begins with it."""
+        return self.add_thumbnail(*_shrink_frame(image))
 
-    def add_small(self, small: Array, is_empty: bool) -> int | None:
-        """Do as `add`, given what `_shrink_frame` returns."""
-        step = 0.0 if self._previous is None else cv2.norm(small, self._previous) / _SIDE
-        self._after.append(_Glance(float(small.mean()), step, is_empty))
-        self._previous = small
-        return self._decide() if len(self._after) == LASTING else None
+    def add_thumbnail(self, thumbnail: Array, is_empty: bool) -> int | None:
+        """Like `add`, but given the result of `_shrink_frame`."""
+        step = 0.0 if self._previous is None else cv2.norm(thumbnail, self._previous) / _THUMBNAIL_SIDE
+        self._after.append(_FrameStatistics(float(thumbnail.mean()), step, is_empty))
+        self._previous = thumbnail
+        return self._decide() if len(self._after) == MIN_CUT_FRAMES else None
 
     @property
     def has_moved(self) -> bool:
         """Whether the latest frame clearly differs from the one before."""
-        return self._after[-1].step > _LEAST_JUMP
+        return self._after[-1].step > _MIN_JUMP
 
     def finish(self) -> list[int]:
-        """Return the first frames of the stretches that begin near the end of the video."""
-        return [cut for _ in range(len(self._after)) if (cut := self._decide())]
+        """Decide the remaining frames, and return the cuts among them."""
+        decisions = [self._decide() for _ in range(len(self._after))]
+        return [cut for cut in decisions if cut]
 
     def _decide(self) -> int | None:
-        """Decide whether a stretch begins with the oldest frame that is still open."""
-        is_cut = bool(self._before) and _differ(list(self._before), list(self._after), self._first_level)
+        """Decide whether a segment begins with the oldest undecided frame. If so, return its index."""
+        is_cut = bool(self._before) and _is_cut(list(self._before), list(self._after), self._first_level)
         if is_cut:
             self._before.clear()
         self._before.append(self._after.popleft())
-        if len(self._before) < LASTING:
-            self._first_level = float(np.median([each.level for each in self._before]))
-        self._decided += 1
-        return self._decided - 1 if is_cut else None
+        if len(self._before) < MIN_CUT_FRAMES:
+            self._first_level = float(np.median([frame.level for frame in self._before]))
+        self._num_decided += 1
+        return self._num_decided - 1 if is_cut else None
 
 
 def _shrink_frame(image: Array) -> tuple[Array, bool]:
-    """Return a small grey copy of a frame, and whether the frame is empty."""
-    grey = cv2.cvtColor(sample_pixels(image, 8 * _SIDE), cv2.COLOR_RGB2GRAY).astype(np.float32)
+    """Return a grey thumbnail of a frame, and whether the frame is empty."""
+    grey = cv2.cvtColor(sample_pixels(image, 8 * _THUMBNAIL_SIDE), cv2.COLOR_RGB2GRAY).astype(np.float32)
     darkest, brightest = cv2.minMaxLoc(grey)[:2]
-    small = cv2.resize(grey, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
-    return small, brightest <= _BLACK or brightest - darkest <= _NOISE
+    thumbnail = cv2.resize(grey, (_THUMBNAIL_SIDE, _THUMBNAIL_SIDE), interpolation=cv2.INTER_AREA)
+    return thumbnail, brightest <= _MAX_BLACK_LEVEL or brightest - darkest <= _MAX_EMPTY_RANGE
 
 
-def _differ(before: Sequence[_Glance], after: Sequence[_Glance], first_level: float) -> bool:
-    """Whether the frames after a point belong to another stretch than those before it."""
+def _is_cut(before: Sequence[_FrameStatistics], after: Sequence[_FrameStatistics], first_level: float) -> bool:
+    """Return whether there is a cut between two runs of frames: a jump, a freeze or its end, or a brightness drift."""
     if before[-1].is_empty or after[0].is_empty:
         return before[-1].is_empty != after[0].is_empty
-    if min(len(before), len(after)) < _SHORTEST or len(before) + len(after) < _LEAST_COMPARED:
+    if min(len(before), len(after)) < _MIN_FRAMES_PER_SIDE or len(before) + len(after) < _MIN_COMPARED_FRAMES:
         return False
-    jump, (earlier, later) = after[0].step, ([each.step for each in side[1:]] for side in (before, after))
-    levels = [each.level for each in after]
+    jump = after[0].step
+    earlier_steps = [frame.step for frame in before[1:]]
+    later_steps = [frame.step for frame in after[1:]]
+    levels = [frame.level for frame in after]
     return (
-        jump > max(_LEAST_JUMP, _JUMP * max(earlier + later))
-        or _is_frozen(later, earlier)
-        or (_is_frozen(earlier, later) and jump > _FREEZE * max(earlier))
-        or not max(levels) * _DRIFT > first_level > min(levels) / _DRIFT
+        jump > max(_MIN_JUMP, _JUMP_RATIO * max(earlier_steps + later_steps))
+        or _is_frozen(later_steps, earlier_steps)
+        or (_is_frozen(earlier_steps, later_steps) and jump > _FREEZE_RATIO * max(earlier_steps))
+        or not max(levels) * _MAX_DRIFT_RATIO > first_level > min(levels) / _MAX_DRIFT_RATIO
     )
 
 
 def _is_frozen(steps: Sequence[float], others: Sequence[float]) -> bool:
-    """Whether the picture hardly changes in some steps, compared with the others."""
-    moving = sorted(others)[(len(others) - 1) // 2]
-    return len(steps) + 1 >= _SHORTEST_FREEZE and moving > _FREEZE * max(*steps, _LEAST_JUMP / 50)
+    """Return whether the frame differences ``steps`` are tiny, compared with the median of the others."""
+    median_step = sorted(others)[(len(others) - 1) // 2]
+    return len(steps) + 1 >= _MIN_FROZEN_FRAMES and median_step > _FREEZE_RATIO * max(*steps, _MIN_JUMP / 50)
 
 
 def sample_pixels(image: Array, side: int) -> Array:
-    """Return evenly spaced pixels of a frame, at most so many in a row or column."""
+    """Subsample a frame by nearest neighbour, to at most ``side`` pixels in each direction."""
     height, width = image.shape[:2]
     return cv2.resize(image, (min(width, side), min(height, side)), interpolation=cv2.INTER_NEAREST)
 
 
 def shows_flow(image: Array) -> bool:
-    """Whether a patch of strong colour, such as Doppler flow, lies on a frame that is otherwise grey or tinted.
+    """Return whether a patch of strong colour, such as Doppler flow, lies on an otherwise grey or tinted frame.
 
     The margins do not count, since they hold logos and colour bars.
     """
@@ -144,24 +166,29 @@ def shows_flow(image: Array) -> bool:
     rows, columns = (side // 7 for side in middle.shape[:2])
     middle = middle[rows : len(middle) - rows, columns : middle.shape[1] - columns]
     _, saturation, value = cv2.split(cv2.cvtColor(middle, cv2.COLOR_RGB2HSV))
-    if not (is_strong := (saturation > 128) & (value > 100)).any():
+    is_strong = (saturation > 128) & (value > 100)
+    if not is_strong.any():
         return False
+    # A tint gives all lit pixels the same channel ratios. Flow differs from their median.
     is_foreign = np.zeros_like(is_strong)
     for channel in cv2.split(middle):
-        shares = channel / np.maximum(value, 1)
-        lit = np.sort(shares[value > 30])  # several times as fast as NumPy's median
-        is_foreign |= np.abs(shares - (lit[(len(lit) - 1) // 2] + lit[len(lit) // 2]) / 2) > 0.45
+        ratios = channel / np.maximum(value, 1)
+        sorted_ratios = np.sort(ratios[value > 30])  # several times as fast as NumPy's median
+        is_foreign |= (
+            np.abs(ratios - (sorted_ratios[(len(sorted_ratios) - 1) // 2] + sorted_ratios[len(sorted_ratios) // 2]) / 2)
+            > 0.45
+        )
     return bool(cv2.erode((is_strong & is_foreign).view(np.uint8), np.ones((2, 2), np.uint8)).mean() > 0.003)
 
 
 @dataclass(frozen=True)
-class Timeline:
-    """What happens to the picture of a video of T frames.
+class ShotTimeline:
+    """The temporal segments of a video of T frames, and its empty and coloured frames.
 
     Attributes:
-        stretches: the frames of each stretch.
+        stretches: the frames of each segment.
         is_empty: which frames show nothing, [T].
-        has_flow: which frames `shows_flow` finds, [T]. None does unless the model has learnt from grey videos.
+        has_flow: for which frames `shows_flow` is true, [T]. All false unless the model was trained on grey videos.
         moves: whether any frame clearly differs from the one before.
     """
 
@@ -171,51 +198,57 @@ class Timeline:
     moves: bool = True
 
 
-_timelines: dict[tuple[int, bool, bool, bool], Timeline] = {}
-"""Several steps ask about the same case in turn. An entry lasts as long as its case."""
+_timelines: dict[tuple[int, bool, bool, bool], ShotTimeline] = {}
+"""A cache, since several pipeline steps need the same case's timeline. An entry lives as long as its case."""
 
 
-def find_timeline(info: ModelInfo, video: Case) -> Timeline:
-    """Return the timeline of a video, as a model reads it. DataError: the video cannot be read."""
+def find_timeline(info: ModelInfo, video: Case) -> ShotTimeline:
+    """Return the timeline of a video, as a model reads it. Raises `DataError` if the video cannot be read."""
     scales_robustly = get_reading(info).stretches
     is_grey = read_form(info).is_grey
-    if (key := (id(video), scales_robustly, is_grey, info.black_out)) not in _timelines:
+    key = (id(video), scales_robustly, is_grey, info.black_out)
+    if key not in _timelines:
         source = scale_video(video, scales_robustly).streams["video"]
         source = source if info.black_out else replace(source, as_recorded=True)
-        _timelines[key] = _follow(source, video.frames, is_grey)
+        _timelines[key] = _scan_video(source, video.frames, is_grey)
         weakref.finalize(video, _timelines.pop, key, None)
     return _timelines[key]
 
 
-def _follow(source: Source, count: int, finds_flow: bool) -> Timeline:
-    finder, cuts, moves = CutFinder(), [0], False
+def _scan_video(source: Source, count: int, finds_flow: bool) -> ShotTimeline:
+    finder = CutFinder()
+    cuts = [0]
+    moves = False
     is_empty, has_flow = np.zeros((2, count), bool)
 
     def examine(image: Array) -> tuple[Array, bool, bool]:
         return *_shrink_frame(image), finds_flow and shows_flow(image)
 
-    for frame, (small, is_blank, is_coloured) in enumerate(map_on_cores(examine, read_in_order(source, range(count)))):
-        cuts += filter(None, [finder.add_small(small, is_blank)])
+    results = map_on_cores(examine, read_in_order(source, range(count)))
+    for frame, (thumbnail, is_blank, is_coloured) in enumerate(results):
+        if cut := finder.add_thumbnail(thumbnail, is_blank):
+            cuts.append(cut)
         moves |= finder.has_moved
-        is_empty[frame], has_flow[frame] = is_blank, is_coloured
-    stretches = list(itertools.starmap(range, itertools.pairwise([*cuts, *finder.finish(), count])))
-    return Timeline(stretches, is_empty, has_flow, moves)
+        is_empty[frame] = is_blank
+        has_flow[frame] = is_coloured
+    segments = [range(start, stop) for start, stop in itertools.pairwise([*cuts, *finder.finish(), count])]
+    return ShotTimeline(segments, is_empty, has_flow, moves)
 
 
-def confine(adaptation: Adaptation, video: Case, stretch: range) -> Adaptation:
-    """Return an adaptation whose streams hold only the frames of a stretch."""
+def restrict_to_segment(adaptation: Adaptation, video: Case, segment: range) -> Adaptation:
+    """Return an adaptation whose streams hold only the frames of one temporal segment."""
     streams = {}
     for name, source in {**video.streams, **adaptation.streams}.items():
         if source.reader and name not in ("mask", "fan"):
-            paths = source.paths[stretch.start : stretch.stop] if len(source.paths) == video.frames else source.paths
-            options = source, stretch.start
+            paths = source.paths[segment.start : segment.stop] if len(source.paths) == video.frames else source.paths
+            options = source, segment.start
             streams[name] = replace(source, reader=f"{__name__}:read_stretch", paths=paths, options=options)
-    return replace(adaptation, streams=streams, frames=stretch)
+    return replace(adaptation, streams=streams, frames=segment)
 
 
 def read_stretch(source: Source, frames: Sequence[int]) -> Array:
-    """Read a source from `confine`."""
-    whole, first = source.options
+    """Read a source from `restrict_to_segment`."""
+    original, first_frame = source.options
     read = read_images if source.kind == "image" else read_stream
-    found = read(replace(whole, as_recorded=source.as_recorded), [first + frame for frame in frames])
-    return found[:, 0] if source.kind == "mask" else found
+    values = read(replace(original, as_recorded=source.as_recorded), [first_frame + frame for frame in frames])
+    return values[:, 0] if source.kind == "mask" else values

@@ -1,4 +1,4 @@
-"""Cautions about what a model cannot use of a video: black frames, colour flow, and misread values or axes."""
+"""Warnings about input that a model cannot use: black frames, colour flow, and misread values, axes or orientation."""
 
 from collections.abc import Iterator
 
@@ -10,23 +10,25 @@ from medvid.media.recorded import find_pose, is_volume
 from medvid.prediction.adapting.appearance import spread_frames
 from medvid.prediction.adapting.form import read_form
 from medvid.prediction.adapting.levels import scale_video
-from medvid.prediction.adapting.reading import AS_DISPLAYED, can_turn, find_turn, get_reading, propose_turn
-from medvid.prediction.adapting.timeline import FLOW_CAUTION, find_timeline, shows_flow
+from medvid.prediction.adapting.reading import STANDARD_PLANES, can_turn, find_turn, get_reading, propose_turn
+from medvid.prediction.adapting.timeline import FLOW_WARNING, find_timeline, shows_flow
 from medvid_core.data.cases import Case
 from medvid_core.data.readers import each_image, image_size, read_images
 from medvid_core.models.info import ModelInfo
 from medvid_core.models.training_videos import Reading
 from medvid_core.tasks import without_masks
 
-_CHECKED, _BLACK = 12, 4
-"""The number of frames that are looked at, and the largest grey value in a black one."""
+_NUM_CHECKED_FRAMES = 12
 
-_OTHER_LEVEL = 25
-"""Two ways to scale a frame disagree if a hundredth of its pixels differ by this many grey values."""
+_MAX_BLACK_LEVEL = 4
+"""The largest grey value in a black frame."""
+
+_MAX_SCALING_DIFFERENCE = 25
+"""Two ways to scale a frame disagree if 1 % of its pixels differ by more than this many grey levels."""
 
 
 def list_cautions(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
-    """Say what a model cannot use of a video, which it ``adapts`` or not. DataError: the video cannot be read."""
+    """Yield the warnings for a video, given whether it is normalised. Raises `DataError` if it cannot be read."""
     reading = get_reading(info)
     adapts = adapts and not info.preprocess
     is_judged = info.form and not without_masks(info.outputs)  # the estimate of quality then covers single frames
@@ -39,24 +41,29 @@ def list_cautions(info: ModelInfo, video: Case, adapts: bool) -> Iterator[str]:
 
 
 def _check_frames(video: Case, is_grey: bool) -> Iterator[str]:
-    frames = each_image(video.streams["video"], spread_frames(video, _CHECKED))
-    black, flow = zip(*((image.max() <= _BLACK, is_grey and shows_flow(image)) for _, image in frames), strict=True)
+    """Warn of black frames, and of colour flow if the model was trained on grey videos."""
+    black = []
+    flow = []
+    for _, image in each_image(video.streams["video"], spread_frames(video, _NUM_CHECKED_FRAMES)):
+        black.append(image.max() <= _MAX_BLACK_LEVEL)
+        flow.append(is_grey and shows_flow(image))
     if any(flow):
-        yield FLOW_CAUTION
+        yield FLOW_WARNING
     if all(black):
         cause = for_commands(" They may have been divided by 255 twice.")
         yield f"The frames are black, so the answer means nothing.{cause}"
     elif any(black):
-        share = "Most" if 2 * sum(black) > len(black) else "Some"
-        yield f"{share} frames are black, and the model answers for them as for any other: cut them out."
+        quantifier = "Most" if 2 * sum(black) > len(black) else "Some"
+        yield f"{quantifier} frames are black, and the model answers for them as for any other: cut them out."
 
 
 def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
-    """Arrays and volumes do not say which axis is time. Their shape may betray a wrong one."""
+    """Warn if the shape of an array or volume, which does not record its time axis, suggests another axis order."""
     source = video.streams["video"]
     if not is_volume(video) and (source.paths or source.url):
         return
-    (height, width), aspects = image_size(source), read_form(info).spans.get("aspect")
+    height, width = image_size(source)
+    aspects = read_form(info).spans.get("aspect")
     if aspects and (aspects.holds(width * video.shown_aspect / height, 1.2) or aspects.holds(height / width, 1.05)):
         return
     fits_otherwise = aspects and any(aspects.holds((height / video.frames) ** power, 1.02) for power in (1, -1))
@@ -69,12 +76,15 @@ def _check_axes(info: ModelInfo, video: Case) -> Iterator[str]:
 
 
 def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
+    """Warn if plain min-max scaling gives a clearly different image than robust scaling, which is turned off."""
     if scaled is video:
         return
     if not scaled.streams["video"].options.measure().white:  # of deep values, only outliers matter
         scaled = scale_video(video, stretches=True)
-    plain, robust = (read_images(each.streams["video"], [video.frames // 2]).astype(int) for each in (video, scaled))
-    if np.quantile(np.abs(plain - robust), 0.99) > _OTHER_LEVEL:
+    plain, robust = (
+        read_images(version.streams["video"], [video.frames // 2]).astype(int) for version in (video, scaled)
+    )
+    if np.quantile(np.abs(plain - robust), 0.99) > _MAX_SCALING_DIFFERENCE:
         advice = for_commands(" In predict and evaluate, clip.adapt=true scales it robustly.")
         yield (
             "The file is scaled from its minimum to its maximum, so an extreme value or its number type changes the "
@@ -83,18 +93,22 @@ def _check_scaling(video: Case, scaled: Case) -> Iterator[str]:
 
 
 def _check_orientation(info: ModelInfo, video: Case, reading: Reading, turns: bool) -> Iterator[str]:
-    if (pose := find_pose(video)) is None:
+    """Warn if left and right may be exchanged, because the file's orientation differs from training or is unknown."""
+    pose = find_pose(video)
+    if pose is None:
         return
     if find_turn(reading, pose) is not None:
         if not turns:
             yield "The file is read in another orientation than the training videos: left and right may be exchanged."
         return
     if reading.planes:
-        is_in_doubt = propose_turn(reading, pose) is not None
-    elif is_in_doubt := is_volume(video) and not pose.is_placeholder:
-        is_unusual = propose_turn(Reading(planes=AS_DISPLAYED), pose) is not None
-        is_in_doubt = is_unusual or (not info.form and names_sides(info.outputs))
-    if is_in_doubt and read_form(info).sector_deg is None:  # a sector shows its own orientation
+        may_be_flipped = propose_turn(reading, pose) is not None
+    elif is_volume(video) and not pose.is_placeholder:
+        is_unusual = propose_turn(Reading(planes=STANDARD_PLANES), pose) is not None
+        may_be_flipped = is_unusual or (not info.form and names_sides(info.outputs))
+    else:
+        may_be_flipped = False
+    if may_be_flipped and read_form(info).sector_deg is None:  # the shape of a sector shows its orientation
         yield (
             f"The {'header' if pose.is_placeholder else 'model'} records no position in the patient, so the file is "
             "read as it is stored: if the training videos had another orientation, left and right may be exchanged."

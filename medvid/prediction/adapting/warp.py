@@ -1,4 +1,4 @@
-"""New pixels for a video: moved, cut to an outline, made grey, and changed in brightness, as its frames are read."""
+"""A lazy per-frame transform of a video: affine warp, masking to an outline, greyscale and brightness correction."""
 
 import functools
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from medvid_core.data.readers import each_image, read_masks, read_stream
 
 @dataclass(frozen=True, kw_only=True)
 class Warp:
-    """How each frame is redrawn. It is plain data, so caches can tell a redrawn video from its original.
+    """The transform of each frame. It is plain data, so that caches can distinguish a video from its transform.
 
     Attributes:
         source_size: the height and width of the video.
@@ -25,7 +25,7 @@ class Warp:
         size: the height and width to which the canvas is resized.
         outline: the corners of a convex polygon in the video, outside which all is black; empty for none.
         to_grey: whether colour is removed.
-        tone: the factor and the exponent that are applied to grey values from 0 to 1; empty for none.
+        tone: the gain and the gamma that are applied to grey values from 0 to 1; empty for none.
     """
 
     source_size: tuple[int, int]
@@ -42,8 +42,8 @@ class Warp:
         scale = np.divide(self.size, self.canvas)[::-1, None]
         return np.asarray(scale * self.rows + (scale - 1) / 2 * (0, 0, 1))
 
-    def redraw(self, frame: Array) -> Array:
-        """Return a frame, uint8 [H,W,3], as the network is to see it."""
+    def transform_frame(self, frame: Array) -> Array:
+        """Return a frame, uint8 [H,W,3], with the whole transform applied."""
         from medvid_core.data.transforms import resize_frames  # it imports torch
 
         if self.to_grey:
@@ -57,7 +57,7 @@ class Warp:
         return np.asarray(resize_frames(frame[None], self.size)[0]).transpose(1, 2, 0)
 
     def move(self, image: Array, interpolation: int = cv2.INTER_LINEAR, fill: int = 0) -> Array:
-        """Return an image [H,W] or [H,W,C] that covers the video's frame, moved onto the canvas."""
+        """Warp an image [H,W] or [H,W,C] that covers the video's frame onto the canvas."""
         if image.shape[:2] != self.source_size:
             image = cv2.resize(image, self.source_size[::-1], interpolation=interpolation)
         return cv2.warpAffine(image, np.array(self.rows), self.canvas[::-1], None, interpolation, borderValue=(fill,))
@@ -67,24 +67,24 @@ class Warp:
         return np.asarray(points @ self.matrix[:, :2].T + self.matrix[:, 2])
 
     def wrap_streams(self, video: Case, names: Sequence[str]) -> dict[str, Source]:
-        """Return sources that read the frames of a video redrawn, and those of the named streams moved with them."""
-        moving = replace(self, outline=(), to_grey=False, tone=())
+        """Return sources that read the video transformed, and the named streams with only the geometry applied."""
+        geometry_only = replace(self, outline=(), to_grey=False, tone=())
         return {
             name: replace(
-                source, reader=f"{__name__}:read_warped", options=(source, self if name == "video" else moving)
+                source, reader=f"{__name__}:read_warped", options=(source, self if name == "video" else geometry_only)
             )
             for name, source in video.streams.items()
             if name in ("video", *names) and name != "mask" and source.kind != "numbers"
         }
 
     def move_case(self, case: Case) -> Case:
-        """Return a video that is redrawn together with its masks and points. The caller sets its new pixel size."""
+        """Return a video that is transformed with its masks and points. The caller must update its pixel spacing."""
         streams = {**case.streams, **self.wrap_streams(case, list(case.streams))}
         if masks := streams.get("mask"):
             reader = f"{__name__}:read_moved_masks"
             streams["mask"] = Source(reader=reader, options=(masks, self), values=tuple(range(255)), ignore=UNLABELLED)
         points = {
-            output: {frame: to_rows(self.move_points(np.array(places))) for frame, places in frames.items()}
+            output: {frame: to_rows(self.move_points(np.array(positions))) for frame, positions in frames.items()}
             for output, frames in case.points.items()
         }
         return replace(case, streams=streams, points=points, regions=())
@@ -101,10 +101,13 @@ def _fill_outline(outline: tuple[Point, ...], size: tuple[int, int]) -> Array:
 
 
 def read_moved_masks(source: Source, frames: Sequence[int]) -> Array:
-    """Read the masks from `Warp.move_case`. What it uncovers is background, unless a frame has no mask at all."""
+    """Read the masks from `Warp.move_case`. Uncovered pixels are background, unless the whole frame is unlabelled."""
     original, warp = source.options
-    masks = read_masks(original, frames, warp.source_size)
-    return np.stack([warp.move(mask, cv2.INTER_NEAREST, UNLABELLED * int(mask.min() == UNLABELLED)) for mask in masks])
+    moved = []
+    for mask in read_masks(original, frames, warp.source_size):
+        fill = UNLABELLED if mask.min() == UNLABELLED else 0
+        moved.append(warp.move(mask, cv2.INTER_NEAREST, fill))
+    return np.stack(moved)
 
 
 def read_warped(source: Source, frames: Sequence[int]) -> Array:
@@ -114,26 +117,28 @@ def read_warped(source: Source, frames: Sequence[int]) -> Array:
     if source.kind == "image":
         images = np.empty((len(frames), *warp.size, 3), np.uint8)
 
-        def redraw(numbered: tuple[list[int], Array]) -> None:
-            images[numbered[0]] = warp.redraw(numbered[1])
+        def transform(indexed_image: tuple[list[int], Array]) -> None:
+            indices, image = indexed_image
+            images[indices] = warp.transform_frame(image)
 
-        list(map_on_cores(redraw, each_image(original, frames)))
+        list(map_on_cores(transform, each_image(original, frames)))
         return images
     stream = read_stream(original, frames)
     if source.kind == "points":
         return warp.move_points(stream).astype(np.float32)
     moved = np.stack(
         [
-            cv2.resize(warp.move(each.transpose(1, 2, 0)), warp.size[::-1], interpolation=cv2.INTER_AREA)
-            for each in stream
+            cv2.resize(warp.move(frame.transpose(1, 2, 0)), warp.size[::-1], interpolation=cv2.INTER_AREA)
+            for frame in stream
         ]
     )
     if source.kind == "mask":
         return moved
+    # What remains is a vector field, such as optical flow, whose vectors are scaled and rotated with the image.
     vectors = moved * np.divide(warp.source_size, stream.shape[-2:])[::-1] @ warp.matrix[:, :2].T
     return np.ascontiguousarray(vectors.transpose(0, 3, 1, 2), np.float32)
 
 
 def to_rows(values: Floats) -> tuple[tuple[float, float], ...]:
-    """Return a table of numbers as plain data."""
+    """Return a 2D array as nested tuples, rounded to six decimals, so that it can be hashed and stored."""
     return tuple(map(tuple, values.round(6).tolist()))

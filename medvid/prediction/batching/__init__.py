@@ -1,1 +1,1 @@
-"""Fill a GPU: with the windows of a long video, or with those of several short ones."""
+"""Batched inference that keeps a GPU busy, with the windows of one long video or of several short ones."""

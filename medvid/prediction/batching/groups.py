@@ -1,8 +1,8 @@
-"""Take several short videos through their pipelines at once, so that their windows share the network's batches.
+"""Dynamic batching across videos: several short videos run at once, and their windows share the network's batches.
 
-Each video has a thread, in which it is read, judged and scored. When it needs the network, it waits. Once all threads
-wait or have ended, the caller's thread computes what they have asked for, in the order of the videos. So the batches
-do not depend on timing, and the network stays in its own thread.
+Each video has a thread, which reads, post-processes and scores it. When a thread needs the network, it submits a
+request and waits. Once all threads wait or have ended, the caller's thread executes the requests, in the order of the
+videos. So the batches do not depend on timing, and the network runs in only one thread.
 """
 
 import threading
@@ -13,31 +13,33 @@ from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any
 
-from medvid.prediction.batching.running import Computed, NetworkCall
+from medvid.prediction.batching.running import NetworkCall, NetworkResult
 from medvid.system.background import TICK_S
 from medvid.system.helpers import count_helpers, start_helpers
 
-MOST_VIDEOS = 32
-"""The videos of a group. Each holds its own masks and a thread."""
+MAX_GROUP_SIZE = 32
+"""The largest number of videos in a group. Each needs a thread, and memory for its masks."""
 
-_MOST_RUNNING = 4
-"""The threads that work at the same time. More would only wait for Python's global lock."""
+_MAX_RUNNING_THREADS = 4
+"""The number of threads that work at the same time. More would only wait for the GIL."""
 
 type _Request = NetworkCall | Callable[[], Any]
 
 _submit: ContextVar[Callable[[_Request], Any] | None] = ContextVar("submit", default=None)
+"""In a video's thread, the function that submits a request to its group and waits for the result; elsewhere None."""
 
 
-def run_network(call: NetworkCall) -> Computed:
+def run_network(call: NetworkCall) -> NetworkResult:
     """Return the result of a call. In a group, it is computed together with those of the other videos."""
     submit = _submit.get()
-    computed: Computed = submit(call) if submit else call.run()
+    computed: NetworkResult = submit(call) if submit else call.run()
     return computed
 
 
 def call_in_network_thread[T](function: Callable[[], T]) -> T:
-    """Return the result of a function that is not thread-safe, such as layers of the network or a plugin's hook."""
-    if (submit := _submit.get()) is None:
+    """Call a function that is not thread-safe, such as layers of the network or a plugin's hook, in the main thread."""
+    submit = _submit.get()
+    if submit is None:
         return function()
     with _submit.set(None):
         context = copy_context()
@@ -46,70 +48,71 @@ def call_in_network_thread[T](function: Callable[[], T]) -> T:
 
 
 class _Group:
-    """The threads of some videos, and what they have asked for."""
+    """Coordinates the threads of several videos with the thread that executes their requests."""
 
     def __init__(self, count: int) -> None:
-        self._changed = threading.Condition()
-        self._running = threading.Semaphore(min(_MOST_RUNNING, count_helpers()))
-        self._unfinished = count
+        self._condition = threading.Condition()
+        self._running = threading.Semaphore(min(_MAX_RUNNING_THREADS, count_helpers()))
+        self._num_unfinished = count
         self._requests: dict[int, tuple[_Request, Future[Any]]] = {}
         self._is_closed = False
 
-    def work[T](self, index: int, task: Callable[[], T]) -> T:
-        """Do the task of one video, in its thread."""
+    def run_task[T](self, index: int, task: Callable[[], T]) -> T:
+        """Run the task of one video. It is called in that video's thread."""
         try:
-            with self._running, _submit.set(partial(self._ask, index)):
+            with self._running, _submit.set(partial(self._submit_and_wait, index)):
                 if self._is_closed:
                     raise CancelledError
                 return task()
         finally:
-            with self._changed:
-                self._unfinished -= 1
-                self._changed.notify()
+            with self._condition:
+                self._num_unfinished -= 1
+                self._condition.notify()
 
-    def _ask(self, index: int, request: _Request) -> Any:
-        answer = Future[Any]()
-        with self._changed:
+    def _submit_and_wait(self, index: int, request: _Request) -> Any:
+        future = Future[Any]()
+        with self._condition:
             if self._is_closed:
                 raise CancelledError
-            self._requests[index] = request, answer
-            self._changed.notify()
-        self._running.release()
+            self._requests[index] = request, future
+            self._condition.notify()
+        self._running.release()  # let another thread work while this one waits
         try:
-            return answer.result()
+            return future.result()
         finally:
             self._running.acquire()
 
     def serve(self) -> None:
-        """Answer the threads until all have ended."""
+        """Execute the threads' requests, round by round, until all threads have ended."""
         try:
             while True:
-                with self._changed:
-                    while len(self._requests) < self._unfinished:
-                        self._changed.wait(TICK_S)
-                    if not self._unfinished:
+                with self._condition:
+                    while len(self._requests) < self._num_unfinished:
+                        self._condition.wait(TICK_S)
+                    if not self._num_unfinished:
                         return
                 indices = sorted(self._requests)
-                outcomes = _compute([self._requests[index][0] for index in indices])
-                answers = [self._requests.pop(index)[1] for index in indices]
-                for answer, outcome in zip(answers, outcomes, strict=True):
+                outcomes = _execute_requests([self._requests[index][0] for index in indices])
+                futures = [self._requests.pop(index)[1] for index in indices]
+                for future, outcome in zip(futures, outcomes, strict=True):
                     if isinstance(outcome, Exception):
-                        answer.set_exception(outcome)
+                        future.set_exception(outcome)
                     else:
-                        answer.set_result(outcome)
+                        future.set_result(outcome)
         finally:
-            with self._changed:
+            with self._condition:
                 self._is_closed = True
-                for _, answer in self._requests.values():
-                    answer.cancel()
+                for _, future in self._requests.values():
+                    future.cancel()
 
 
-def _compute(requests: Sequence[_Request]) -> list[Any]:
+def _execute_requests(requests: Sequence[_Request]) -> list[Any]:
     """Return the result of each request, or its error."""
     outcomes: dict[_Request, Any] = {}
-    for first, *others in _pack([request for request in requests if isinstance(request, NetworkCall)]):
+    for first, *others in _pack_into_batches([request for request in requests if isinstance(request, NetworkCall)]):
         if others:
-            with suppress(Exception):  # alone, each call survives a lack of memory, or meets its own error
+            # If a shared batch fails, each call is retried alone below, where it handles or reports its own error.
+            with suppress(Exception):
                 outcomes.update(zip([first, *others], first.run_with(others), strict=True))
     for request in requests:
         if request not in outcomes:
@@ -120,26 +123,27 @@ def _compute(requests: Sequence[_Request]) -> list[Any]:
     return [outcomes[request] for request in requests]
 
 
-def _pack(calls: Sequence[NetworkCall]) -> list[list[NetworkCall]]:
-    """Divide calls into batches."""
+def _pack_into_batches(calls: Sequence[NetworkCall]) -> list[list[NetworkCall]]:
+    """Pack calls of the same kind into batches, in order, up to their capacity."""
     batches: list[list[NetworkCall]] = []
-    latest: dict[Hashable, list[NetworkCall]] = {}
+    open_batches: dict[Hashable, list[NetworkCall]] = {}
     for call in calls:
-        batch = latest.get(call.kind)
+        batch = open_batches.get(call.kind)
         if batch is None or sum(len(member.samples) for member in [*batch, call]) > call.capacity:
-            batch = latest[call.kind] = []
+            batch = []
+            open_batches[call.kind] = batch
             batches.append(batch)
         batch.append(call)
     return batches
 
 
 def form_groups(loads: Sequence[float]) -> list[range]:
-    """Return the indices of each group of neighbours, given the fraction of a batch that each video fills."""
+    """Group consecutive videos that fit into one batch, given the fraction of a batch that each fills."""
     groups: list[range] = []
     filled = 0.0
     for index, load in enumerate(loads):
         filled += load
-        if groups and filled <= 1 and len(groups[-1]) < MOST_VIDEOS:
+        if groups and filled <= 1 and len(groups[-1]) < MAX_GROUP_SIZE:
             groups[-1] = range(groups[-1].start, index + 1)
         else:
             groups.append(range(index, index + 1))
@@ -162,7 +166,7 @@ def run_in_groups[T](tasks: Sequence[Callable[[], T]], loads: Sequence[float]) -
         with ExitStack() as stack:
             helpers = map(stack.enter_context, start_helpers(len(indices)))
             jobs = [
-                helper.submit(partial(group.work, index, tasks[index]))
+                helper.submit(partial(group.run_task, index, tasks[index]))
                 for helper, index in zip(helpers, indices, strict=True)
             ]
             group.serve()

@@ -1,4 +1,4 @@
-"""Decide and count the classes of pixels on a GPU. Only masks and a few numbers come back."""
+"""Mask post-processing on the GPU: argmax, upsampling and pixel counts. Only masks and sums are copied to the CPU."""
 
 import math
 from collections.abc import Callable, Iterator
@@ -13,14 +13,14 @@ from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.runtime.transfers import PendingCopy, send
 
 VALUES_AT_ONCE = 2**26
-"""The probabilities that are enlarged together, unless a single frame has more. They take 256 MB."""
+"""The number of probabilities that are upsampled together (256 MB), unless a single frame has more."""
 
-Pixels = tuple[Array, Array, Array]
+PixelIndices = tuple[Array, Array, Array]
 """The frame, the row and the column of each of N pixels."""
 
 
 def compute_within_memory[T](function: Callable[[Tensor], T], maps: Tensor) -> T:
-    """Return the result of a function for maps on a GPU. If its memory runs out, the host computes that one result."""
+    """Apply a function to maps on a GPU. If the GPU runs out of memory, this one call is repeated on the CPU."""
     try:
         return function(maps)
     except RuntimeError as error:
@@ -51,28 +51,29 @@ def _begin_reducing(maps: Tensor) -> Callable[[], Iterator[tuple[Array, Array]]]
     return lambda: zip(*(copy.read().numpy() for copy in copies), strict=True)
 
 
-def read_pixels(maps: Tensor, pixels: Pixels) -> Array:
+def read_pixels(maps: Tensor, pixels: PixelIndices) -> Array:
     """Return the probabilities [N,K] of some pixels of maps [n,K,h,w]."""
     frames, rows, columns = (send(torch.from_numpy(axis), maps.device) for axis in pixels)
     return maps[frames, :, rows, columns].cpu().numpy()
 
 
-def write_pixels(maps: Tensor, pixels: Pixels, values: Array) -> None:
+def write_pixels(maps: Tensor, pixels: PixelIndices, values: Array) -> None:
     """Set the probabilities [N,K] of some pixels of maps [n,K,h,w]."""
     frames, rows, columns = (send(torch.from_numpy(axis), maps.device) for axis in pixels)
     maps[frames, :, rows, columns] = send(torch.from_numpy(values), maps.device)
 
 
 def enlarge_masks(block: MaskBlock) -> Iterator[tuple[Array, Integers]]:
-    """Yield the classes of a few frames at a time in source pixels, uint8 [n,H,W], and the pixels of each, [n,K]."""
+    """Yield label maps at source resolution, uint8 [n,H,W], and class pixel counts [n,K], a few frames at a time."""
     channels = block.probabilities.shape[1]
-    count = max(1, VALUES_AT_ONCE // (channels * math.prod(block.source_size)))
+    frames_per_chunk = max(1, VALUES_AT_ONCE // (channels * math.prod(block.source_size)))
 
-    def enlarge(maps: Tensor) -> tuple[Array, Integers]:
+    def upsample(maps: Tensor) -> tuple[Array, Integers]:
         classes = decide_classes(to_source(maps, block.affine, block.source_size))
         pixels = torch.stack([(classes == label).sum((1, 2)) for label in range(max(2, channels))], 1)
-        copies = PendingCopy(classes), PendingCopy(pixels)
-        return copies[0].read().numpy(), copies[1].read().numpy().copy()
+        classes_copy = PendingCopy(classes)
+        pixels_copy = PendingCopy(pixels)
+        return classes_copy.read().numpy(), pixels_copy.read().numpy().copy()
 
-    for maps in torch.split(block.probabilities, count):
-        yield compute_within_memory(enlarge, maps)
+    for maps in torch.split(block.probabilities, frames_per_chunk):
+        yield compute_within_memory(upsample, maps)

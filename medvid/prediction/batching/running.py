@@ -1,4 +1,4 @@
-"""Run a network over the windows that one or several videos ask for, in batches that fit into the memory."""
+"""Run a network on the windows of one or several videos, splitting the batch if the GPU runs out of memory."""
 
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -18,14 +18,14 @@ from medvid_core.data.cases import Batch, Sample
 from medvid_core.data.loader import ClipPlan
 from medvid_core.inference.cutting import Keep, PlainWindows
 
-Computed = tuple[Tensor, Mapping[str, Tensor]]
+NetworkResult = tuple[Tensor, Mapping[str, Tensor]]
 """The normalised frames of some windows, and what is kept of the network's outputs. Both are on the device."""
 
 _limits = WeakKeyDictionary[object, BatchLimit]()
 
 
 def upload(samples: Sequence[Sample], clips: ClipPlan, device: torch.device) -> Batch:
-    """Return samples as the batch that a network gets. Compact ones travel as bytes, and are normalised there."""
+    """Collate samples into a batch on the device. Compact ones are transferred as uint8, and normalised there."""
     batch = collate(samples)
     if device.type == "cuda":  # from pinned memory, the copy does not wait for the GPU's earlier work
         batch = recursively_apply(lambda tensor: tensor.pin_memory() if tensor.is_cpu else tensor, batch)
@@ -34,7 +34,7 @@ def upload(samples: Sequence[Sample], clips: ClipPlan, device: torch.device) -> 
 
 @dataclass(frozen=True, eq=False)
 class NetworkCall:
-    """Windows of one video that a network is to compute; see `PlainWindows.run`."""
+    """A request to run a network on some windows of one video; see `PlainWindows.run`."""
 
     model: nn.Module
     windows: PlainWindows
@@ -43,20 +43,20 @@ class NetworkCall:
 
     @cached_property
     def kind(self) -> Hashable:
-        """What calls must have in common to share a batch."""
+        """A key that is equal for calls that can share a batch."""
         clips = self.windows.clips
         return id(self.model), id(self.windows.run_network), clips.config.padding, _describe_shapes(self.samples[0])
 
     @property
     def capacity(self) -> float:
-        """The most windows of such calls that share a batch."""
+        """The largest number of windows in a batch of such calls."""
         return min(count_filling_windows(self.windows.clip, self.windows.device), self._limit.windows)
 
     @property
     def _limit(self) -> BatchLimit:
         return _limits.setdefault(self.model, BatchLimit())
 
-    def run(self) -> Computed:
+    def run(self) -> NetworkResult:
         """Compute the windows. If the GPU's memory runs out, do so in smaller batches."""
         if len(self.samples) <= self._limit.windows:
             try:
@@ -65,48 +65,51 @@ class NetworkCall:
                 if len(self.samples) == 1 or not is_out_of_memory(error):
                     raise
         size = int(self._limit.windows)
-        firsts = range(0, len(self.samples), size)
-        videos, outputs = zip(
-            *(replace(self, samples=self.samples[first : first + size]).run() for first in firsts), strict=True
-        )
-        return torch.cat(videos), {name: torch.cat([part[name] for part in outputs]) for name in outputs[0]}
+        starts = range(0, len(self.samples), size)
+        results = [replace(self, samples=self.samples[start : start + size]).run() for start in starts]
+        videos, outputs = zip(*results, strict=True)
+        return torch.cat(videos), {name: torch.cat([chunk[name] for chunk in outputs]) for name in outputs[0]}
 
-    def run_with(self, others: Sequence[NetworkCall]) -> list[Computed]:
+    def run_with(self, others: Sequence[NetworkCall]) -> list[NetworkResult]:
         """Compute this call and others of its `kind` in one batch, and return the result of each."""
         calls = [self, *others]
         samples = [sample for call in calls for sample in call.samples]
         size = round_up_batch(len(samples))
-        if len(samples) < size <= self.capacity and not _is_observed(self.model):
-            samples += samples[-1:] * (size - len(samples))
+        if len(samples) < size <= self.capacity and not _has_layer_hooks(self.model):
+            samples += samples[-1:] * (size - len(samples))  # pad with copies of the last window
         try:
             results = self._run_batch(samples, calls)
         except RuntimeError as error:
             if len(samples) > 1 and is_out_of_memory(error):
-                self._limit.note_failure(len(samples))
+                self._limit.record_failure(len(samples))
             raise
-        self._limit.note_success()
+        self._limit.record_success()
         return results
 
-    def _run_batch(self, samples: Sequence[Sample], calls: Sequence[NetworkCall]) -> list[Computed]:
+    def _run_batch(self, samples: Sequence[Sample], calls: Sequence[NetworkCall]) -> list[NetworkResult]:
         batch = upload(samples, self.windows.clips, self.windows.device)
         with torch.inference_mode(), describe_batch_on_error(batch):
             outputs = self.windows.run_network(self.model, batch)
         if len(samples) == len(self.samples):
             return [(batch["video"], self.keep(outputs))]
-        results, first = [], 0
+        results = []
+        start = 0
         for call in calls:
-            rows = slice(first, first := first + len(call.samples))
-            own = {name: value[rows] for name, value in outputs.items() if _has_rows(value, len(samples))}
-            results.append((batch["video"][rows], call.keep(own)))
+            rows = slice(start, start + len(call.samples))
+            start = rows.stop
+            call_outputs = {
+                name: value[rows] for name, value in outputs.items() if _has_batch_axis(value, len(samples))
+            }
+            results.append((batch["video"][rows], call.keep(call_outputs)))
         return results
 
 
-def _has_rows(value: object, count: int) -> bool:
+def _has_batch_axis(value: object, count: int) -> bool:
     return isinstance(value, Tensor) and value.shape[:1] == (count,)
 
 
-def _is_observed(model: nn.Module) -> bool:
-    """Whether a hook may collect what a layer computes, and would count the windows that pad a batch."""
+def _has_layer_hooks(model: nn.Module) -> bool:
+    """Return whether a layer has a forward hook, which would also collect the windows that pad a batch."""
     return any(layer._forward_hooks or layer._forward_pre_hooks for layer in model.modules() if layer is not model)
 
 

@@ -1,6 +1,6 @@
-"""What the judge needs of predicted masks: their classes, and a few numbers for each frame and class.
+"""Per-frame statistics of predicted masks, from which their quality is estimated (see ``adapting/quality.py``).
 
-The maps of probabilities are arrays, or tensors that stay on their GPU.
+The probability maps are NumPy arrays, or tensors that stay on their GPU.
 """
 
 from typing import Any, NamedTuple
@@ -11,12 +11,12 @@ import numpy as np
 from medvid_core.arrays import Array
 from medvid_core.metrics import likeliest
 
-_SIDE = 24
+_FLICKER_GRID_SIDE = 24
 """To find flicker, masks are shrunk to this size and blurred, so that a thin one that moves does not jump."""
 
 
 class FrameSummary(NamedTuple):
-    """The mask of one frame, in the pixels of the network.
+    """The mask of one frame and its statistics, at the network's resolution.
 
     Attributes:
         classes: uint8 [h,w].
@@ -31,12 +31,12 @@ class FrameSummary(NamedTuple):
 
     @property
     def has_fragments(self) -> bool:
-        """Whether a class falls into pieces."""
+        """Whether any class has more than one connected component."""
         return any(fragments for *_, fragments in self.symptoms)
 
 
 def is_on_gpu(maps: Any) -> bool:
-    """Whether maps are a tensor on a CUDA GPU."""
+    """Return whether maps are a tensor on a CUDA GPU."""
     return bool(getattr(maps, "is_cuda", False))
 
 
@@ -45,33 +45,38 @@ def reduce_maps(maps: Array) -> tuple[Array, Array]:
 
     These are the sum of its probabilities within its mask, their sum over the frame, and the highest of them.
     """
-    maps = maps if np.isfinite(maps).all() else np.full_like(maps, 0.5)  # empty, and as unsure as can be
+    maps = maps if np.isfinite(maps).all() else np.full_like(maps, 0.5)  # an empty mask with the highest uncertainty
     classes = likeliest(maps)
     foreground = enumerate(maps[1:] if len(maps) > 1 else maps, 1)
-    return classes, np.array([(own[classes == label].sum(), own.sum(), own.max()) for label, own in foreground])
+    return classes, np.array([(plane[classes == label].sum(), plane.sum(), plane.max()) for label, plane in foreground])
 
 
 def summarise_frame(reduced: tuple[Array, Array]) -> FrameSummary:
     """Measure a frame, given the result of `reduce_maps`."""
     classes, sums = reduced
-    symptoms = [_measure_mask(classes == label, *own) for label, own in enumerate(sums.tolist(), 1)]
+    symptoms = [_measure_mask(classes == label, *class_sums) for label, class_sums in enumerate(sums.tolist(), 1)]
     return FrameSummary(classes, symptoms, shrink_classes(classes, len(sums)))
 
 
 def _measure_mask(mask: Array, inside: float, total: float, peak: float) -> tuple[float, float, float]:
-    if not (area := int(np.count_nonzero(mask))):
+    """Return one class's entry of `FrameSummary.symptoms`, given its three numbers from `reduce_maps`."""
+    area = int(np.count_nonzero(mask))
+    if not area:
         return 0.0, peak, 0.0
-    count, pieces = cv2.connectedComponents(mask.view(np.uint8))
-    largest = area if count == 2 else np.bincount(pieces[mask].astype(int)).max()
-    return area / mask.size, 1 - 2 * inside / (total + area), 1 - largest / area
+    count, components = cv2.connectedComponents(mask.view(np.uint8))  # the count includes the background
+    largest_area = area if count == 2 else np.bincount(components[mask].astype(int)).max()
+    soft_dice = 2 * inside / (total + area)
+    return area / mask.size, 1 - soft_dice, 1 - largest_area / area
 
 
 def shrink_classes(mask: Array, classes: int) -> Array:
-    """Return a mask [H,W] with so many classes besides the background as `Flicker` remembers it, [K,h,w]."""
+    """Return a small, blurred one-hot version [K,h,w] of a mask [H,W] with K foreground classes, to measure flicker."""
     return np.stack([_shrink(mask == label) for label in range(1, classes + 1)])
 
 
 def _shrink(mask: Array) -> Array:
     """Return about how many pixels of a binary mask lie in each cell of a small grid."""
-    shares = cv2.resize(mask.astype(np.float32), (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
-    return cv2.GaussianBlur(shares * (mask.size / _SIDE**2), (5, 5), 1)
+    fractions = cv2.resize(
+        mask.astype(np.float32), (_FLICKER_GRID_SIDE, _FLICKER_GRID_SIDE), interpolation=cv2.INTER_AREA
+    )
+    return cv2.GaussianBlur(fractions * (mask.size / _FLICKER_GRID_SIDE**2), (5, 5), 1)

@@ -1,6 +1,6 @@
-"""Lesions, such as tumours and polyps: unlike an organ, they are mostly absent, and there may be several.
+"""Detection, tracking and measurement of lesions. Unlike an organ, a lesion is often absent, and there may be several.
 
-    probabilities  →  pieces of a frame  →  tracks along time  →  confidence, threshold  →  masks, list, scores
+    probabilities  →  connected components  →  tracks over time  →  confidence, threshold  →  masks, list, scores
 
-A still is a video of one frame.
+A still image is treated as a video of one frame.
 """

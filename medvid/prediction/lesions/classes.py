@@ -1,4 +1,4 @@
-"""Decide from their names and their masks which classes are lesions."""
+"""Infer from the class names and the annotated masks which classes are lesions."""
 
 import math
 from collections import defaultdict
@@ -18,13 +18,17 @@ from medvid_core.errors import DataError
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
-_FEWEST_PATIENTS, _MOST_PATIENTS, _VIDEOS, _FRAMES = 6, 40, 3, 5
+# The size of the sample of annotated masks that is examined.
+_MIN_PATIENTS = 6
+_MAX_PATIENTS = 40
+_VIDEOS_PER_PATIENT = 3
+_FRAMES_PER_VIDEO = 5
 
-_LEAST_COMPACTNESS = 0.3
-"""The share of its enclosing circle that a lesion usually fills. Vessels and instruments fill less."""
+_MIN_COMPACTNESS = 0.3
+"""A lesion usually fills at least this fraction of its enclosing circle. Vessels and instruments fill less."""
 
-_LEAST_SPREAD = 5.0
-"""The area of a large lesion is at least so many times that of a small one. Organs differ less among patients."""
+_MIN_AREA_RATIO = 5.0
+"""A large lesion (90th percentile) has at least this many times the area of a small one (10th). Organs vary less."""
 
 
 def list_lesion_values(output: OutputSpec) -> list[int]:
@@ -34,74 +38,88 @@ def list_lesion_values(output: OutputSpec) -> list[int]:
 
 
 def find_lesion_classes(output: OutputSpec, videos: Sequence[Case]) -> tuple[str, ...]:
-    """Return the classes that are named as lesions, and the further kinds of lesion beside them.
+    """Return the classes whose names denote lesions, and other classes whose masks look like another type of lesion.
 
-    If none is named so, and none is known anatomy, all together form a lesion if that is compact, and either differs
-    greatly in size among patients or comes and goes.
+    If no name denotes a lesion or known anatomy, all classes together count as a lesion if their union is compact, and
+    either differs greatly in size among patients or enters and leaves the view.
     """
     if not task_of(output).outlines_objects:
         return ()
     values = {name: value for value, name in enumerate(output.mask_classes) if value}
     patients = _choose_patients(videos)
-    if named := [value for name, value in values.items() if names_lesion(name)]:
-        others = {name: value for name, value in values.items() if not names_no_lesion(name)}
-        return tuple(name for name, value in others.items() if value in named or _is_other_kind(value, named, patients))
+    named_values = [value for name, value in values.items() if names_lesion(name)]
+    if named_values:
+        candidates = {name: value for name, value in values.items() if not names_no_lesion(name)}
+        return tuple(
+            name
+            for name, value in candidates.items()
+            if value in named_values or _is_other_lesion_type(value, named_values, patients)
+        )
     if any(map(names_organ, values)) or not patients:
         return ()
-    areas, compactness, leaves_view = np.transpose([_measure_largest(own, [*values.values()]) for own in patients])
+    shapes = [_measure_largest(patient_videos, [*values.values()]) for patient_videos in patients]
+    areas, compactness, leaves_view = np.transpose(shapes)
     if not areas.any():
         return ()
     small, large = np.quantile(areas, (0.1, 0.9))
-    is_compact = np.median(compactness[areas > 0]) >= _LEAST_COMPACTNESS
-    return tuple(values) if is_compact and (large >= _LEAST_SPREAD * small or leaves_view.mean() > 0.5) else ()
+    is_compact = np.median(compactness[areas > 0]) >= _MIN_COMPACTNESS
+    return tuple(values) if is_compact and (large >= _MIN_AREA_RATIO * small or leaves_view.mean() > 0.5) else ()
 
 
 def _choose_patients(videos: Sequence[Case]) -> list[list[Case]]:
     """Return the annotated videos of some patients; nothing if there are too few to judge by."""
     by_patient = defaultdict(list)
-    for video in sorted((each for each in videos if each.mask_count), key=lambda each: each.case_id):
+    annotated_videos = (video for video in videos if video.mask_count)
+    for video in sorted(annotated_videos, key=lambda video: video.case_id):
         by_patient[video.group_id].append(video)
-    if len(by_patient) < _FEWEST_PATIENTS:
+    if len(by_patient) < _MIN_PATIENTS:
         return []
-    return list(by_patient.values())[:: math.ceil(len(by_patient) / _MOST_PATIENTS)]
+    return list(by_patient.values())[:: math.ceil(len(by_patient) / _MAX_PATIENTS)]
 
 
-def _is_other_kind(value: int, named: Sequence[int], patients: Sequence[Sequence[Case]]) -> bool:
-    """Whether a class is compact, and mostly shows in place of the named lesions. Organs and tools show beside them."""
-    shapes = [(own, *_measure_largest(own, [value])) for own in patients]
-    votes = [
-        compactness >= _LEAST_COMPACTNESS and not _measure_largest(own, named)[0]
-        for own, area, compactness, _ in shapes
-        if area
-    ]
+def _is_other_lesion_type(value: int, named_values: Sequence[int], patients: Sequence[Sequence[Case]]) -> bool:
+    """Return whether a class is compact, and mostly occurs in patients without any of the named lesions.
+
+    Organs and instruments, in contrast, occur together with lesions.
+    """
+    votes = []
+    for patient_videos in patients:
+        area, compactness, _ = _measure_largest(patient_videos, [value])
+        if area:
+            votes.append(compactness >= _MIN_COMPACTNESS and not _measure_largest(patient_videos, named_values)[0])
     return bool(votes) and sum(votes) >= 0.75 * len(votes)
 
 
 def has_empty_frames(output: OutputSpec, contents: Iterable[Content]) -> bool:
-    """Whether any annotated frame is certain to show no lesion."""
+    """Return whether any annotated frame is certain to show no lesion."""
     is_lesion = np.isin(output.mask_classes[1:], output.lesions)
-    drawn = (each for each in contents if each.annotated and each.presence)
-    return any(min(each.filled or 1, np.dot(each.presence, is_lesion)) < 1 - 1e-6 for each in drawn)
+    annotated = (content for content in contents if content.annotated and content.presence)
+    return any(min(content.filled or 1, np.dot(content.presence, is_lesion)) < 1 - 1e-6 for content in annotated)
 
 
 def _measure_largest(videos: Sequence[Case], values: Sequence[int]) -> tuple[float, float, bool]:
     """Return `_measure_shape` for the largest of a patient's masks, and whether it usually leaves the view."""
-    shapes, leaving = [(0.0, 0.0)], 0
-    chosen = videos[:: math.ceil(len(videos) / _VIDEOS)]
-    for video in chosen:
-        drawn = video.labelled or range(video.frames)
-        frames = sorted({drawn[round(place)] for place in np.linspace(0, len(drawn) - 1, _FRAMES)})
-        with suppress(DataError):  # training names the damaged ones
+    shapes = [(0.0, 0.0)]
+    num_leaving = 0
+    sampled_videos = videos[:: math.ceil(len(videos) / _VIDEOS_PER_PATIENT)]
+    for video in sampled_videos:
+        annotated = video.labelled or range(video.frames)
+        frames = sorted(
+            {annotated[round(position)] for position in np.linspace(0, len(annotated) - 1, _FRAMES_PER_VIDEO)}
+        )
+        with suppress(DataError):  # training reports damaged videos
             masks = read_case_masks(video, frames, frame_size(video))[0]
-            shown = [_measure_shape(mask) for mask in np.isin(masks, values) if mask.any()]
-            leaving += len(shown) > 0 and not masks.any((1, 2)).all()
-            shapes += shown
-    return *max(shapes), leaving > len(chosen) / 2
+            video_shapes = [_measure_shape(mask) for mask in np.isin(masks, values) if mask.any()]
+            if video_shapes and not masks.any((1, 2)).all():
+                num_leaving += 1
+            shapes += video_shapes
+    area, compactness = max(shapes)
+    return area, compactness, num_leaving > len(sampled_videos) / 2
 
 
 def _measure_shape(mask: Bools) -> tuple[float, float]:
-    """Return the share of the picture that a mask covers, and the share of its circle that its largest piece fills."""
-    pieces: Array = cv2.connectedComponents(mask.view(np.uint8))[1]
-    points = np.argwhere(pieces == np.bincount(pieces[mask]).argmax())
+    """Return the fraction of the image that a mask covers, and the compactness of its largest connected component."""
+    components: Array = cv2.connectedComponents(mask.view(np.uint8))[1]
+    points = np.argwhere(components == np.bincount(components[mask]).argmax())
     _, radius = cv2.minEnclosingCircle(points.astype(np.float32))
     return float(mask.mean()), len(points) / (math.pi * (radius + 0.5) ** 2)

@@ -20,12 +20,12 @@ from medvid_core.arrays import Array, Bools, Floats
 from medvid_core.data.cases import Case
 from medvid_core.specs import OutputSpec
 
-_SIDES = np.array([(-0.5, 0), (0.5, 0), (0, -0.5), (0, 0.5)])
-"""An outline runs through the middles of its pixels' sides. Their corners would make every disc too large."""
+_PIXEL_EDGE_OFFSETS = np.array([(-0.5, 0), (0.5, 0), (0, -0.5), (0, 0.5)])
+"""An outline runs through the midpoints of its pixels' edges. Their corners would make every disc too large."""
 
 
 def measure_lesions(masks: PredictedMasks) -> Measurements:
-    """List the lesions, and give their number with the size of the surest."""
+    """Return the lesions as events, with their count and the size of the most confident one."""
     if not masks.output.lesions or masks.tracks is None:
         return Measurements()
     lesions = _list_lesions(masks, masks.tracks)
@@ -33,17 +33,23 @@ def measure_lesions(masks: PredictedMasks) -> Measurements:
     if not lesions:
         values += [Value("lesion_diameter", withheld="no lesion was found")]
         return Measurements(values, findings=["No lesion was found. That does not rule one out."])
-    surest = lesions[0]
-    values += [Value("lesion_confidence", surest.confidence), Value("lesion_diameter", surest.diameter, surest.unit)]
+    most_confident = lesions[0]
+    values += [
+        Value("lesion_confidence", most_confident.confidence),
+        Value("lesion_diameter", most_confident.diameter, most_confident.unit),
+    ]
     subject = "It" if len(lesions) == 1 else "The surest"
-    findings = [f"The model found {counted(len(lesions), 'lesion')}.", f"{subject} measures {surest.describe_size()}."]
+    findings = [
+        f"The model found {counted(len(lesions), 'lesion')}.",
+        f"{subject} measures {most_confident.describe_size()}.",
+    ]
     if any(lesion.unit == "pixels" for lesion in lesions):
         findings += ["Pixels do not tell the true size: a closer camera or a higher zoom makes a lesion look larger."]
     return Measurements(values, lesions, findings)
 
 
 def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion]:
-    """Return the lesions of a video, the surest first."""
+    """Return the lesions of a video, the most confident first."""
     output = masks.output
     quality = masks.quality
     adaptation = masks.adaptation or Adaptation()
@@ -52,10 +58,11 @@ def _list_lesions(masks: PredictedMasks, tracks: Sequence[Track]) -> list[Lesion
     unscaled = replace(masks.case, spacing=None, regions=(), pixel_aspect=masks.case.shown_aspect)
     lesions: list[Lesion] = []
     for track in tracks:
-        stretch = next((each for each in adaptation.stretches if track.best in each.frames), adaptation)
+        shot = next((segment for segment in adaptation.stretches if track.best in segment.frames), adaptation)
         mask = masks.read(track.best)
+        # After a change of the image, such as a zoom, the pixel spacing from the header may no longer hold.
         case = unscaled if any(cut <= track.best for cut in changes) else masks.case
-        lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, stretch.outline)
+        lesion = measure_lesion(len(lesions) + 1, track, mask, output, case, shot.outline)
         if lesion is None:
             continue
         if quality and quality.classes:
@@ -78,19 +85,22 @@ def measure_lesion(
     """
     assert track.best_pixels is not None
     assert track.best_affine is not None
-    flags, affine = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP, track.best_affine[:2]
-    nearness = cv2.warpAffine(track.best_pixels.astype(np.float32), affine, mask.shape[::-1], flags=flags)
+    flags = cv2.INTER_LINEAR | cv2.WARP_INVERSE_MAP
+    affine = track.best_affine[:2]
+    track_mask = cv2.warpAffine(track.best_pixels.astype(np.float32), affine, mask.shape[::-1], flags=flags)
     values = list_lesion_values(output)
-    inside = (nearness > 0) & np.isin(mask, values, kind="sort")
-    if not (area := int(np.count_nonzero(inside))):
+    inside = (track_mask > 0) & np.isin(mask, values, kind="sort")
+    area = int(np.count_nonzero(inside))
+    if not area:
         return None
     counts = np.bincount(mask[inside], minlength=len(output.mask_classes))
     spacing = gate.scale_of(case, [inside])[0] if case else None
-    pixel = np.array(spacing[::-1] if spacing else (case.shown_aspect if case else 1.0, 1.0))  # width and height
-    rim = np.concatenate(cv2.findContours(inside.view(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)[0])
-    calipers = _place_calipers((rim + _SIDES).reshape(-1, 2) * pixel, pixel.max())
+    aspect = case.shown_aspect if case else 1.0
+    pixel_size = np.array(spacing[::-1] if spacing else (aspect, 1.0))  # width and height
+    contour = np.concatenate(cv2.findContours(inside.view(np.uint8), cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_NONE)[0])
+    calipers = _place_calipers((contour + _PIXEL_EDGE_OFFSETS).reshape(-1, 2) * pixel_size, pixel_size.max())
     diameter, across = np.linalg.norm(calipers[:, 1] - calipers[:, 0], axis=1).round(2).tolist()
-    reaches_sector = bool(sector) and _measure_clearance(rim, np.array([sector]), affine) < 2
+    reaches_sector = bool(sector) and _measure_clearance(contour, np.array([sector]), affine) < 2
     return Lesion(
         number=number,
         label=output.mask_classes[counts.argmax()],
@@ -99,30 +109,32 @@ def measure_lesion(
         confidence=round(track.confidence, 4),
         peak=round(track.peak, 6),
         best_frame=track.best,
-        box=cv2.boundingRect(rim),
+        box=cv2.boundingRect(contour),
         diameter=diameter,
         diameter_across=across,
         area=round(area * spacing[0] * spacing[1], 2) if spacing else area,
         unit="mm" if spacing else "pixels",
         shares={output.mask_classes[value]: round(int(counts[value]) / area, 3) for value in values},
         cut_off=_touches_edge(inside) or _touches_edge(track.best_pixels) or reaches_sector,
-        calipers=(calipers / pixel).round(1).tolist(),
+        calipers=(calipers / pixel_size).round(1).tolist(),
     )
 
 
 def _place_calipers(outline: Floats, step: float) -> Floats:
-    """Return the ends [2,2,2] of the longest diameter of some points [N,2], and of the longest one across it.
+    """Return the end points [2,2,2] of the longest diameter of an outline [N,2], and of the longest perpendicular one.
 
-    The second is sought in strips of the width ``step``.
+    The second is searched in strips of the width ``step``.
     """
     hull = outline[cv2.convexHull(outline.astype(np.float32), returnPoints=False).ravel().astype(int)]
-    start, end = hull[list(divmod(scipy.spatial.distance.cdist(hull, hull).argmax(), len(hull)))]
+    farthest_pair = divmod(scipy.spatial.distance.cdist(hull, hull).argmax(), len(hull))
+    start, end = hull[list(farthest_pair)]
     x, y = (end - start) / np.linalg.norm(end - start)
     axes = np.array([(x, y), (-y, x)])
     along, across = axes @ (outline - start).T
     strips = np.rint(along / step).astype(int)
     filled = np.unique(strips)
-    low, high = ndimage.minimum(across, strips, filled), ndimage.maximum(across, strips, filled)
+    low = ndimage.minimum(across, strips, filled)
+    high = ndimage.maximum(across, strips, filled)
     widest = np.argmax(high - low)
     ends_across = np.array([(filled[widest] * step, side[widest]) for side in (low, high)])
     return np.array([(start, end), start + ends_across @ axes])
@@ -133,6 +145,6 @@ def _touches_edge(pixels: Bools) -> bool:
 
 
 def _measure_clearance(points: Array, polygon: Array, affine: Array) -> float:
-    """Return how far inside a polygon [1,M,2] all points [N,1,2] lie, in the pixels to which ``affine`` leads."""
-    points, polygon = (cv2.transform(each.astype(np.float32), affine) for each in (points, polygon))
+    """Return the smallest distance of points [N,1,2] inside a polygon [1,M,2], after both are mapped by ``affine``."""
+    points, polygon = (cv2.transform(corners.astype(np.float32), affine) for corners in (points, polygon))
     return min(cv2.pointPolygonTest(polygon, point, measureDist=True) for point in points.reshape(-1, 2).tolist())

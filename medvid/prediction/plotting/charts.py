@@ -1,4 +1,4 @@
-"""What the charts of a prediction show. Pages draw them from a template, and `Prediction.plot` with Matplotlib."""
+"""Chart data for a prediction. HTML pages render it from a template, and `Prediction.plot` with Matplotlib."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,10 +12,10 @@ from medvid.prediction.forecasts import Forecast
 from medvid.statistics.segments import segments
 from medvid_core.arrays import Floats
 
-MOST_NAMES = 12
+MAX_NAMED_CLASSES = 12
 """A legend or a bar chart names at most this many classes."""
 SPAN_COLOUR = "#f9dfdf"
-_MOST_POINTS = 60  # of a curve whose points are marked
+_MAX_MARKED_POINTS = 60  # a longer curve has no markers
 
 type Dashes = Literal["solid", "dashed", "dotted"]
 
@@ -27,7 +27,7 @@ class Line(NamedTuple):
         name: in the legend; empty for none.
         colour: as in CSS.
         x: the positions of its points.
-        y: their values, with NaN for a gap. None: an upright line crosses the chart at each position.
+        y: their values, with NaN for a gap. None: a vertical line crosses the chart at each position.
         dashes: its pattern.
         width: in points.
         has_points: whether each point is marked.
@@ -47,11 +47,11 @@ class Chart:
     """Lines over one pair of axes.
 
     Attributes:
-        x_label: what runs from left to right.
-        y_label: what is plotted.
+        x_label: the label of the x axis.
+        y_label: the label of the y axis.
         lines: drawn in this order.
-        spans: the start and the end of each stretch that is tinted, by their name in the legend.
-        has_cursor: whether a page moves an upright line over it while a video plays.
+        spans: the start and the end of each shaded interval, by their name in the legend.
+        has_cursor: whether a page moves a vertical line over it while a video plays.
     """
 
     x_label: str
@@ -68,12 +68,12 @@ def make_frame_chart(
     doubtful: Sequence[int],
     cuts: Sequence[int],
 ) -> Chart:
-    """Return curves over the frames, with both ends of each beat, the doubtful frames, and the cuts in the video."""
+    """Return curves over the frames, with both ends of each beat, the unreliable frames, and the cuts in the video."""
     colours = palette(len(curves) + 1)[1:]
     lines = []
-    for place, (name, values) in enumerate(curves.items()):
-        line = Line(name if place < MOST_NAMES else "", to_hex(colours[place]), np.arange(len(values)), values)
-        lines.append(line._replace(has_points=len(values) <= _MOST_POINTS))
+    for index, (name, values) in enumerate(curves.items()):
+        line = Line(name if index < MAX_NAMED_CLASSES else "", to_hex(colours[index]), np.arange(len(values)), values)
+        lines.append(line._replace(has_points=len(values) <= _MAX_MARKED_POINTS))
     if beats:
         diastoles, systoles = zip(*beats, strict=True)
         lines += [_mark_frames("end diastole", diastoles, "dashed"), _mark_frames("end systole", systoles, "dotted")]

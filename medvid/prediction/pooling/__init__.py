@@ -1,1 +1,1 @@
-"""One answer per study: every pooling is a weighted mean of the answers for its videos."""
+"""Study-level pooling (multiple-instance learning): each method is a weighted mean of the videos' predictions."""

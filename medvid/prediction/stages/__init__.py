@@ -1,1 +1,1 @@
-"""The stages through which a video passes. `medvid.prediction.pipeline.build_pipeline` puts them in order."""
+"""The steps of the inference pipeline. `medvid.prediction.pipeline.build_pipeline` puts them in order."""

@@ -1,4 +1,4 @@
-"""Adapt: bring each stretch of a video into the form of the training videos. `adapt_video` chooses how."""
+"""Pipeline steps for test-time normalisation, which makes a video resemble the training videos. See `adapt_video`."""
 
 from collections import deque
 from collections.abc import Iterator, Sequence
@@ -9,7 +9,7 @@ import torch
 
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.choosing import Preview, adapt_video
-from medvid.prediction.adapting.timeline import LASTING, CutFinder
+from medvid.prediction.adapting.timeline import MIN_CUT_FRAMES, CutFinder
 from medvid.prediction.stages.base import LiveFrame, Recording, Say, Stage
 from medvid.prediction.stages.network import MaskRunner
 from medvid.prediction.windows import Windows
@@ -21,17 +21,17 @@ from medvid_core.data.transforms import resize_frames
 from medvid_core.models.info import ModelInfo
 from medvid_core.remarks import Remark
 
-_FIRST_FRAMES = 8
-"""The number of frames for which a stream waits, to choose its adaptation."""
+_NUM_WARMUP_FRAMES = 8
+"""The number of frames that a stream buffers before it chooses its normalisation."""
 
-_NOISE = 8
-"""A frame whose values differ by no more than this is blank."""
+_MAX_BLANK_RANGE = 8
+"""A frame is blank if no channel's values span more than this many grey levels."""
 
 
 def choose_adaptation(
     info: ModelInfo | None, video: Case, windows: Windows, preview: Preview | None = None
 ) -> Adaptation:
-    """Return the adaptation that the windows already have, or else choose one for a video."""
+    """Return the normalisation that is already set in the windows, or else choose one for the video."""
     if windows.adaptation is None and info and info.adapts(windows.clip.adapt):
         return adapt_video(info, video, preview)
     return windows.adaptation or Adaptation()
@@ -39,98 +39,110 @@ def choose_adaptation(
 
 @dataclass(frozen=True)
 class RecordingAdapter(Stage[Recording]):
-    """Adapts a recording.
+    """Chooses the test-time normalisation of a recording.
 
     Attributes:
         info: the model.
-        divides: whether each stretch may count as a video of its own, as for masks and points.
-        runner: with one, the network is asked under which adaptation it is surest of its masks.
+        splits_segments: whether each temporal segment may be processed as a separate video, as for masks and points.
+        runner: if given, candidate normalisations are compared by the network's confidence in its masks.
     """
 
     info: ModelInfo | None
-    divides: bool
+    splits_segments: bool
     runner: MaskRunner | None = None
 
     def push(self, frames: Recording) -> Iterator[Recording]:
-        """Yield the analysed frames of each stretch, with windows that read them adapted."""
+        """Yield one recording per segment, with its analysed frames and with windows that read them normalised."""
         video = frames.video
         windows = self.runner.fit_windows(frames.windows) if self.runner else frames.windows
         preview = self.runner.make_preview(video, windows) if self.runner else None
-        whole = choose_adaptation(self.info, video, windows, preview)
-        if whole.stretches and (windows.only or not self.divides):
-            whole = replace(whole, stretches=())
-        for own in whole.stretches or [whole]:
-            begun = preview.take_begun(own) if preview else None
-            stretch = own.shorten(video)
-            if (thinning := frames.thinning) and not thinning.keeps_all:
-                stretch = thinning.apply(stretch)
-                own = replace(own, streams=thinning.thin_streams(own.streams))
-            yield replace(frames, video=stretch, windows=windows.with_adaptation(own), begun=begun, adaptation=whole)
+        adaptation = choose_adaptation(self.info, video, windows, preview)
+        if adaptation.stretches and (windows.only or not self.splits_segments):
+            adaptation = replace(adaptation, stretches=())
+        thinning = frames.thinning
+        for segment in adaptation.stretches or [adaptation]:
+            started_masks = preview.take_begun(segment) if preview else None
+            segment_video = segment.shorten(video)
+            if thinning and not thinning.keeps_all:
+                segment_video = thinning.apply(segment_video)
+                segment = replace(segment, streams=thinning.thin_streams(segment.streams))
+            yield replace(
+                frames,
+                video=segment_video,
+                windows=windows.with_adaptation(segment),
+                started_masks=started_masks,
+                adaptation=adaptation,
+            )
 
 
 class FirstFrames(Stage[LiveFrame]):
-    """Lets a stream that needs adapting wait for a few frames after any blank start. A familiar one does not wait."""
+    """Buffers the first frames of a stream, from which its normalisation is chosen.
+
+    Blank frames at the start pass through. If the first other frame needs no normalisation, nothing is delayed.
+    """
 
     def __init__(self, info: ModelInfo) -> None:
         self._info = info
-        self._held: list[LiveFrame] = []
+        self._buffer: list[LiveFrame] = []
         self._first_images: Sequence[Array] = ()
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
         """Yield frames with their `LiveFrame.first_images`."""
-        self._held.append(frames)
-        is_first = len(self._held) == 1
+        self._buffer.append(frames)
+        is_first = len(self._buffer) == 1
         if self._first_images or (is_first and _is_blank(frames.image)):
-            yield replace(self._held.pop(), first_images=self._first_images)
-        elif len(self._held) == _FIRST_FRAMES or (is_first and not _Redrawer(self._info, [frames.image]).redraws):
+            yield replace(self._buffer.pop(), first_images=self._first_images)
+        elif len(self._buffer) == _NUM_WARMUP_FRAMES or (
+            is_first and not _FrameNormaliser(self._info, [frames.image]).changes_image
+        ):
             yield from self.finish()
 
     def finish(self) -> Iterator[LiveFrame]:
-        """Yield the frames that have waited."""
-        self._first_images = [frame.image for frame in self._held]
-        while self._held:
-            yield replace(self._held.pop(0), first_images=self._first_images)
+        """Yield the buffered frames."""
+        self._first_images = [frame.image for frame in self._buffer]
+        while self._buffer:
+            yield replace(self._buffer.pop(0), first_images=self._first_images)
 
 
 class LiveAdapter(Stage[LiveFrame]):
-    """Adapts a stream. It chooses from the first frames, and anew whenever a change of the picture has lasted."""
+    """Normalises a stream. The normalisation is chosen from the first frames, and again after each lasting cut."""
 
-    def __init__(self, info: ModelInfo, adapts: bool, say: Say) -> None:
+    def __init__(self, info: ModelInfo, adapts: bool, report: Say) -> None:
         self._info = info
         self._adapts = adapts
-        self._say = say
-        self._cuts = CutFinder()
-        self._latest = deque[Array](maxlen=LASTING)
-        self._redrawer: _Redrawer | None = None
+        self._report = report
+        self._cut_finder = CutFinder()
+        self._recent_images = deque[Array](maxlen=MIN_CUT_FRAMES)
+        self._normaliser: _FrameNormaliser | None = None
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
-        """Yield the frame as the network is to see it."""
+        """Yield the frame with its normalised image."""
         if not self._adapts:
             yield frames
             return
-        self._latest.append(frames.image.copy())  # the caller may use its array again
-        is_cut = self._cuts.add(frames.image) is not None
-        if self._redrawer is None and (frames.first_images or not _is_blank(frames.image)):
-            self._redrawer = _Redrawer(self._info, frames.first_images or [frames.image])
-            if summary := self._redrawer.adaptation.summary:
-                self._say(note_adapted_stream(summary))
-        elif self._redrawer and is_cut and not _is_blank(self._latest[0]):
-            self._redrawer = _Redrawer(self._info, list(self._latest))
-            frames = replace(frames, begins_stretch=True)
-        yield self._redrawer.redraw(frames) if self._redrawer and self._redrawer.redraws else frames
+        self._recent_images.append(frames.image.copy())  # the caller may use its array again
+        is_cut = self._cut_finder.add(frames.image) is not None
+        if self._normaliser is None and (frames.first_images or not _is_blank(frames.image)):
+            self._normaliser = _FrameNormaliser(self._info, frames.first_images or [frames.image])
+            if summary := self._normaliser.adaptation.summary:
+                self._report(note_adapted_stream(summary))
+        elif self._normaliser and is_cut and not _is_blank(self._recent_images[0]):
+            self._normaliser = _FrameNormaliser(self._info, list(self._recent_images))
+            frames = replace(frames, begins_segment=True)
+        yield self._normaliser.normalise(frames) if self._normaliser and self._normaliser.changes_image else frames
 
 
 def note_adapted_stream(summary: str) -> Remark:
-    """Say what is done to a stream, in words that continue "The video was …"."""
+    """Return a note on a stream's normalisation. ``summary`` continues "The video was …"."""
     return Remark("note", f"The video was {summary} for the model; clip.adapt=false turns that off.")
 
 
-class _Redrawer:
-    """Chooses an adaptation from a few frames, which stand for a video, and applies it to any later frame.
+class _FrameNormaliser:
+    """Chooses a normalisation from a few frames, wrapped as a short video, and applies it to later frames.
 
     Attributes:
-        images: the frames behind that video: first those that decide, and later the one that is being redrawn.
-        size: the height and width of the first. The size may change during a stream.
+        images: the frames that `read_latest` serves: first those for the choice, later the one being normalised.
+        size: the height and width of the first frame. The size may change during a stream.
     """
 
     def __init__(self, info: ModelInfo, images: Sequence[Array]) -> None:
@@ -140,9 +152,9 @@ class _Redrawer:
         video = Case(case_id="stream", group_id="stream", frames=len(images), streams={"video": source})
         self.adaptation = adapt_video(info, video, None)
         self.images = ()
-        self.redraws = "video" in self.adaptation.streams
+        self.changes_image = "video" in self.adaptation.streams
 
-    def redraw(self, frame: LiveFrame) -> LiveFrame:
+    def normalise(self, frame: LiveFrame) -> LiveFrame:
         self.images = [frame.image]
         height, width = frame.image.shape[:2]
         matrix = torch.tensor([*self.adaptation.matrix, (0, 0, 1)]).float() if self.adaptation.matrix else torch.eye(3)
@@ -156,13 +168,16 @@ class _Redrawer:
 
 
 def read_latest(source: Source, frames: Sequence[int]) -> Array:
-    """Read the frames that a stream's adaptation holds, all at the size of its first."""
+    """Read the current frames of a `_FrameNormaliser`, resized to the size of its first frame."""
     size = source.options.size
     images = (source.options.images[frame] for frame in frames)
     return np.stack(
-        [one if one.shape[:2] == size else resize_frames(one[None], size)[0].permute(1, 2, 0).numpy() for one in images]
+        [
+            image if image.shape[:2] == size else resize_frames(image[None], size)[0].permute(1, 2, 0).numpy()
+            for image in images
+        ]
     )
 
 
 def _is_blank(image: Array) -> bool:
-    return bool(np.ptp(image[::4, ::4], axis=(0, 1)).max() <= _NOISE)
+    return bool(np.ptp(image[::4, ::4], axis=(0, 1)).max() <= _MAX_BLANK_RANGE)

@@ -1,4 +1,4 @@
-"""What a stage is, and what passes from one to the next."""
+"""The base class of a step of the inference pipeline (`Stage`), and the items that pass from one step to the next."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -19,17 +19,17 @@ from medvid_core.models.info import USUAL_FPS
 from medvid_core.remarks import Remark
 
 Say = Callable[[Remark], object]
-"""Tells the user something about a stream, as soon as it is known."""
+"""A callback that reports a warning or note about a stream as soon as it arises."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
-    """Some frames of a video, with what the stages have found so far.
+class PipelineItem:
+    """Some frames of a video, with the results of the pipeline steps so far.
 
     Attributes:
-        adaptation: what is done to the video for the network.
-        masks: of these frames; None before the network, and if none are predicted.
-        answers: all other outputs, by name.
+        adaptation: the video's test-time normalisation.
+        masks: of these frames; None before the network has run, and if it predicts none.
+        answers: the predictions for all other outputs, by name.
     """
 
     adaptation: Adaptation = field(default_factory=Adaptation)
@@ -38,40 +38,40 @@ class Part:
 
 
 @dataclass(frozen=True)
-class Recording(Part):
-    """A finished video, or a stretch of it. It holds no pictures: the network reads them as it needs them.
+class Recording(PipelineItem):
+    """A recorded video, or a temporal segment of it. It holds no images: they are read when the network needs them.
 
     Attributes:
         video: its frames.
         windows: how they are cut and read.
-        thinning: which frames of the recording are analysed; None if all are.
-        begun: its masks, if the network has begun them while the adaptation was chosen.
+        thinning: the temporal subsampling, which selects the analysed frames; None if all are analysed.
+        started_masks: the iterator of its masks, if the network began them while the normalisation was chosen.
     """
 
     video: Case
     windows: Windows
     thinning: Thinning | None = None
-    begun: Iterator[FrameBlock] | None = None
+    started_masks: Iterator[FrameBlock] | None = None
 
 
 @dataclass(frozen=True)
-class LiveFrame(Part):
-    """One frame of a stream. Its source gives the first four attributes, and the stages add the others.
+class LiveFrame(PipelineItem):
+    """One frame of a live stream. Its source sets the first four attributes, and the pipeline steps add the others.
 
     Attributes:
-        number: of the frames before it.
+        number: its index in the stream, from 0.
         image: uint8 [H,W,3].
-        time_s: when it was taken, in seconds, according to the stream; None if unknown.
-        fps: the frame rate of a finished recording. Without it, the rate is measured from the first times.
+        time_s: its time stamp in the stream, in seconds; None if unknown.
+        fps: the frame rate, if the stream plays a recording. Otherwise it is estimated from the first time stamps.
         arrived_s: when it arrived, by ``time.perf_counter``.
-        first_images: the stream's first frames, if it has waited for them to choose its adaptation.
+        first_images: the stream's first frames, if they were buffered to choose its normalisation.
         pass_number: which of the interleaved passes of the model's stride it belongs to.
-        begins_stretch: whether the picture has changed for good.
-        redrawn: the image as the network is to see it; None if it stays as it is.
-        to_redrawn: the affine map [3,3] from the pixels of the image to those.
-        is_unlike: whether the latest frames are unlike the training pictures.
-        cautions: why its answers may be wrong; None if the model can have no cautions.
-        withheld: why some of its answers are NaN.
+        begins_segment: whether it starts a new segment, after a lasting change of the image (a cut).
+        redrawn: the normalised image; None if the image is used unchanged.
+        to_redrawn: the affine map [3,3] from the pixels of the image to those of the normalised image.
+        is_unlike: whether the latest frames are out of distribution.
+        cautions: the warnings for this frame as one text; None if the model can have no warnings.
+        withheld: why some of its predictions are NaN.
         lesions: those that were seen within the last second, each as measured in its best frame so far.
     """
 
@@ -82,7 +82,7 @@ class LiveFrame(Part):
     arrived_s: float = 0.0
     first_images: Sequence[Array] = ()
     pass_number: int = 0
-    begins_stretch: bool = False
+    begins_segment: bool = False
     redrawn: Array | None = None
     to_redrawn: Tensor | None = None
     is_unlike: bool = False
@@ -101,37 +101,37 @@ class LiveFrame(Part):
         return self.number / USUAL_FPS if self.time_s is None else self.time_s
 
 
-class Stage[P: Part]:
-    """One step on the way of a video. It may hold frames back, but only a bounded number."""
+class Stage[P: PipelineItem]:
+    """One step of the inference pipeline. It may buffer frames, but only a bounded number."""
 
     def push(self, frames: P) -> Iterator[P]:
-        """Take in the next frames, and yield those that are done. The work happens as they are taken."""
+        """Take in the next frames, and yield those that are done. The work is lazy: it happens during iteration."""
         raise NotImplementedError
 
     def finish(self) -> Iterator[P]:
-        """Yield the frames that were held back, because the video has ended."""
+        """Flush the buffered frames at the end of the video."""
         return iter(())
 
 
-class Pipeline[P: Part](Stage[P]):
-    """Stages, each of which takes what the one before yields."""
+class Pipeline[P: PipelineItem](Stage[P]):
+    """A chain of steps, each of which takes what the one before yields."""
 
     def __init__(self, stages: Sequence[Stage[Any]]) -> None:
         self.stages = stages
 
     def push(self, frames: P) -> Iterator[P]:
-        """Yield what leaves the last stage."""
+        """Yield the output of the last step."""
         return _pass_through(self.stages, [frames])
 
     def finish(self) -> Iterator[P]:
-        """Empty each stage in turn into the later ones."""
-        for place, stage in enumerate(self.stages, 1):
-            yield from _pass_through(self.stages[place:], stage.finish())
+        """Flush each step in turn through the later ones."""
+        for next_index, stage in enumerate(self.stages, 1):
+            yield from _pass_through(self.stages[next_index:], stage.finish())
 
 
-def _pass_through[P: Part](stages: Sequence[Stage[P]], parts: Iterable[P]) -> Iterator[P]:
+def _pass_through[P: PipelineItem](stages: Sequence[Stage[P]], items: Iterable[P]) -> Iterator[P]:
     if not stages:
-        yield from parts
+        yield from items
         return
-    for part in parts:
-        yield from _pass_through(stages[1:], stages[0].push(part))
+    for item in items:
+        yield from _pass_through(stages[1:], stages[0].push(item))

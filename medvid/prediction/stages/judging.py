@@ -1,4 +1,4 @@
-"""Judge: estimate the quality of a recording's masks, or watch the pictures and the answers of a stream."""
+"""Pipeline steps for quality control: estimate a recording's mask quality, and monitor a stream's input and output."""
 
 import math
 from collections import deque
@@ -13,11 +13,11 @@ from medvid.measuring.reasons import Reason
 from medvid.prediction.abilities import Abilities
 from medvid.prediction.adapting.form import read_form
 from medvid.prediction.adapting.judging import MaskJudge
-from medvid.prediction.adapting.timeline import FLOW_CAUTION, shows_flow
+from medvid.prediction.adapting.timeline import FLOW_WARNING, shows_flow
 from medvid.prediction.alarm_rule import AlarmRule
 from medvid.prediction.cautions import Unlikeness
 from medvid.prediction.gate import Withheld
-from medvid.prediction.resemblance import differing, reduced, statistics
+from medvid.prediction.resemblance import differing, make_thumbnail, statistics
 from medvid.prediction.stages.base import LiveFrame, Recording, Say, Stage
 from medvid.runs.cautions import list_model_remarks
 from medvid_core.arrays import Array
@@ -29,17 +29,17 @@ from medvid_core.remarks import Remark
 from medvid_core.tasks import task_of
 
 SO_FAR = "the frames so far"
-"""What gets an answer in a stream."""
+"""How messages describe what a stream's predictions refer to."""
 
 ALARM = ":alarm"
-"""After the name of an output of anomalies: whether its alarm is on."""
+"""Suffix after the name of an anomaly output, for whether its alarm is on."""
 
-EVERY = 10
-"""One in so many frames is compared with the training pictures, together with the two that were compared before."""
+OOD_CHECK_INTERVAL = 10
+"""Every n-th frame is checked for distribution shift, together with the two frames that were checked before."""
 
 
-class Judge(Stage[Recording]):
-    """Passes the masks of a recording through a `MaskJudge`."""
+class QualityEstimator(Stage[Recording]):
+    """Estimates the quality of a recording's masks with a `MaskJudge`, and optionally removes stray components."""
 
     def __init__(self, info: ModelInfo, video: Case, removes_strays: bool) -> None:
         self._judge = MaskJudge(info, video)
@@ -47,7 +47,7 @@ class Judge(Stage[Recording]):
         self._removes_strays = removes_strays
 
     def push(self, frames: Recording) -> Iterator[Recording]:
-        """Yield the block. The last one has the `FrameBlock.quality` of all."""
+        """Yield the block. The last block carries the `FrameBlock.quality` of the whole video."""
         assert frames.masks is not None
         cleaned = self._judge.review(frames.masks)
         block = cleaned if self._removes_strays else frames.masks
@@ -57,70 +57,74 @@ class Judge(Stage[Recording]):
 
 
 class Watch(Stage[LiveFrame]):
-    """Finds the cautions of a stream, whose pictures may change at any time, and says each when it begins."""
+    """Monitors a stream for colour flow and distribution shift, and reports each warning when it begins."""
 
-    def __init__(self, info: ModelInfo, say: Say) -> None:
-        self._pictures = info.pictures
-        self._say = say
-        self._of_model = [remark.text for remark in list_model_remarks(info, SO_FAR) if remark.needs_action]
+    def __init__(self, info: ModelInfo, report: Say) -> None:
+        self._training_summary = info.pictures
+        self._report = report
+        self._model_warnings = [remark.text for remark in list_model_remarks(info, SO_FAR) if remark.needs_action]
         self._is_grey = bool(info.form) and read_form(info).is_grey
         self._has_seen_flow = False
-        self._compared = deque[Array](maxlen=3)
-        self._count = 0
-        self._unlike = ""
+        self._thumbnails = deque[Array](maxlen=3)
+        self._frame_count = 0
+        self._ood_warning = ""
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
         """Yield the frame with its `LiveFrame.cautions`."""
-        has_flow = self._is_grey and shows_flow(frames.image)  # as it was recorded, since adapting makes it grey
+        has_flow = self._is_grey and shows_flow(frames.image)  # the original image, since the normalised one is grey
         if has_flow and not self._has_seen_flow:
             self._has_seen_flow = True
-            self._say(Remark("caution", FLOW_CAUTION))
-        if self._pictures and self._count % EVERY == 0:
-            unlike = Unlikeness(self._compare(frames.seen)).caution
-            if unlike and not self._unlike:
-                self._say(Remark("caution", unlike))
-            self._unlike = unlike
-        self._count += 1
-        if self._pictures or self._of_model or self._is_grey:
-            cautions = [*self._of_model, self._unlike, FLOW_CAUTION if has_flow else ""]
-            frames = replace(frames, is_unlike=bool(self._unlike), cautions=" ".join(filter(None, cautions)))
+            self._report(Remark("caution", FLOW_WARNING))
+        if self._training_summary and self._frame_count % OOD_CHECK_INTERVAL == 0:
+            ood_warning = Unlikeness(self._find_ood_aspects(frames.seen)).caution
+            if ood_warning and not self._ood_warning:
+                self._report(Remark("caution", ood_warning))
+            self._ood_warning = ood_warning
+        self._frame_count += 1
+        if self._training_summary or self._model_warnings or self._is_grey:
+            cautions = [*self._model_warnings, self._ood_warning, FLOW_WARNING if has_flow else ""]
+            frames = replace(frames, is_unlike=bool(self._ood_warning), cautions=" ".join(filter(None, cautions)))
         yield frames
 
-    def _compare(self, image: Array) -> list[str]:
-        """Return the aspects in which the latest frames are unlike the training pictures."""
-        self._compared.append(reduced(image))
-        if not (aspects := differing(self._pictures, statistics(self._compared))):
+    def _find_ood_aspects(self, image: Array) -> list[str]:
+        """Add a frame to the latest ones, and return the aspects in which they are out of distribution."""
+        self._thumbnails.append(make_thumbnail(image))
+        aspects = differing(self._training_summary, statistics(self._thumbnails))
+        if not aspects:
             return []
-        latest = self._compared[-1]
-        summaries = filter(None, (self._pictures, self._pictures.frames))  # one phase may be unlike any whole video
+        latest = self._thumbnails[-1]
+        # Also compare with single training frames, since one phase may differ from every whole video.
+        summaries = filter(None, (self._training_summary, self._training_summary.frames))
         if all(differing(summary, statistics([latest])) for summary in summaries):
             return aspects
-        self._compared = deque([latest], maxlen=3)  # what differed is over, such as a black start
+        self._thumbnails = deque([latest], maxlen=3)  # only earlier frames differed, such as a black start
         return []
 
 
 class LiveGate(Stage[LiveFrame]):
-    """Withholds the answers of a stream that are known to be wrong, and raises its alarms."""
+    """Withholds the predictions of a stream that are known to be wrong, and raises its alarms."""
 
-    def __init__(self, abilities: Abilities) -> None:
-        info = describe(abilities.model)
-        self._of_video = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
-        self._constants = Withheld.for_model(abilities.model)
+    def __init__(self, capabilities: Abilities) -> None:
+        info = describe(capabilities.model)
+        self._video_outputs = [output for output in info.outputs if task_of(output).belongs_to == "clip"]
+        self._constants = Withheld.for_model(capabilities.model)
         self._rules = {name: rule for name in info.alarms if (rule := AlarmRule.find(info.alarms, name))}
         self._last_high_s = dict.fromkeys(self._rules, -math.inf)
 
     def push(self, frames: LiveFrame) -> Iterator[LiveFrame]:
         """Yield the frame with NaN for what is `LiveFrame.withheld`, and with an `ALARM` for each armed rule."""
-        predicted = {output.name: frames.answers[output.name].numpy() for output in self._of_video}
+        predicted = {output.name: frames.answers[output.name].numpy() for output in self._video_outputs}
         scored = ScoredCase(case_id="", group_id="", predicted=predicted, true={})
-        doubt = Reason.UNLIKE if frames.is_unlike else ""
-        withheld = Withheld(Withheld.for_video(scored, self._of_video, doubt) | self._constants)
-        given = withheld.erase_answers(scored, self._of_video).predicted
-        answers = frames.answers | {name: torch.as_tensor(value) for name, value in given.items()}
-        answers |= {name + ALARM: self._is_on(name, frames) for name, rule in self._rules.items() if rule.is_armed}
-        yield replace(frames, answers=answers, withheld=withheld)
+        unreliable_reason = Reason.UNLIKE if frames.is_unlike else ""
+        withheld = Withheld(Withheld.for_video(scored, self._video_outputs, unreliable_reason) | self._constants)
+        remaining = withheld.erase_predictions(scored, self._video_outputs).predicted
+        predictions = frames.answers | {name: torch.as_tensor(value) for name, value in remaining.items()}
+        predictions |= {
+            name + ALARM: self._update_alarm(name, frames) for name, rule in self._rules.items() if rule.is_armed
+        }
+        yield replace(frames, answers=predictions, withheld=withheld)
 
-    def _is_on(self, output: str, frame: LiveFrame) -> Tensor:
+    def _update_alarm(self, output: str, frame: LiveFrame) -> Tensor:
         scores = np.array([float(frame.answers[output])])
         times_s = np.array([frame.assumed_time_s])
         is_on, self._last_high_s[output] = self._rules[output].apply(scores, times_s, self._last_high_s[output])

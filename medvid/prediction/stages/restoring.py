@@ -1,4 +1,4 @@
-"""Restore size and rate: bring masks back to the video's pixels, and answers to all its frames."""
+"""Pipeline steps that map results back: masks to the video's geometry, and predictions to all of its frames."""
 
 import functools
 from collections.abc import Iterator, Sequence
@@ -14,7 +14,7 @@ from medvid.media.thinning import Thinning
 from medvid.prediction.abilities import LIVE
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.blocks import FrameBlock
-from medvid.prediction.stages.base import Part, Recording, Stage
+from medvid.prediction.stages.base import PipelineItem, Recording, Stage
 from medvid_core.box import Box
 from medvid_core.data.cases import Point
 from medvid_core.data.geometry import crop_affine, make_grid
@@ -24,54 +24,60 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 
-class SizeRestorer(Stage[Part]):
-    """Undoes the adaptation of masks. They are enlarged only when `FrameBlock.masks` takes them, to save memory."""
+class SizeRestorer(Stage[PipelineItem]):
+    """Undoes the normalisation's warp of masks. To save memory, they are upsampled only by `FrameBlock.masks`."""
 
-    def push(self, frames: Part) -> Iterator[Part]:
-        """Yield the masks of an upright rectangle of the video."""
+    def push(self, frames: PipelineItem) -> Iterator[PipelineItem]:
+        """Yield the masks of an axis-aligned rectangle of the video."""
         assert frames.masks is not None
         yield replace(frames, masks=restore_block(frames.masks, frames.adaptation))
 
 
 def restore_block(block: FrameBlock, adaptation: Adaptation) -> FrameBlock:
-    """Return the block for an upright rectangle of the video, with background wherever the network saw nothing."""
-    own = next((each for each in adaptation.stretches if block.frames[0] in each.frames), adaptation)
-    if not own.matrix and not own.outline:
+    """Resample a block to an axis-aligned rectangle of the video. Pixels outside the network's input are background."""
+    segment = next((segment for segment in adaptation.stretches if block.frames[0] in segment.frames), adaptation)
+    if not segment.matrix and not segment.outline:
         return replace(block, adaptation=adaptation)
     maps = block.probabilities
     detections = {
-        frame: (confidence * _fill_outline(own.outline, block.affine, maps.shape[-2:]), affine)
+        frame: (confidence * _fill_outline(segment.outline, block.affine, maps.shape[-2:]), affine)
         for frame, (confidence, affine) in block.detections.items()
     }
-    rows = tuple(map(tuple, block.affine.tolist()))
-    affine, grid, seen = _plan_restoring(rows, maps.shape[-2:], block.source_size, own.outline, maps.device)
+    affine_rows = tuple(map(tuple, block.affine.tolist()))
+    affine, grid, is_covered = _plan_restoring(
+        affine_rows, maps.shape[-2:], block.source_size, segment.outline, maps.device
+    )
     maps = F.grid_sample(maps, grid.expand(len(maps), -1, -1, -1), padding_mode="border", align_corners=False)
+    # The background is class 0 with probability 1, or probability 0 if there is a single channel.
     background = send([float(maps.shape[1] > 1)] + [0.0] * (maps.shape[1] - 1), maps.device).view(-1, 1, 1)
-    maps = torch.where(seen, maps, background).contiguous()
+    maps = torch.where(is_covered, maps, background).contiguous()
     return replace(block, probabilities=maps, affine=affine, adaptation=adaptation, detections=detections)
 
 
-@functools.lru_cache(1)  # the blocks of a stretch share it
+@functools.lru_cache(1)  # all blocks of a segment have the same geometry
 def _plan_restoring(
-    rows: tuple[tuple[float, ...], ...],
+    affine_rows: tuple[tuple[float, ...], ...],
     size: torch.Size,
     source_size: tuple[int, int],
     outline: tuple[Point, ...],
     device: torch.device,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the affine map of the rectangle around what the network saw, its grid, and which pixels were seen."""
+    """Return the affine map to the bounding box of the network's input, its sampling grid, and the covered pixels."""
     height, width = size
-    corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(rows).T
+    corners = [(x - 0.5, y - 0.5, 1) for x in (0, width) for y in (0, height)] @ np.linalg.inv(affine_rows).T
     corners = np.rint(corners[:, 1::-1] + 0.5).astype(int).clip(0, source_size)
     extent = np.ptp(corners, axis=0).clip(1)
-    restored_size = np.rint(extent * np.linalg.norm(np.array(rows)[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
+    restored_size = (
+        np.rint(extent * np.linalg.norm(np.array(affine_rows)[:2, 1::-1], axis=0)).clip(1).astype(int).tolist()
+    )
     affine = crop_affine(Box(*corners.min(0).tolist(), *extent.tolist()), restored_size)
-    grid = make_grid(torch.tensor(rows) @ affine.inverse(), restored_size, size)
-    seen = (grid.abs() <= 1).all(-1) & _fill_outline(outline, affine, restored_size)
-    return affine, send(grid, device), send(seen, device)
+    grid = make_grid(torch.tensor(affine_rows) @ affine.inverse(), restored_size, size)
+    is_covered = (grid.abs() <= 1).all(-1) & _fill_outline(outline, affine, restored_size)
+    return affine, send(grid, device), send(is_covered, device)
 
 
 def _fill_outline(outline: Sequence[Point], affine: Tensor, size: Sequence[int]) -> Tensor:
+    """Rasterise a polygon, mapped by ``affine``, as a boolean mask. Without a polygon, all pixels are inside."""
     inside = Image.new("L", (size[1], size[0]), int(not outline))
     if outline:
         corners = affine.new_tensor([(x, y, 1) for x, y in outline]) @ affine[:2].T
@@ -81,42 +87,46 @@ def _fill_outline(outline: Sequence[Point], affine: Tensor, size: Sequence[int])
 
 @dataclass(frozen=True)
 class RateRestorer(Stage[Recording]):
-    """Turns the values of the analysed frames into answers for all frames of a recording."""
+    """Interpolates the values of the analysed frames to all frames of a recording."""
 
     info: ModelInfo | None
     outputs: Sequence[OutputSpec]
 
     def push(self, frames: Recording) -> Iterator[Recording]:
-        """Yield the answers, without the seams between the passes of a stride."""
+        """Yield the predictions, smoothed where the interleaved passes of a stride disagree."""
         assert frames.thinning is not None
         info = self.info
         stride = frames.windows.clip.stride if frames.windows.clip.frames > 1 else 1
         speed = max(1, stride / info.stride) if info else 1  # of the video, compared with those of training
-        found = dict(frames.answers)
-        for output in (each for each in self.outputs if task_of(each).belongs_to == "frame"):
+        values = dict(frames.answers)
+        for output in self.outputs:
             task = task_of(output)
+            if task.belongs_to != "frame":
+                continue
             if task.exclusive and info and info.blends_passes:
-                found[output.name] = _blend_passes(found[output.name], stride, info.spec.streaming and speed > 1)
-            for name in (each for each in frames.answers if output.name in (each, each.rpartition(":")[0])):
-                found[name] = frames.thinning.restore(found[name], looks_ahead=not name.endswith(LIVE))
-            if task.is_instant:  # each pass that a faster video adds finds the whole event again
-                found[output.name] = torch.from_numpy(task.conclude(found[output.name].numpy() / speed))
-        yield replace(frames, answers=found)
+                values[output.name] = _blend_passes(values[output.name], stride, info.spec.streaming and speed > 1)
+            for name in frames.answers:
+                if output.name in (name, name.rpartition(":")[0]):  # the output itself, or NAME:SUFFIX
+                    values[name] = frames.thinning.restore(values[name], looks_ahead=not name.endswith(LIVE))
+            if task.is_instant:  # each pass that a faster video adds detects the whole event again
+                values[output.name] = torch.from_numpy(task.conclude(values[output.name].numpy() / speed))
+        yield replace(frames, answers=values)
 
 
 def _blend_passes(probabilities: Tensor, stride: int, follows_stream: bool = False) -> Tensor:
-    """Average [T,K] over one stride where its passes change class at different times, which flickers.
+    """Smooth probabilities [T,K] by a moving average over one stride, where the predicted class flickers.
 
-    A clean border is left alone, since the mean would move it towards the class that is less certain. If a video is
-    faster than a streaming model's, its first pass takes the place of the mean, since a stream makes only that one.
+    Flicker arises when the interleaved passes change class at different times. A clean transition is not smoothed,
+    since the mean would move it towards the less certain class. With ``follows_stream``, for a video that is faster
+    than a streaming model's training videos, the first pass replaces the mean, since a stream runs only that pass.
     """
     frames = len(probabilities)
     margin = stride // 2
     padded = probabilities[torch.arange(-margin, frames + margin).clamp(0, frames - 1)]
     means = padded.unfold(0, stride, 1).mean(-1)
-    steady = means if stride % 2 else (means[:-1] + means[1:]) / 2
+    smoothed = means if stride % 2 else (means[:-1] + means[1:]) / 2
     if follows_stream:
-        steady = Thinning(np.arange(float(frames)), np.arange(0, frames, stride)).restore(probabilities[::stride])
-    changes = F.pad(probabilities.argmax(1).diff() != 0, (stride, stride))
-    flickers = changes.unfold(0, 2 * stride, 1).sum(1, keepdim=True) > 1
-    return torch.where(flickers, steady, probabilities)
+        smoothed = Thinning(np.arange(float(frames)), np.arange(0, frames, stride)).restore(probabilities[::stride])
+    class_changes = F.pad(probabilities.argmax(1).diff() != 0, (stride, stride))
+    is_flickering = class_changes.unfold(0, 2 * stride, 1).sum(1, keepdim=True) > 1
+    return torch.where(is_flickering, smoothed, probabilities)

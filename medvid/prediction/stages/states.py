@@ -1,4 +1,7 @@
-"""Run a causal network step by step. A recording and a stream carry its state in the same way."""
+"""Run a causal (recurrent) network step by step. Recordings and live streams carry its state in the same way.
+
+With a stride s, a video is covered by s interleaved *passes*. Pass p has the frames p, p + s, …, and a separate state.
+"""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -26,11 +29,13 @@ def stream_step(network: Any, batch: Batch, state: Any) -> tuple[dict[str, Tenso
     with describe_batch_on_error(batch):
         returned = network.step(batch, state)
     info = describe(network)
-    raw, after = require(returned, tuple | list, f"step of {info.name}", "a pair: a dict of outputs, and the state")
-    return Outputs(info.name, info.outputs)(network, (batch,), raw), after
+    raw, next_state = require(
+        returned, tuple | list, f"step of {info.name}", "a pair: a dict of outputs, and the state"
+    )
+    return Outputs(info.name, info.outputs)(network, (batch,), raw), next_state
 
 
-class Passes:
+class PassStates:
     """The ``states`` of a network in one video: one for each of the interleaved passes of a stride."""
 
     def __init__(self, network: Any, device: torch.device) -> None:
@@ -38,53 +43,56 @@ class Passes:
         self._device = device
         self.states: dict[int, Any] = {}
 
-    def step(self, batch: Batch, number: int) -> dict[str, Tensor]:
+    def step(self, batch: Batch, pass_index: int) -> dict[str, Tensor]:
         """Return the raw outputs for the next frames of a pass."""
-        state = self.states[number] if number in self.states else self._network.initial_state(1)
-        raw, self.states[number] = stream_step(self._network, to_device(batch, self._device), state)
+        state = self.states[pass_index] if pass_index in self.states else self._network.initial_state(1)
+        raw, self.states[pass_index] = stream_step(self._network, to_device(batch, self._device), state)
         return raw
 
 
-def step_through(abilities: Abilities, video: Case, windows: Windows, rising: bool = False) -> Iterator[WindowBatch]:
-    """Run a network over `Windows.steps`. Only with ``rising`` are frames finished in order."""
+def step_through(capabilities: Abilities, video: Case, windows: Windows, rising: bool = False) -> Iterator[WindowBatch]:
+    """Run a causal network over `Windows.steps`. Frames are finished in order only with ``rising``."""
     clip = windows.clip
-    plan = windows.clips.adapt_to(abilities.network)
-    windows = replace(windows, clips=plan if abilities.revises_answers else replace(plan, pixels=True))
-    passes = Passes(abilities.network, windows.device)
+    plan = windows.clips.adapt_to(capabilities.network)
+    windows = replace(windows, clips=plan if capabilities.revises_answers else replace(plan, pixels=True))
+    passes = PassStates(capabilities.network, windows.device)
     for (start,), samples in windows.steps(video, rising):
-        number = start % clip.stride
-        raw = passes.step(windows.upload(samples), number)
-        following = start + 1 if number + 1 < clip.stride else start - number + clip.stride * clip.frames
-        yield WindowBatch([start], samples, raw, min(following, video.frames))
+        pass_index = start % clip.stride
+        raw = passes.step(windows.upload(samples), pass_index)
+        next_start = start + 1 if pass_index + 1 < clip.stride else start - pass_index + clip.stride * clip.frames
+        yield WindowBatch([start], samples, raw, min(next_start, video.frames))
 
 
-def predict_steps(abilities: Abilities, outputs: Sequence[OutputSpec], video: Case, windows: Windows) -> Values:
+def predict_steps(capabilities: Abilities, outputs: Sequence[OutputSpec], video: Case, windows: Windows) -> Values:
     """Return the frame values of causal passes through the video, which the network may then revise."""
-    frames = FrameMeans(video.frames)
-    for_revision = tuple(f"{output.name}:" for output in outputs if abilities.revises_answers)
-    for batch in step_through(abilities, video, windows):
+    frame_means = FrameMeans(video.frames)
+    revision_prefixes = tuple(f"{output.name}:" for output in outputs if capabilities.revises_answers)
+    for batch in step_through(capabilities, video, windows):
         indices, real = map(torch.from_numpy, window(batch.starts[0], video.frames, windows.clip))
-        values = read_step(abilities.network, outputs, batch.outputs, batch.samples[0])
-        values |= {name: value[0].cpu() for name, value in batch.outputs.items() if name.startswith(for_revision)}
-        frames.add(indices[real], values, real[real].float())
-    if not abilities.revises_answers:
-        return frames.compute()
-    return _revise_passes(abilities.network, frames.compute(), video.frames, windows.clip.stride)
+        values = read_step(capabilities.network, outputs, batch.outputs, batch.samples[0])
+        values |= {name: value[0].cpu() for name, value in batch.outputs.items() if name.startswith(revision_prefixes)}
+        frame_means.add(indices[real], values, real[real].float())
+    if not capabilities.revises_answers:
+        return frame_means.compute()
+    return _revise_passes(capabilities.network, frame_means.compute(), video.frames, windows.clip.stride)
 
 
 @torch.no_grad()
 def _revise_passes(network: Any, values: Values, count: int, stride: int) -> Values:
-    """Let the network revise each pass of a stride by itself. A stream makes only the first, so that is live."""
+    """Let the network revise each pass separately. A stream runs only the first pass, so `LIVE` values come from it."""
     revised = FrameMeans(count)
     frames = torch.arange(count)
-    for own in (frames[offset::stride] for offset in range(min(stride, count))):
-        answers = network.revise_answers({name: each[own] for name, each in values.items()})
-        revised.add(own, answers, torch.ones(len(own)))
-    latest = frames - frames % stride
-    return {name: each[latest] if name.endswith(LIVE) else each for name, each in revised.compute().items()}
+    for offset in range(min(stride, count)):
+        pass_frames = frames[offset::stride]
+        pass_values = network.revise_answers({name: value[pass_frames] for name, value in values.items()})
+        revised.add(pass_frames, pass_values, torch.ones(len(pass_frames)))
+    first_pass_frames = frames - frames % stride
+    return {
+        name: value[first_pass_frames] if name.endswith(LIVE) else value for name, value in revised.compute().items()
+    }
 
 
 def read_step(network: nn.Module, outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor], sample: Sample) -> Values:
-    """Turn the raw outputs of a step of one stream, other than masks, into answers on the CPU without a batch axis."""
+    """Turn one step's raw outputs, other than masks, into predictions on the CPU, without a batch axis."""
     values = {name: value.cpu() for name, value in activate_outputs(network, outputs, raw).items()}
     return take_window(outputs, values, 0, sample)

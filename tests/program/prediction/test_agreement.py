@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from medvid import Predictor, StoredRun, evaluate, load_model, predict, save_model
-from medvid.prediction.agreement import measure_agreement, recall_agreement, warn_of_measurements
+from medvid.prediction.agreement import collect_agreement, measure_agreement, warn_of_measurements
 from medvid.runs.weights import weights_hash
 from medvid_core.io import checkpoint
 from medvid_core.io.tables import read_rows, write_rows
@@ -100,14 +100,14 @@ def test_a_later_check_counts_if_it_is_large_or_finds_a_bias(tiny_run, tmp_path,
     model.medvid = replace(model.medvid, form=VideoForm(scanner=ScannerForm()))
     write_evaluation(tmp_path / "b", [0] * 30, weights_hash=weights_hash(model), finished="2027-01-01")
     write_evaluation(tmp_path / "a", errors, weights_hash=weights_hash(model), finished="2027-01-02", adapt=adapt)
-    assert recall_agreement(model, [], tmp_path)[EF]["bias"] == wanted
+    assert collect_agreement(model, [], tmp_path)[EF]["bias"] == wanted
 
 
 def test_small_checks_undo_neither_a_large_one_nor_a_bias(tiny_run, tmp_path):
     model = load_model(tiny_run)
     for day, errors in enumerate(([0] * 30, [-12] * 5, [-9] * 6, [0] * 7), 1):
         write_evaluation(tmp_path / str(day), errors, weights_hash=weights_hash(model), finished=f"2027-01-0{day}")
-    assert warn_of_measurements(recall_agreement(model, [], tmp_path), [EF]) == [
+    assert warn_of_measurements(collect_agreement(model, [], tmp_path), [EF]) == [
         "On 6 other patients, the ejection fraction was 9 points too low on average."
     ]
 

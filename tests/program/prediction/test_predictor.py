@@ -63,7 +63,7 @@ def test_a_run_gives_masks_in_silence_and_leaves_no_file(tiny_run, tmp_path, mon
     capfd.readouterr()
     predictor = Predictor.load(tiny_run)
     found = predictor(tmp_path / "frames", overlap=1, mask_probabilities=True)
-    assert (capfd.readouterr(), list(empty.iterdir()), dict(arrays._held)) == (("", ""), [], {})
+    assert (capfd.readouterr(), list(empty.iterdir()), dict(arrays._frames_in_use)) == (("", ""), [], {})
     assert (found.masks.shape, found.masks.dtype, found.cautions[0]) == ((5, 36, 44), np.uint8, SYNTHETIC)
     assert np.array_equal(found.masks, written.masks)
     assert np.array_equal(found.mask_probabilities.argmax(1), found.masks)
@@ -98,13 +98,13 @@ def test_a_network_is_tried_once_for_all_videos(folds, monkeypatch):
     predictor = Predictor.load(Ensemble(models) if folds > 1 else models[0])
     first = predictor(FRAMES)
     assert all(member.has_state for member in predictor.abilities.members)
-    monkeypatch.setattr("medvid.prediction.abilities._Stepping", None)  # no further record can be made
+    monkeypatch.setattr("medvid.prediction.abilities._StreamingProbe", None)  # no further record can be made
     assert np.array_equal(predictor(FRAMES).per_frame["phase"], first.per_frame["phase"])
 
 
 def test_the_abilities_of_a_copy_follow_its_own_description():
     predictor = Predictor.load(Ensemble([built("cnn", SICK, seed=seed) for seed in (0, 1)]))
-    changed = predictor._with_clips({"overlap": 1})
+    changed = predictor._with_clip_settings({"overlap": 1})
     assert [member.info.overlap for member in changed.abilities.members] == [1, 1]
     assert [member.info.overlap for member in predictor.abilities.members] == [0, 0]
 

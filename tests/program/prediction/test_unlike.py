@@ -15,10 +15,10 @@ from medvid.cli.main import main
 from medvid.prediction import resemblance as pictures
 from medvid.prediction.cautions import unlike_training
 from medvid.prediction.ensemble import Ensemble
-from medvid.prediction.loading import unused_calibrations
+from medvid.prediction.loading import note_unused_calibrations
 from medvid.prediction.resemblance import differing, statistics, summary_of
 from medvid.prediction.stages.base import LiveFrame
-from medvid.prediction.stages.judging import EVERY, Watch
+from medvid.prediction.stages.judging import OOD_CHECK_INTERVAL, Watch
 from medvid.runs.cautions import SYNTHETIC
 from medvid_core import create_model, load_model, save_model
 from medvid_core.data.cases import Case, Source
@@ -134,22 +134,24 @@ def test_predict_cautions_in_console_and_table(sectors, tmp_path, capsys):
 def test_a_run_names_its_calibrated_file(tmp_path):
     save_model(model(), tmp_path / "model.safetensors")
     save_model(model(), tmp_path / "copy.safetensors")
-    assert unused_calibrations(tmp_path) == []
+    assert note_unused_calibrations(tmp_path) == []
     ones = (1.0, 1.0)
     fit = Calibration(output="label", slope=ones, intercept=ones, prior=ones, cases="", answers="single videos")
     save_model(model(calibration=(fit,)), file := tmp_path / "screening.safetensors")
-    assert unused_calibrations(tmp_path)[0].endswith(f"name {file}")
-    assert unused_calibrations(file) == unused_calibrations(tmp_path / "model.safetensors") == []
+    assert note_unused_calibrations(tmp_path)[0].endswith(f"name {file}")
+    assert note_unused_calibrations(file) == note_unused_calibrations(tmp_path / "model.safetensors") == []
 
 
 def test_a_stream_is_flagged_while_it_is_unlike(sectors):
     said = []
     watch = Watch(model(pictures=sectors).medvid, said.append)
-    frames = [LiveFrame(0, image, None) for image in [sector(100), RED, *[sector(100)] * 3] for _ in range(EVERY)]
+    frames = [
+        LiveFrame(0, image, None) for image in [sector(100), RED, *[sector(100)] * 3] for _ in range(OOD_CHECK_INTERVAL)
+    ]
     flags = [bool(watched.cautions) for frame in frames for watched in watch.push(frame)]
-    assert flags[::EVERY] == [False, True, False, False, False]
+    assert flags[::OOD_CHECK_INTERVAL] == [False, True, False, False, False]
     assert len(said) == 1
-    assert next(Watch(model().medvid, print).push(frames[EVERY])).cautions is None
+    assert next(Watch(model().medvid, print).push(frames[OOD_CHECK_INTERVAL])).cautions is None
 
 
 def test_files_and_ensembles_keep_both_where_older_versions_do_not_look(sectors, tmp_path):

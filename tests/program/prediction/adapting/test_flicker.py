@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from medvid.prediction.adapting.flicker import Flicker
+from medvid.prediction.adapting.flicker import FlickerMeter
 from medvid.prediction.adapting.quality import estimate_dice, measure_symptoms
 from medvid.prediction.batching.summary import shrink_classes
 from medvid.prediction.blocks import FrameBlock
@@ -53,8 +53,8 @@ def test_movement_is_no_flicker(radii):
 
 @pytest.mark.parametrize("period", [12, 20, 30])
 def test_a_thin_wall_that_beats_brings_no_doubt(period):
-    distance, flicker = np.hypot(*(np.indices((96, 96)) - 48)), Flicker()
+    distance, flicker = np.hypot(*(np.indices((96, 96)) - 48)), FlickerMeter()
     for frame in range(4 * period):
         mask = (abs(distance - 27 - 5 * np.cos(2 * np.pi * frame / period)) < 2.5).astype(np.uint8)
         flicker.add(frame, mask, shrink_classes(mask, 1))
-    assert estimate_dice(np.array([0, 0, flicker.share]), FIT) > FIT.limit
+    assert estimate_dice(np.array([0, 0, flicker.fraction]), FIT) > FIT.limit

@@ -14,7 +14,7 @@ import medvid as api
 from medvid.prediction.adaptation import Adaptation
 from medvid.prediction.adapting.appearance import measure_frames
 from medvid.prediction.adapting.form import read_form, summarise_form
-from medvid.prediction.adapting.timeline import FLOW, LASTING, CutFinder, confine, shows_flow
+from medvid.prediction.adapting.timeline import FLOW_REASON, MIN_CUT_FRAMES, CutFinder, restrict_to_segment, shows_flow
 from medvid.prediction.arrays import as_case
 from medvid.prediction.stages.base import LiveFrame
 from medvid.prediction.stages.judging import Watch
@@ -116,7 +116,7 @@ def test_a_lasting_change_begins_a_stretch_and_so_does_its_end(name, seed):
     assert find_cuts(frames) == [start, start + 18]
 
 
-@pytest.mark.parametrize("length", range(1, LASTING))
+@pytest.mark.parametrize("length", range(1, MIN_CUT_FRAMES))
 def test_a_short_disturbance_and_repeated_frames_begin_none(length):
     frames = draw(32)[0]
     assert find_cuts(frames.repeat(min(length, 4), 0)) == []
@@ -186,7 +186,10 @@ def test_numbers_of_frames_stay_with_their_frames(monkeypatch):
     video = Case(
         case_id="a", group_id="a", frames=20, streams={"ecg": Source(reader="json:read_numbers", kind="numbers")}
     )
-    assert read_stream(confine(Adaptation(), video, range(12, 20)).streams["ecg"], [0, 7]).tolist() == [12, 19]
+    assert read_stream(restrict_to_segment(Adaptation(), video, range(12, 20)).streams["ecg"], [0, 7]).tolist() == [
+        12,
+        19,
+    ]
 
 
 def test_a_network_that_answers_nan_is_not_taken_to_see_a_healthy_video(monkeypatch):
@@ -200,7 +203,7 @@ def test_a_stream_adapts_anew_and_forgets_once_a_change_has_lasted():
     frames[12:] //= 3
     streamer = Streamer(model, torch.device("cpu"))
     found = np.stack([streamer.push(frame)["mask"] for frame in frames])
-    known = 12 + LASTING - 1
+    known = 12 + MIN_CUT_FRAMES - 1
     assert model.states == [*range(known), *range(30 - known)]
     assert np.array_equal(found[:12], masks[:12])
     assert np.array_equal(found[known:], masks[known:])
@@ -314,14 +317,14 @@ def test_colour_flow_is_cautioned_and_tints_and_logos_are_not():
     assert not any(map(shows_flow, [with_logo, *tints]))
     frames[8:12][masks[8:12] & (Y > 34)] = (40, 120, 250)
     found = build()(frames)
-    assert (found.doubtful_frames, found.quality.doubt) == ([8, 9, 10, 11], f"{FLOW} in some frames")
+    assert (found.doubtful_frames, found.quality.doubt) == ([8, 9, 10, 11], f"{FLOW_REASON} in some frames")
     (watched,) = Watch(build().info, print).push(LiveFrame(0, frames[8], None, redrawn=frames[0]))
-    assert FLOW in watched.cautions
+    assert FLOW_REASON in watched.cautions
     classifier = api.create_model(
         "cnn", outputs=[OutputSpec(name="y", task="classification", classes=("a", "b"))], preset="tiny"
     )
     classifier.medvid = replace(classifier.medvid, form=build().info.form)
-    assert f"The answer may be wrong, because {FLOW}." in api.Predictor.load(classifier)(frames).cautions
+    assert f"The answer may be wrong, because {FLOW_REASON}." in api.Predictor.load(classifier)(frames).cautions
 
 
 def test_points_follow_their_stretch_and_have_no_confidence_out_of_view():

@@ -57,7 +57,7 @@ def test_masks_are_those_of_argmax_with_its_ties(threads, request):
 def test_masks_computed_along_outlines_are_the_same(threads, request, monkeypatch):
     if threads == 2:
         request.getfixturevalue("two_threads")
-    monkeypatch.setattr(enlarging, "_MOST_OPEN", 1)
+    monkeypatch.setattr(enlarging, "_MAX_BOUNDARY_FRACTION", 1)
     rng, along_outlines = np.random.default_rng(1), 0
     for trial in range(60):
         count, size = (1, 2, 3, 4, 7)[trial % 5], tuple(rng.integers(2, 44, 2).tolist())
@@ -70,7 +70,7 @@ def test_masks_computed_along_outlines_are_the_same(threads, request, monkeypatc
         affine = crop_affine(Box(0, 0, *source), size)
         wanted = plain_classes(to_source(maps, affine, source))
         np.testing.assert_array_equal(FrameBlock([0], maps, affine, source).classes(0)[None], wanted, f"trial {trial}")
-        along_outlines += enlarging._along_outlines(maps[0], source) is not None
+        along_outlines += enlarging._upsample_along_boundaries(maps[0], source) is not None
     assert along_outlines > 45
 
 
