@@ -25,7 +25,7 @@ And where to look for the rest:
 - ``config/`` defines the settings of clips and of the loop. ``plan.py`` has the record in which a model chooses some.
 - ``models/`` builds, saves and loads models, and ``weights.py`` reads the weights of others.
 - ``runs/`` reads and writes the folder of a run, and ``io/`` has atomic files, JSON, CSV and safetensors.
-- ``runtime/`` deals with processes, the display and requests to stop.
+- ``runtime/`` deals with distributed processes, console output, copies to and from the GPU, and requests to stop.
 """
 
 import getpass
@@ -39,7 +39,7 @@ THREAD_SAFE = True  # its readers and metrics may run beside the network
 
 try:
     getpass.getuser()
-except ImportError, KeyError, OSError:  # a user id without a name, as `docker run --user` gives: MONAI asks for one
+except ImportError, KeyError, OSError:  # `docker run --user` gives a user id without a name, and MONAI needs one
     os.environ["USER"] = f"uid{os.getuid()}" if hasattr(os, "getuid") else "user"
 # PyTorch reads this when it is imported: what Apple's GPU cannot compute runs on the CPU
 os.environ.setdefault("PYTORCH_ENABLE_MPS_FALLBACK", "1")

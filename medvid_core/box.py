@@ -1,4 +1,4 @@
-"""A rectangle in a picture. Imports no torch, so that readers of files can use it."""
+"""A crop rectangle in an image. This module does not import torch, so that file readers can use it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
 
 
 class Box(NamedTuple):
-    """A rectangle of whole source pixels."""
+    """A rectangle in the source image, in integer pixels."""
 
     top: int
     left: int
@@ -19,9 +19,9 @@ class Box(NamedTuple):
     width: int
 
     def cut[X: (Tensor, Array)](self, x: X) -> X:
-        """Return this part of pictures [...,H,W], a tensor or an array."""
+        """Crop images [...,H,W], given as a tensor or an array, to this rectangle."""
         return x[..., self.top : self.top + self.height, self.left : self.left + self.width]
 
     def cut_image(self, image: Array) -> Array:
-        """Return a view of this part of an image [H,W,3]."""
+        """Crop one channels-last image [H,W,3] to this rectangle. The result is a view."""
         return image[self.top : self.top + self.height, self.left : self.left + self.width]

@@ -1,4 +1,4 @@
-"""What a data set gives medvid, and what a model gets from it.
+"""The data model: the cases that a data set lists, and the batches that a model receives.
 
 - A data set returns an `Index`, which lists one `Case` for each video.
 - A case holds the video's labels. For each of its *streams* (the video itself, its masks, and perhaps others, such as
@@ -73,7 +73,7 @@ class Batch(TypedDict, total=False):
         prompts: the objects that the user has marked; see `medvid.prediction.prompts.Pointing`.
         features: the cached features of a frozen encoder, float [B,…]; see `medvid_core.data.loader.ClipPlan.adapt_to`.
         problem: in training, why a clip could not be read, or an empty text. No model learns from such a clip.
-        is_unavailable: in training, whether that problem lies with the file system, and so may pass.
+        is_unavailable: in training, whether the file system caused that problem, so that it may be temporary.
     """
 
     video: Tensor
@@ -143,10 +143,16 @@ Point = tuple[float, float]
 Region = tuple[int, int, int, int, float, float]
 """A rectangle of the frame: top, left, bottom and right in pixels, then mm per pixel (row, column), 0 if unknown."""
 
+MIN_REGION_OVERLAP = 0.02
+"""The fraction of a bounding box that must lie in a region for `Case.spacing_at` to consider that region's scale."""
 
-def is_same_scale(one: Sequence[float], other: Sequence[float]) -> bool:
-    """Whether two sizes of a pixel agree, apart from rounding."""
-    return bool(np.allclose(one, other, rtol=0.02, atol=0))
+MIN_REGION_COVERAGE = 0.8
+"""The fraction of a bounding box that regions must cover for its scale to count as known."""
+
+
+def is_same_scale(spacing: Sequence[float], other_spacing: Sequence[float]) -> bool:
+    """Return whether two pixel spacings agree within 2%, which allows for rounding."""
+    return bool(np.allclose(spacing, other_spacing, rtol=0.02, atol=0))
 
 
 Reader = Callable[[Source, Sequence[int]], Array]
@@ -172,14 +178,14 @@ class Stamps(tuple[float, ...]):
 
 @dataclass(frozen=True)
 class Assessment:
-    """What a preprocessor has found out about a recording. Predictions show it beside the model's answers.
+    """A preprocessor's results on a recording, which are shown beside the model's predictions.
 
     Attributes:
-        recording: the case before it was prepared.
-        measurements: columns for its row.
-        findings: sentences that say what was left out or withheld, and why.
-        cautions: sentences that say why an answer may be wrong.
-        refusal: the reason why no model may answer for it; empty if one may.
+        recording: the case before it was preprocessed.
+        measurements: columns for its row in the table of predictions.
+        findings: sentences that say what was excluded or withheld, and why.
+        cautions: warnings that say why a prediction may be wrong.
+        refusal: the reason why no model may predict on it; empty if one may.
         display: the file that says what a page shows of it; empty if there is none.
         values: the measurements that pages and ``serve`` show, also the withheld ones.
         tables: the rows of each table of events, by the name of its file.
@@ -196,7 +202,7 @@ class Assessment:
 
     @property
     def row(self) -> dict[str, Any]:
-        """The row of a video that gets no answer from a model."""
+        """The table row of a video that gets no prediction from a model."""
         sentences = {"findings": " ".join(self.findings), "cautions": " ".join(self.cautions)}
         return {"case_id": self.recording.case_id, "frames": self.recording.frames, **self.measurements, **sentences}
 
@@ -214,16 +220,16 @@ class Case:
         model_labelled: those of them whose mask a model made. Training learns from them, but by default they are not
             scored.
         split: ``train``, ``val`` or ``test`` if the data set fixes it; None to let medvid split the patients.
-        study_id: the examination that the video belongs to. The videos of a study can be given one answer together.
+        study_id: the examination that the video belongs to. The videos of a study can be pooled into one prediction.
         stratum: a category, such as the histological type, that stratified splits balance.
         fps: frames per second; None if unknown.
         spacing: mm per pixel (row, column); None if unknown.
         pixel_aspect: the width of a pixel over its height, if the file declares it, even without ``spacing``.
         regions: the rectangles of the frame for which a scale is known, if it does not hold everywhere. If their scales
-            differ, ``spacing`` is None. To measure something, ask `spacing_at`.
+            differ, ``spacing`` is None. To measure something, use `spacing_at`.
         has_changing_scale: whether the files state different scales for its frames, so that no spacing holds for all.
         has_playback_rate: whether ``fps`` is only a rate for playback, which may not be that of the recording.
-        is_still: whether it is one picture of a collection, and no frame of a video.
+        is_still: whether it is a single image from a collection of images, rather than a video.
         modality: DICOM's code, such as ``US`` or ``MR``; empty if unknown.
         shows: the view that the file itself names, or an ultrasound mode such as ``M-mode``; empty if unknown.
         view: the view that the data set names, such as ``A4C``. The setting ``study.views`` selects videos by it.
@@ -250,11 +256,11 @@ class Case:
         listed_group: the ``group_id`` before aliases or near copies joined it to another; empty if they did not.
         public_name: a name that is the same in all public data sets that hold this recording, in whatever files.
         clips: if the case stands for a whole study, the cases of its videos. Its own streams are those of the first.
-        notes: what its files leave unknown or contradict, and what was done about it, each a `Remark` or a plain text.
-            Equal ones are said once, with their cases, so a text must name no file and no number that differs.
-        unknown_classes: the values of the classes that its masks leave out, although the video may show them. medvid
-            sets this from ``train.partial_classes``.
-        assessment: what the preprocessor that has made this case has found out about the recording.
+        notes: warnings about missing or contradictory data in its files, each a `Remark` or a plain text. Equal notes
+            of several cases are merged, so a text must not contain a file name or a number that differs between cases.
+        unknown_classes: the values of the classes that its masks do not annotate, although the video may show them.
+            medvid sets this from ``train.partial_classes``.
+        assessment: the results of the preprocessor that made this case from a recording.
     """
 
     MODES: ClassVar[tuple[str, str, str]] = ("spectral Doppler", "M-mode", "a rendering of a volume")
@@ -307,12 +313,12 @@ class Case:
     @property
     def unexpected_mode(self) -> str:
         """The ultrasound mode that one of its videos shows, unless the data set gives that as its view; else empty."""
-        shown = (video.shows for video in self.videos if video.shows.casefold() != video.view.casefold())
-        return next((each for each in shown if each in self.MODES), "")
+        modes = (video.shows for video in self.videos if video.shows.casefold() != video.view.casefold())
+        return next((mode for mode in modes if mode in self.MODES), "")
 
     @property
     def is_timed(self) -> bool:
-        """Whether the seconds of its recording are known. No result in seconds may be given otherwise."""
+        """Whether the real timing of its frames is known. Otherwise no result may be reported in seconds."""
         return bool(self.fps or self.times_s) and not self.has_playback_rate
 
     @property
@@ -340,31 +346,37 @@ class Case:
     def spacing_at(self, places: Array) -> tuple[float, float] | None:
         """Return mm per pixel where these points [N,2] lie (row, column; NaN is left out); None if it is unknown.
 
-        It is unknown if the rectangle around them reaches into regions of different scales, or lies outside all.
+        It is unknown if their bounding box reaches into regions of different scales, or lies outside all regions.
         """
         if self.has_changing_scale or (self.unexpected_mode and not self.regions):
             return None
         places = places[~np.isnan(places).any(1)]
         if not self.regions or not len(places):
             return self.spacing
-        low, high, regions = places.min(0), places.max(0) + 1, np.array(self.regions)
-        inside = np.clip(np.minimum(high, regions[:, 2:4]) - np.maximum(low, regions[:, :2]), 0, None)
-        shares = np.prod(inside / (high - low), axis=1)
-        row, column = regions[shares.argmax(), 4:].tolist()
-        alike = all(is_same_scale((row, column), scale) for scale in regions[shares > 0.02, 4:])
-        return (row, column) if row and alike and shares.sum() >= 0.8 else None
+        box_start = places.min(0)
+        box_end = places.max(0) + 1
+        regions = np.array(self.regions)
+        overlap_sizes = np.clip(np.minimum(box_end, regions[:, 2:4]) - np.maximum(box_start, regions[:, :2]), 0, None)
+        overlap_fractions = np.prod(overlap_sizes / (box_end - box_start), axis=1)
+        row_mm, column_mm = regions[overlap_fractions.argmax(), 4:].tolist()
+        overlapped_scales = regions[overlap_fractions > MIN_REGION_OVERLAP, 4:]
+        has_one_scale = all(is_same_scale((row_mm, column_mm), scale) for scale in overlapped_scales)
+        is_covered = overlap_fractions.sum() >= MIN_REGION_COVERAGE
+        return (row_mm, column_mm) if row_mm and has_one_scale and is_covered else None
 
     @property
     def mask_count(self) -> int:
         """The number of frames that carry a mask."""
-        return 0 if "mask" not in self.streams else self.frames if self.labelled is None else len(self.labelled)
+        if "mask" not in self.streams:
+            return 0
+        return self.frames if self.labelled is None else len(self.labelled)
 
     def is_labelled(self, frame: int) -> bool:
         """Whether this frame carries a mask."""
         return "mask" in self.streams and (self.labelled is None or frame in self.labelled)
 
     def drop_model_labels(self) -> Case:
-        """Return the case with only the masks that people drew. Its model-labelled frames become unlabelled."""
+        """Return the case with only its manual masks. Frames with pseudo-labels from a model become unlabelled."""
         if not self.model_labelled:
             return self
         frames = range(self.frames) if self.labelled is None else self.labelled
@@ -373,9 +385,8 @@ class Case:
     @property
     def only_model_labelled(self) -> bool:
         """Whether a model made all of its annotation, so that nothing is left to score it by."""
-        return 0 < self.mask_count <= len(self.model_labelled) and not (
-            self.targets or self.frame_targets or self.points
-        )
+        has_other_labels = bool(self.targets or self.frame_targets or self.points)
+        return 0 < self.mask_count <= len(self.model_labelled) and not has_other_labels
 
     @functools.cached_property
     def annotated(self) -> tuple[int, ...] | None:
@@ -386,11 +397,11 @@ class Case:
 
     def positions(self, name: str) -> Floats:
         """Return the points of every frame [T,K,2], see ``points``; NaN where unknown."""
-        count = max((len(points) for points in self.points[name].values()), default=0)
-        found = np.full((self.frames, count, 2), np.nan)
+        num_points = max((len(points) for points in self.points[name].values()), default=0)
+        positions = np.full((self.frames, num_points, 2), np.nan)
         for frame, points in self.points[name].items():
-            found[frame] = points
-        return found
+            positions[frame] = points
+        return positions
 
     def select_frames(self, frames: Sequence[int], times_s: Sequence[float], streams: Mapping[str, Source]) -> Case:
         """Return the case of a new video that consists of some of this one's frames.
@@ -400,19 +411,23 @@ class Case:
             times_s: when each of these was taken, in seconds. It is ignored if the case has neither a rate nor times.
             streams: the streams of the new video. Of this case's other streams, only plain numbers are kept.
         """
-        timed = self.fps is not None or bool(self.times_s)
-        duration = times_s[-1] - times_s[0] if timed else 0.0
-        by_model = set(self.model_labelled)
+        has_times = self.fps is not None or bool(self.times_s)
+        duration = times_s[-1] - times_s[0] if has_times else 0.0
+        labelled = None
+        if self.labelled is not None:
+            labelled = tuple(index for index, frame in enumerate(frames) if frame in self.labelled)
+        model_labelled = set(self.model_labelled)
+        number_streams = {name: source for name, source in self.streams.items() if source.kind == "numbers"}
         return replace(
             self,
             frames=len(frames),
-            streams={**{name: source for name, source in self.streams.items() if source.kind == "numbers"}, **streams},
-            labelled=None if self.labelled is None else tuple(k for k, f in enumerate(frames) if f in self.labelled),
-            model_labelled=tuple(k for k, f in enumerate(frames) if f in by_model),
+            streams={**number_streams, **streams},
+            labelled=labelled,
+            model_labelled=tuple(index for index, frame in enumerate(frames) if frame in model_labelled),
             fps=round((len(frames) - 1) / duration, 6) if duration > 0 else self.fps,
             spacing=None,  # each frame is cropped and resized by itself, so pixel sizes differ
             regions=(),
-            times_s=tuple(times_s) if timed else (),
+            times_s=tuple(times_s) if has_times else (),
             header_timing=None,
             frame_targets={name: tuple(values[f] for f in frames) for name, values in self.frame_targets.items()},
             points={},  # they have moved with the crop and the resizing
@@ -433,10 +448,11 @@ def replace_fields(case: Case, **changes: Any) -> Case:
     """Return a copy of a case with some fields changed, like ``dataclasses.replace`` but ten times as fast."""
     if type(case) is not Case:
         return replace(case, **changes)
-    fields, made = vars(case) | changes, object.__new__(Case)
-    fields.pop("annotated", None)  # cached
-    object.__setattr__(made, "__dict__", fields)
-    return made
+    fields = vars(case) | changes
+    fields.pop("annotated", None)  # a cached property, which the changes may invalidate
+    copy = object.__new__(Case)
+    object.__setattr__(copy, "__dict__", fields)
+    return copy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -447,11 +463,12 @@ class Index:
         cases: every usable case.
         outputs: what a model predicts when it is trained on these data.
         unlabelled: the videos without annotation. medvid fills this in if training learns from them.
-        skipped: the cases that were left out, as case id → reason. A run shows them.
+        skipped: the cases that were excluded, as case id → reason. A run shows them.
         unannotated: the ids of those ``skipped`` that only lack annotation. Training may learn from their videos.
-        left_out: why other files are not read, by path or pattern (``*/Edge/*``); an empty reason spares the note.
+        left_out: why other files are not read, by path or pattern (``*/Edge/*``). With an empty reason, they are
+            ignored without a note.
         notes: what else the user should know about the data, each a `Remark` or a plain text; a run shows these too.
-            A plain text, here or in a case, counts as a doubt.
+            A plain text, here or in a case, counts as a warning of the kind ``doubt``.
         paths: the path of each case, skipped or not, whose id is a pseudonym that none of the user's tables lists. They
             are written to ``paths.csv`` and nowhere else.
         synthetic: whether the videos are generated and show no real patient. Reports say so, and runs need no pseudonym

@@ -1,4 +1,4 @@
-"""Check what plugins return and what they are given: an error names the place of the mistake and its remedy."""
+"""Runtime checks of the contract with plugins. Each error says where the mistake is and how to fix it."""
 
 from __future__ import annotations
 
@@ -17,64 +17,64 @@ if TYPE_CHECKING:
     from medvid_core.cases import Batch
 
 
-def call(reference: str, wanted: str, *arguments: Any, **named: Any) -> Any:
-    """Call a function that a plugin names.
+def call(reference: str, argument_names: str, *arguments: Any, **keywords: Any) -> Any:
+    """Import a plugin's function, check its signature, and call it.
 
     Args:
         reference: ``"module:attribute"``.
-        wanted: the names of its arguments, as text.
-        arguments: their values.
-        named: those given by name.
+        argument_names: the parameters that it must have, as text for the error message.
+        arguments: the positional arguments.
+        keywords: the keyword arguments.
 
     Raises:
         PluginError: it does not exist, or does not take these arguments.
     """
     function = resolve(reference)
     try:
-        read_signature(function).bind(*arguments, **named)
-    except ValueError:  # compiled functions may not say what they take
+        read_signature(function).bind(*arguments, **keywords)
+    except ValueError:  # compiled functions may have no signature
         pass
     except TypeError as error:
-        raise PluginError(f"{reference} must take the arguments ({wanted}): {error}.") from error
-    return function(*arguments, **named)
+        raise PluginError(f"{reference} must take the arguments ({argument_names}): {error}.") from error
+    return function(*arguments, **keywords)
 
 
-def require(returned: Any, kind: type | UnionType, whose: str, wanted: str) -> Any:
+def require(returned: Any, expected_type: type | UnionType, subject: str, expectation: str) -> Any:
     """Return the result of a plugin's function, which must be of a type.
 
     Args:
         returned: the result.
-        kind: the type.
-        whose: the function, as the beginning of a sentence.
-        wanted: what it must return, as the end of the sentence.
+        expected_type: the type.
+        subject: the function, as the beginning of a sentence.
+        expectation: what it must return, as the end of the sentence.
 
     Raises:
         PluginError: it is of another type.
     """
-    if isinstance(returned, kind):
+    if isinstance(returned, expected_type):
         return returned
-    what = "nothing" if returned is None else f"a {type(returned).__name__}"
-    raise PluginError(f"{whose} returned {what}; it must return {wanted}.")
+    description = "nothing" if returned is None else f"a {type(returned).__name__}"
+    raise PluginError(f"{subject} returned {description}; it must return {expectation}.")
 
 
-def mapping_of(returned: Any, whose: str, wanted: str) -> Mapping[str, Any]:
+def mapping_of(returned: Any, subject: str, expectation: str) -> Mapping[str, Any]:
     """Return the result of a plugin's function, which must be a mapping.
 
     Args:
         returned: the result.
-        whose: the function, as the beginning of a sentence.
-        wanted: what the mapping must hold, as the end of the sentence.
+        subject: the function, as the beginning of a sentence.
+        expectation: what the mapping must hold, as the end of the sentence.
 
     Raises:
         PluginError: it is not a mapping.
     """
-    found: Mapping[str, Any] = require(returned, Mapping, whose, f"a dict: {wanted}")
-    return found
+    mapping: Mapping[str, Any] = require(returned, Mapping, subject, f"a dict: {expectation}")
+    return mapping
 
 
 @contextlib.contextmanager
 def describe_batch_on_error(batch: Mapping[str, Any]) -> Iterator[None]:
-    """Add what the network was given to the traceback of an unexpected error."""
+    """Add the shapes of the batch's tensors to the traceback of an unexpected error."""
     try:
         yield
     except MedvidError:
@@ -85,17 +85,21 @@ def describe_batch_on_error(batch: Mapping[str, Any]) -> Iterator[None]:
         raise
 
 
-def check_logits(outputs: Sequence[OutputSpec], found: Mapping[str, Tensor]) -> None:
-    """Refuse probabilities where logits are wanted: the network would hardly learn.
+def check_logits(outputs: Sequence[OutputSpec], predictions: Mapping[str, Tensor]) -> None:
+    """Check that a network returns logits. With a second softmax in the loss, it would hardly learn.
 
     Raises:
-        PluginError: naming the output.
+        PluginError: an output looks like probabilities: it is never negative, and sums to 1 over the classes.
     """
     for output in outputs:
-        task, value, count = task_of(output), found[output.name].detach().float(), len(output.classes)
-        if count < 2 or not (task.exclusive or task.belongs_to == "pixel") or value.min() < 0:
+        task = task_of(output)
+        values = predictions[output.name].detach().float()
+        num_classes = len(output.classes)
+        uses_softmax = num_classes >= 2 and (task.exclusive or task.belongs_to == "pixel")
+        if not uses_softmax or values.min() < 0:
             continue
-        if any((value.sum(axis) - 1).abs().max() < 1e-5 for axis in range(1, value.ndim) if value.shape[axis] == count):
+        possible_class_axes = [axis for axis in range(1, values.ndim) if values.shape[axis] == num_classes]
+        if any((values.sum(axis) - 1).abs().max() < 1e-5 for axis in possible_class_axes):
             raise PluginError(
                 f"The network returned probabilities for {output.name!r}: they are all positive, and those of the "
                 "classes sum to 1. Return logits, and leave the softmax out."
@@ -103,58 +107,68 @@ def check_logits(outputs: Sequence[OutputSpec], found: Mapping[str, Tensor]) -> 
 
 
 class Outputs:
-    """A forward hook of every network: checks its outputs, and converts numbers to their unit.
+    """The forward hook on every network. It checks the outputs, and scales regression outputs to their unit.
 
     Args:
-        name: the model.
-        outputs: what it predicts.
+        name: the name of the model, for error messages.
+        outputs: what the model predicts.
     """
 
     def __init__(self, name: str, outputs: Sequence[OutputSpec]) -> None:
-        self.name, self.outputs = name, [(output, task_of(output)) for output in outputs]  # no look-up while compiled
+        self.name = name
+        # Tasks are looked up here, because the hook may run under torch.compile.
+        self.outputs = [(output, task_of(output)) for output in outputs]
         axes = ", ".join(f"{output.name!r}: tensor {task.axes}" for output, task in self.outputs)
-        self.wanted = f"{{{axes}}}"
+        self.expectation = f"{{{axes}}}"
 
     def __call__(self, network: nn.Module, arguments: tuple[Batch, ...], returned: Any) -> dict[str, Tensor]:
-        """Return the outputs of the network; in evaluation mode, with its `ModelInfo.shrinkage`.
+        """Return the checked outputs of the network. In evaluation mode, `ModelInfo.shrinkage` is applied.
 
         Raises:
             PluginError: it did not return a dict with every output in the shape of its task.
         """
-        found, info = self.read(returned, arguments[0]), getattr(network, "medvid", None)
-        fits = {} if info is None or network.training else info.shrinkage
+        batch = arguments[0]
+        predictions = self.read(returned, batch)
+        info = getattr(network, "medvid", None)
+        shrinkage = {} if info is None or network.training else info.shrinkage
         for output, task in self.outputs:
-            if output.name in fits:
-                found.update(task.shrink(output, found[output.name], fits[output.name], arguments[0]))
-        return found
+            if output.name in shrinkage:
+                predictions.update(task.shrink(output, predictions[output.name], shrinkage[output.name], batch))
+        return predictions
 
     def read(self, returned: Any, batch: Batch) -> dict[str, Tensor]:
-        """Return outputs that a network gave for a batch; see `__call__`."""
-        whose, video = f"The network of {self.name}", tuple(batch["video"].shape)
-        found = dict(mapping_of(returned, whose, self.wanted))
+        """Check the names and shapes of a network's outputs, and undo the standardisation of regression outputs."""
+        subject = f"The network of {self.name}"
+        video_shape = tuple(batch["video"].shape)
+        predictions = dict(mapping_of(returned, subject, self.expectation))
         for output, task in self.outputs:
-            if output.name not in found:
+            if output.name not in predictions:
+                returned_names = ", ".join(map(repr, predictions)) or "none at all"
                 raise PluginError(
-                    f"{whose} returned no output {output.name!r}, but {', '.join(map(repr, found)) or 'none at all'}. "
+                    f"{subject} returned no output {output.name!r}, but {returned_names}. "
                     "Return each under the name of its OutputSpec, which the build function is given."
                 )
-            shape, right = tuple(found[output.name].shape), task.shape(output, video)
-            if not task.fits(shape, right):
-                swapped = len(shape) > 2 and (shape[0], shape[2], shape[1], *shape[3:]) == right
-                remedy = " Swap two axes: .transpose(1, 2)." if swapped else ""
+            shape = tuple(predictions[output.name].shape)
+            expected_shape = task.shape(output, video_shape)
+            if not task.fits(shape, expected_shape):
+                has_swapped_axes = len(shape) > 2 and (shape[0], shape[2], shape[1], *shape[3:]) == expected_shape
+                remedy = " Swap two axes: .transpose(1, 2)." if has_swapped_axes else ""
                 raise PluginError(
-                    f"{whose} returned {output.name!r} as {list(shape)}; of the task {output.task} it must be "
-                    f"{task.axes}, here {list(right)}.{remedy}"
+                    f"{subject} returned {output.name!r} as {list(shape)}; of the task {output.task} it must be "
+                    f"{task.axes}, here {list(expected_shape)}.{remedy}"
                 )
             if output.scale:
-                raw = found[output.name]
-                raw = raw.float() if raw.dtype.itemsize < 4 else raw  # of mixed precision
-                found[output.name] = _filled(output.center, raw) + _filled(output.scale, raw) * raw
-        return found
+                raw = predictions[output.name]
+                if raw.dtype.itemsize < 4:  # half precision, under autocast
+                    raw = raw.float()
+                predictions[output.name] = (
+                    _make_device_vector(output.center, raw) + _make_device_vector(output.scale, raw) * raw
+                )
+        return predictions
 
 
-def _filled(numbers: Sequence[float], like: Tensor) -> Tensor:
-    """Return a few numbers as a vector on a tensor's device. Unlike a copy from the host, this waits for no GPU."""
+def _make_device_vector(numbers: Sequence[float], like: Tensor) -> Tensor:
+    """Return a few numbers as a vector on a tensor's device, without the synchronisation of a host-to-GPU copy."""
     import torch
 
     return torch.stack([like.new_full((), number) for number in numbers])
@@ -162,14 +176,14 @@ def _filled(numbers: Sequence[float], like: Tensor) -> Tensor:
 
 def output_specs(outputs: Any) -> tuple[OutputSpec, ...]:
     """Return the ``outputs`` that a model, loss or metric is to be built for. Raises ConfigError for anything else."""
-    found = tuple(outputs) if isinstance(outputs, Iterable) else (None,)
-    if not all(isinstance(output, OutputSpec) for output in found):
+    specs = tuple(outputs) if isinstance(outputs, Iterable) else (None,)
+    if not all(isinstance(output, OutputSpec) for output in specs):
         raise ConfigError("outputs must be a list of OutputSpec, such as clips.outputs or model.medvid.outputs.")
-    return found
+    return specs
 
 
 class _MissingEntryError(KeyError):
-    """A batch lacks something that is read. The arguments are its key, and the keys that are there."""
+    """A key is missing from a batch. The arguments are that key, followed by the keys that the batch has."""
 
     def __str__(self) -> str:
         return (
@@ -178,29 +192,31 @@ class _MissingEntryError(KeyError):
         )
 
 
-class _Handmade(dict[str, Any]):
-    """A batch that medvid did not make. Unless it says otherwise, its frames are real and annotated."""
+class _UserBatch(dict[str, Any]):
+    """A batch from the user's own data loader. Missing validity masks default to all true."""
 
     def __missing__(self, key: str) -> Any:
         frames = self.get("video", self.get("mask"))
         if frames is not None and key in ("frame_real", "mask_labelled"):
             return frames.new_ones(frames.shape[:2]).bool()
         if key in ("targets_present", "frame_targets_present"):
-            targets, of_clips = self[key.removesuffix("_present")], key == "targets_present"
-            return {name: each.new_ones(len(each) if of_clips else each.shape).bool() for name, each in targets.items()}
+            targets = self[key.removesuffix("_present")]
+            if key == "targets_present":
+                return {name: target.new_ones(len(target)).bool() for name, target in targets.items()}
+            return {name: target.new_ones(target.shape).bool() for name, target in targets.items()}
         raise _MissingEntryError(key, *self)
 
 
 def handmade(batch: Any) -> Any:
-    """Return a batch that says what it lacks when that is read; one that medvid has made is returned as it is."""
-    return _Handmade(batch) if type(batch) is dict and "case_id" not in batch else batch
+    """Wrap a user's batch so that a missing key gets a default or a helpful error. medvid's own are unchanged."""
+    return _UserBatch(batch) if type(batch) is dict and "case_id" not in batch else batch
 
 
-def check_arguments(whose: str, specs: Sequence[OutputSpec], outputs: Any, batch: Any) -> Any:
-    """Check the arguments of a loss or a metric in one's own loop, and return the batch.
+def check_arguments(subject: str, specs: Sequence[OutputSpec], outputs: Any, batch: Any) -> Any:
+    """Check the arguments of a loss or a metric that is called from a custom loop, and return the batch.
 
     Args:
-        whose: the loss or metric, as the beginning of a sentence.
+        subject: the loss or metric, as the beginning of a sentence.
         specs: the outputs that it was built for.
         outputs: what should be the model's result.
         batch: what should be the model's input, with the annotation.
@@ -208,7 +224,7 @@ def check_arguments(whose: str, specs: Sequence[OutputSpec], outputs: Any, batch
     Raises:
         ConfigError: they are no dicts, or swapped; or an output is missing, or does not fit the mask.
     """
-    usage = f"{whose} takes (outputs, batch): first the dict that the model returned, then the batch"
+    usage = f"{subject} takes (outputs, batch): first the dict that the model returned, then the batch"
     if not isinstance(outputs, Mapping) or not isinstance(batch, Mapping):
         raise ConfigError(f"{usage}. It was given ({type(outputs).__name__}, {type(batch).__name__}).")
     names = {spec.name for spec in specs}
@@ -218,34 +234,37 @@ def check_arguments(whose: str, specs: Sequence[OutputSpec], outputs: Any, batch
         if spec.name not in outputs:
             raise ConfigError(f"{usage}. The first holds no {spec.name!r}, only {', '.join(outputs) or 'nothing'}.")
         if task_of(spec).belongs_to == "pixel" and "mask" in batch:
-            logits, mask = list(outputs[spec.name].shape), list(batch["mask"].shape)
-            if len(mask) != 4 or logits[:2] + logits[3:] != mask:
-                raise ConfigError(f"{usage}, with logits [B,T,K,H,W] and a mask [B,T,H,W], not {logits} and {mask}.")
+            logits_shape = list(outputs[spec.name].shape)
+            mask_shape = list(batch["mask"].shape)
+            if len(mask_shape) != 4 or logits_shape[:2] + logits_shape[3:] != mask_shape:
+                raise ConfigError(
+                    f"{usage}, with logits [B,T,K,H,W] and a mask [B,T,H,W], not {logits_shape} and {mask_shape}."
+                )
     return handmade(batch)
 
 
-def check_loss_parts(name: str, parts: Any, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Check and return the sums of a loss.
+def check_loss_parts(name: str, returned: Any, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Check and return the terms of a loss.
 
     Args:
-        name: the loss.
-        parts: the sums.
-        counts: what they are averaged over.
+        name: the name of the loss.
+        returned: what the loss returned, which should be the sum of each term over the batch.
+        counts: for each term, the number of labels that its sum is divided by.
 
     Raises:
         PluginError: they are not a dict of scalars, or one has no count.
     """
-    whose = f"The loss {name!r}"
-    found = dict(mapping_of(parts, whose, "the sum of each part, {'part': tensor []}, beside counts(batch)"))
-    for part, value in found.items():
-        if part not in counts:
+    subject = f"The loss {name!r}"
+    terms = dict(mapping_of(returned, subject, "the sum of each part, {'part': tensor []}, beside counts(batch)"))
+    for term, value in terms.items():
+        if term not in counts:
             raise PluginError(
-                f"{whose} returned the part {part!r}, for which counts(batch) has no number."
-                f"{did_you_mean(part, counts)} It has: {', '.join(counts) or 'none'}. Let both name the same parts."
+                f"{subject} returned the part {term!r}, for which counts(batch) has no number."
+                f"{did_you_mean(term, counts)} It has: {', '.join(counts) or 'none'}. Let both name the same parts."
             )
         if value.ndim:
             raise PluginError(
-                f"{whose} returned the part {part!r} as {list(value.shape)}; it must be a scalar: the sum over "
+                f"{subject} returned the part {term!r} as {list(value.shape)}; it must be a scalar: the sum over "
                 "all that counts(batch) counts."
             )
-    return found
+    return terms

@@ -1,4 +1,7 @@
-"""Every error medvid raises on purpose. The command shows their text and exits with 2, without a traceback."""
+"""medvid's exceptions, and helpers for their messages and for retrying failed reads.
+
+The command line prints the message of a `MedvidError` without a traceback, and exits with status 2.
+"""
 
 import difflib
 import errno
@@ -18,7 +21,7 @@ class MedvidError(Exception):
     """Something the user can fix: the text says what was wrong, where, and what to do."""
 
     conceal: Callable[[str], str] = str
-    """Hides what no record or log may quote. The program puts its own function here."""
+    """Replaces patient identifiers in a message, so that no record or log holds them. Set by the package ``medvid``."""
 
     def __str__(self) -> str:
         return MedvidError.conceal(super().__str__())
@@ -33,15 +36,15 @@ class DataError(MedvidError):
 
 
 class UnavailableError(DataError):
-    """A file that is missing, forbidden or out of reach. Nothing is known against its content, so it is tried again."""
+    """A file that is missing, forbidden or unreachable. Its content may be intact, so the read is retried."""
 
 
 class TransientError(UnavailableError):
-    """A file on a drive or network that fails for the moment. It gets more tries than a missing one."""
+    """A temporary failure of a drive or network. The read is retried more often than for a missing file."""
 
 
 class NoMemoryError(MedvidError, MemoryError):
-    """The memory ran out while a file was read. That is no `DataError`, so no case is left out for it."""
+    """The memory ran out while a file was read. This is not a `DataError`, so the case is not skipped."""
 
 
 class CacheError(MedvidError):
@@ -64,110 +67,118 @@ class CheckpointError(MedvidError):
     """A model file or training checkpoint that cannot be used."""
 
 
-_NOT_NOW = "Check the drive and the connection to it"
-_NOT_NOW_OR_IN_USE = f"{_NOT_NOW}, or close the program that has the file open"
-_FULL = "Make room"
-_NO_MEMORY = "Close other programs, or raise the job's limit on memory"
+_CHECK_DRIVE = "Check the drive and the connection to it"
+_CHECK_DRIVE_OR_CLOSE_FILE = f"{_CHECK_DRIVE}, or close the program that has the file open"
+_FREE_DISK_SPACE = "Make room"
+_FREE_MEMORY = "Close other programs, or raise the job's limit on memory"
 _FAILED_ALLOCATION = re.compile(
     r"DefaultCPUAllocator: |\(-4:Insufficient memory\)|std::bad_alloc|Failed to allocate memory|Cannot allocate memory"
     r"|The paging file is too small|^(bad allocation|out of memory|can't start new thread)( error| when .*)?$"
 )
-"""What PyTorch, OpenCV, C++, ONNX Runtime, Pillow and the system say in place of a MemoryError.
+"""How PyTorch, OpenCV, C++, ONNX Runtime, Pillow and the system report a lack of host memory.
 
-The phrases are whole, since an error's text may hold the name of a user's file. A GPU's memory is not meant.
+Whole phrases are matched, since a message may also contain the name of a user's file. GPU memory is not covered.
 """
-_REMEDIES = {
-    _FULL: "ENOSPC EDQUOT",
-    _NO_MEMORY: "ENOMEM",
+_ERRNO_NAMES_BY_REMEDY = {
+    _FREE_DISK_SPACE: "ENOSPC EDQUOT",
+    _FREE_MEMORY: "ENOMEM",
     "Choose a drive that takes larger files": "EFBIG",
     "Get permission, or close the program that has it open": "EACCES EPERM",
     "Choose another folder": "EROFS EEXIST ENOTDIR ELOOP",
-    _NOT_NOW: "EIO ESTALE ETIMEDOUT EAGAIN EBUSY EMFILE ENFILE ENOTCONN ENETDOWN ENETUNREACH EHOSTDOWN EHOSTUNREACH",
+    _CHECK_DRIVE: "EIO ESTALE ETIMEDOUT EAGAIN EBUSY EMFILE ENFILE ENOTCONN ENETDOWN ENETUNREACH EHOSTDOWN EHOSTUNREACH",
 }
-_NOT_NOW_ON_WINDOWS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
+_TRANSIENT_WINDOWS_ERRORS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
 """Codes for a drive that is not ready, a file that is in use, and the faults of a network."""
 _PAUSES_S = (0.02, 0.2, 1.0)
 
 
 def find_remedy(error: BaseException) -> str:
-    """Return what to do about an error of the file system or a lack of memory; nothing for any other error."""
+    """Return advice for a file system error or a lack of memory; an empty string for any other error."""
     text = str(getattr(error, "strerror", None) or error)  # without the name of the file
     if isinstance(error, MemoryError | BrokenExecutor) or _FAILED_ALLOCATION.search(text):
-        return _NO_MEMORY  # the system kills an executor's worker if the memory runs out
+        return _FREE_MEMORY  # the system kills an executor's worker if the memory runs out
     if re.match(r"\d+ requested and \d+ written|Not enough free space", text):  # NumPy gives no code
-        return _FULL
-    if getattr(error, "winerror", None) in _NOT_NOW_ON_WINDOWS:
-        return _NOT_NOW_OR_IN_USE
-    remedies = {getattr(errno, name): remedy for remedy, names in _REMEDIES.items() for name in names.split()}
+        return _FREE_DISK_SPACE
+    if getattr(error, "winerror", None) in _TRANSIENT_WINDOWS_ERRORS:
+        return _CHECK_DRIVE_OR_CLOSE_FILE
+    remedies = {
+        getattr(errno, name): remedy for remedy, names in _ERRNO_NAMES_BY_REMEDY.items() for name in names.split()
+    }
     return remedies.get(getattr(error, "errno", None), "")
 
 
 def trouble(error: BaseException) -> str:
-    """Return a sentence for what may happen to any disk or memory, with what to do; empty for any other error."""
+    """Describe a file system error or a lack of memory, with advice; return an empty string for any other error."""
     remedy = find_remedy(error)
     if remedy and isinstance(error, OSError):
-        place = f"{error.filename}: " if error.filename else ""
-        return f"{place}{error.strerror or error.args[0]}. {remedy}"
-    return f"There is not enough memory ({str(error) or 'MemoryError'}). {remedy}" if remedy == _NO_MEMORY else ""
+        prefix = f"{error.filename}: " if error.filename else ""
+        return f"{prefix}{error.strerror or error.args[0]}. {remedy}"
+    if remedy == _FREE_MEMORY:
+        return f"There is not enough memory ({str(error) or 'MemoryError'}). {remedy}"
+    return ""
 
 
-def raise_if_unavailable(error: BaseException, what: str, kind: type[MedvidError] = UnavailableError) -> None:
-    """Raise ``kind`` if a read has failed because of the file system, so that nobody calls the file damaged.
+def raise_if_unavailable(error: BaseException, subject: str, error_type: type[MedvidError] = UnavailableError) -> None:
+    """Raise ``error_type`` if the file system caused a failed read, so that the file is not reported as damaged.
 
-    ``what`` names the file, as the beginning of a sentence. If the memory has run out, `NoMemoryError` is raised.
+    ``subject`` names the file, as the beginning of a sentence. If the memory has run out, `NoMemoryError` is raised.
     """
+    # When memory is short, decoders such as H.264's and OpenJPEG report a damaged file. So probe for 128 MB.
     try:
         mmap.mmap(-1, 2**27, access=mmap.ACCESS_COPY).close()
-    except OSError as refusal:  # with less than 128 MB left, decoders such as H.264's and OpenJPEG blame the file
-        error = refusal if find_remedy(refusal) == _NO_MEMORY else error
-    if find_remedy(error) == _NO_MEMORY:
-        raise NoMemoryError(f"{what} cannot be loaded: there is not enough memory. {_NO_MEMORY}.") from error
-    if kind is UnavailableError and find_remedy(error) in (_NOT_NOW, _NOT_NOW_OR_IN_USE):
-        kind = TransientError
+    except OSError as probe_error:
+        if find_remedy(probe_error) == _FREE_MEMORY:
+            error = probe_error
+    if find_remedy(error) == _FREE_MEMORY:
+        raise NoMemoryError(f"{subject} cannot be loaded: there is not enough memory. {_FREE_MEMORY}.") from error
+    if error_type is UnavailableError and find_remedy(error) in (_CHECK_DRIVE, _CHECK_DRIVE_OR_CLOSE_FILE):
+        error_type = TransientError
     is_missing = isinstance(error, FileNotFoundError | NotADirectoryError)
-    if is_missing and find_remedy(error) != _NOT_NOW_OR_IN_USE:  # Windows calls a share that is away missing
-        remedy = ", or remove its case from the data" if kind is UnavailableError else ""
-        raise kind(f"{what} does not exist. Restore it{remedy}.") from error
+    # Windows also reports an unreachable network share as a missing file.
+    if is_missing and find_remedy(error) != _CHECK_DRIVE_OR_CLOSE_FILE:
+        remedy = ", or remove its case from the data" if error_type is UnavailableError else ""
+        raise error_type(f"{subject} does not exist. Restore it{remedy}.") from error
     if isinstance(error, OSError) and (remedy := find_remedy(error)):
-        raise kind(f"{what} cannot be read ({error.strerror}). {remedy}.") from error
+        raise error_type(f"{subject} cannot be read ({error.strerror}). {remedy}.") from error
 
 
 def wait_for_retry(error: UnavailableError, failures: int) -> None:
     """Pause before a read is repeated, or raise its error. A missing or forbidden file gets only one more try."""
-    if failures > (len(_PAUSES_S) if isinstance(error, TransientError) else 1):
+    max_retries = len(_PAUSES_S) if isinstance(error, TransientError) else 1
+    if failures > max_retries:
         raise error
     time.sleep(_PAUSES_S[failures - 1])
 
 
 def retry_reads[**P, T](read: Callable[P, T]) -> Callable[P, T]:
-    """Return a function that is repeated a few times if the file system fails to deliver a file."""
+    """Decorate a function so that it is retried a few times if it raises `UnavailableError`."""
 
     @functools.wraps(read)
-    def read_patiently(*arguments: P.args, **named: P.kwargs) -> T:
+    def read_with_retries(*arguments: P.args, **keywords: P.kwargs) -> T:
         for failures in itertools.count(1):
             try:
-                return read(*arguments, **named)
+                return read(*arguments, **keywords)
             except UnavailableError as error:
                 wait_for_retry(error, failures)
         raise AssertionError
 
-    return read_patiently
+    return read_with_retries
 
 
-def did_you_mean(name: str, known: Iterable[str]) -> str:
+def did_you_mean(name: str, known_names: Iterable[str]) -> str:
     """Return `` Did you mean 'x'?`` for the closest known name, or an empty string."""
-    close = difflib.get_close_matches(name, list(known), n=1, cutoff=0.6)
-    return f" Did you mean {close[0]!r}?" if close else ""
+    matches = difflib.get_close_matches(name, list(known_names), n=1, cutoff=0.6)
+    return f" Did you mean {matches[0]!r}?" if matches else ""
 
 
-def quoted(word: object) -> str:
-    """Return a word so that the shells of this system hand it on unchanged. A path does not become an option.
+def quoted(argument: object) -> str:
+    """Quote a command-line argument for this system's shells. A path that begins with ``-`` gets ``./`` in front.
 
-    Most words get a form that is right on every system: none, or double quotes. `shlex.quote` takes single ones,
-    which mean nothing to cmd.exe, and the commands in a report are also pasted on other machines.
+    Most arguments get a form that works on every system: no quotes, or double quotes. `shlex.quote` uses single
+    quotes, which cmd.exe does not understand, and the commands in a report are also pasted on other machines.
     """
-    text = f"./{word}" if isinstance(word, os.PathLike) and str(word).startswith("-") else str(word)
-    if _PLAIN_WORD.fullmatch(text.replace("\\", "/") if sys.platform == "win32" else text):
+    text = f"./{argument}" if isinstance(argument, os.PathLike) and str(argument).startswith("-") else str(argument)
+    if _NEEDS_NO_QUOTES.fullmatch(text.replace("\\", "/") if sys.platform == "win32" else text):
         return text
     if sys.platform == "win32":
         return _quote_for_windows(text)
@@ -175,29 +186,29 @@ def quoted(word: object) -> str:
 
 
 def _quote_for_windows(text: str) -> str:
-    """Quote a word for both cmd.exe and PowerShell, as far as they have a common form.
+    """Quote an argument for both cmd.exe and PowerShell, as far as they have a common form.
 
-    `subprocess.list2cmdline` quotes for no shell: it leaves ``R&D``, ``budget$2026`` and ``[a,b]`` bare.
+    `subprocess.list2cmdline` does not quote for a shell: it leaves ``R&D``, ``budget$2026`` and ``[a,b]`` bare.
 
-    They have none for a backtick or a typographic double quote: PowerShell's is chosen. Nor have they one for a word
-    that begins with a sign and holds ``$``, two ``%`` or a last backslash: cmd.exe's is chosen.
+    There is no common form for a backtick or a typographic double quote, so PowerShell's is used. Nor is there one for
+    an argument that begins with a special character and has ``$``, two ``%`` or a final backslash: cmd.exe's is used.
     """
     text = re.sub("([`\u201c-\u201e])", r"`\1", text)  # PowerShell's escape
     text = re.sub(r'(\\*)"', r'\1\1""', text)  # a quote is doubled, and so are the backslashes before it
-    needs_pieces = "$" in text or text.count("%") > 1 or text.endswith("\\")
-    return re.sub(_PIECE_START + _PIECE_REST, r'"\g<0>"', text) if needs_pieces else f'"{text}"'
+    needs_segment_quotes = "$" in text or text.count("%") > 1 or text.endswith("\\")
+    return re.sub(_SEGMENT_START + _SEGMENT_REST, r'"\g<0>"', text) if needs_segment_quotes else f'"{text}"'
 
 
-_PLAIN_WORD = re.compile(r"(?![=@])[\w./:=@+-]+")
-_PIECE_START = r"(?:(?<=[$%])|(?=\\*[^\w./:=\\$%]))"  # after $ or %, or at the first sign that needs quotes
-_PIECE_REST = r"[^$%]*(?<!\\)"  # up to the next $ or %, without backslashes at the end
-"""On Windows, such a piece of a word gets quotes of its own, as in ``budget$"2026"``.
+_NEEDS_NO_QUOTES = re.compile(r"(?![=@])[\w./:=@+-]+")
+_SEGMENT_START = r"(?:(?<=[$%])|(?=\\*[^\w./:=\\$%]))"  # after $ or %, or at the first sign that needs quotes
+_SEGMENT_REST = r"[^$%]*(?<!\\)"  # up to the next $ or %, without backslashes at the end
+"""On Windows, each such segment of an argument is quoted separately, as in ``budget$"2026"``.
 
 PowerShell expands ``$name`` within double quotes, and cmd.exe ``%name%``, but neither if a quote follows the sign.
 A backslash would escape a closing quote, and PowerShell ends a word that begins with a quote at the next one.
 """
 
 
-def few(names: Sequence[str], most: int = 5) -> str:
-    """Return the first few names as text."""
-    return ", ".join(names[:most]) + (", …" if len(names) > most else "")
+def few(names: Sequence[str], max_count: int = 5) -> str:
+    """Join the first ``max_count`` names with commas, and add an ellipsis if there are more."""
+    return ", ".join(names[:max_count]) + (", …" if len(names) > max_count else "")

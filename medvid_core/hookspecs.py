@@ -8,12 +8,12 @@ Most plugins need only `medvid_datasets`, `medvid_models`, `medvid_losses` or `m
 of four kinds of hooks:
 
 1. *Providers* return specs (`medvid_core.specs`). If one fails, only its own plugin is affected.
-2. *Deciders* answer a question. The first answer that is not None counts; of `medvid_measure`, all count.
+2. *Deciders* return a result for their arguments. The first that is not None is used; `medvid_measure` uses all.
 3. *Observers* watch a run from the main process, and must not change anything. One that raises an error is reported
    once, and not called again.
 4. *Reports* show results, after medvid's own. If one fails, so does the command: the user is waiting for it.
 
-Where a type lies above this module, the annotation is ``Any``, and the docstring names the type.
+Where a type is defined in a package that depends on this one, the annotation is ``Any`` and the docstring names it.
 """
 
 # mypy: disable-error-code="empty-body"
@@ -91,7 +91,7 @@ def medvid_trackers() -> Iterable[specs.TrackerSpec]:
 
 @hookspec
 def medvid_poolings() -> Iterable[specs.PoolingSpec]:
-    """Return this plugin's ways to combine the answers for the videos of a study."""
+    """Return this plugin's ways to pool the predictions for the videos of a study."""
 
 
 @hookspec
@@ -122,7 +122,7 @@ def medvid_method(session: Any) -> Any:
 
 @hookspec
 def medvid_measure(masks: Any) -> Measurements | None:
-    """Measure the `PredictedMasks` of a video. The answers of all plugins join medvid's own measurements.
+    """Measure the `PredictedMasks` of a video. The results of all plugins are added to medvid's own measurements.
 
     It is called in prediction, once all masks of a video are known.
     """
@@ -143,7 +143,7 @@ def medvid_run_started(run: Any, cases: Sequence[Case], clip: Any) -> None:
 
 @hookspec
 def medvid_step_ended(run: Any, step: int, values: Mapping[str, float]) -> None:
-    """Observe the loss, its parts and the learning rate, which ``values`` holds.
+    """Observe the loss, its terms and the learning rate, which ``values`` holds.
 
     It is called once for each optimiser step. On a GPU, up to two further steps may have begun by then.
     """

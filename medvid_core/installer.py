@@ -16,14 +16,14 @@ TORCH_FOR_MONAI = "torch<2.16"
 
 def pip_command() -> str:
     """Return ``pip install`` for this environment, by the installer that installed medvid."""
-    return uv_command() if read_own_metadata("INSTALLER") == "uv" else f"{_path(sys.executable)} -m pip install"
+    return uv_command() if read_own_metadata("INSTALLER") == "uv" else f"{_quote_path(sys.executable)} -m pip install"
 
 
 def uv_command() -> str:
     """Return ``uv pip install`` for this environment; uv is named by its path unless the shell finds it."""
-    elsewhere = os.environ.get("UV") or shutil.which("uv", path=Path(sys.executable).parent)
-    uv = _path(elsewhere) if elsewhere and not shutil.which("uv") else "uv"
-    return f"{uv} pip install --python {_path(sys.prefix)}"
+    uv_path = os.environ.get("UV") or shutil.which("uv", path=Path(sys.executable).parent)
+    uv = _quote_path(uv_path) if uv_path and not shutil.which("uv") else "uv"
+    return f"{uv} pip install --python {_quote_path(sys.prefix)}"
 
 
 def read_own_metadata(file: str) -> str:
@@ -39,5 +39,5 @@ def shorten_path(path: Path) -> Path:
     return path.relative_to(Path.cwd()) if Path.cwd() in path.parents else path
 
 
-def _path(path: str) -> str:
+def _quote_path(path: str) -> str:
     return quoted(shorten_path(Path(path)))

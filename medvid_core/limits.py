@@ -1,4 +1,4 @@
-"""The largest inputs that medvid takes. Past a limit, a file is refused before it costs time or memory.
+"""Size limits on inputs. A file that exceeds one is rejected before it costs time or memory.
 
 docs/reference/file-formats.md lists them.
 """

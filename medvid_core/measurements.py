@@ -1,4 +1,4 @@
-"""What is measured in a video. Tables, pages and ``serve`` all show these records."""
+"""Measurements of a video, such as volumes and heartbeats. Tables, HTML pages and ``serve`` show these records."""
 
 import math
 import re
@@ -18,12 +18,12 @@ class Value:
         value: NaN if it is withheld.
         unit: such as ``ml``, ``%`` or ``mm²``; empty for a count or a ratio.
         title: its name for readers. Without one, it appears only in the tables.
-        decimals: how many of them a page shows.
+        decimals: the number of decimal places that a page shows.
         withheld: why there is no value, in words that continue "because …".
         remark: a few words that pages show beside it, such as the spread and the number behind a mean.
         frames: those in which it was measured; empty for the whole video.
-        caution: a sentence that says why it may be wrong.
-        caveats: sentences on the limits of its method.
+        caution: a warning that says why this value may be wrong.
+        caveats: sentences on the general limitations of its method.
     """
 
     name: str
@@ -43,11 +43,11 @@ class Value:
         return "_".join([self.name, *re.findall(r"\w+", self.unit.translate(_UNITS_IN_COLUMNS))])
 
     def describe(self) -> str:
-        """Return it as a page shows it."""
+        """Format the value with its unit and remark, as a page shows it."""
         if self.withheld or self.value is None or math.isnan(self.value):  # JSON turns NaN into None
             return f"withheld, because {self.withheld or 'it is undefined'}"
-        words = (f"{self.value:z.{self.decimals}f}", self.unit, self.remark)
-        return " ".join(filter(None, words)).replace(" °", "°")
+        tokens = (f"{self.value:z.{self.decimals}f}", self.unit, self.remark)
+        return " ".join(filter(None, tokens)).replace(" °", "°")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,10 +102,21 @@ class Measurements:
 
     @property
     def sentences(self) -> list[str]:
-        """The findings, and then each reason, caution and caveat of a titled value that they do not mention."""
-        titled = [value for value in self.values if value.title]
-        titles = {each.withheld: [own.title for own in titled if own.withheld == each.withheld] for each in titled}
-        said = " ".join(self.findings)
-        more = [f"{'; '.join(own)}: withheld, because {why}." for why, own in titles.items() if why not in said]
-        more += [each for value in titled for each in (value.caution, *value.caveats) if each not in said]
-        return [*self.findings, *dict.fromkeys(more)]
+        """The findings, followed by the reasons for withheld values and the warnings that they do not yet mention.
+
+        Only values with a title are considered.
+        """
+        titled_values = [value for value in self.values if value.title]
+        findings_text = " ".join(self.findings)
+        titles_by_reason: dict[str, list[str]] = {}
+        for value in titled_values:
+            titles_by_reason.setdefault(value.withheld, []).append(value.title)
+        # An empty reason or warning is contained in any text, so it adds no sentence.
+        additions = [
+            f"{'; '.join(titles)}: withheld, because {reason}."
+            for reason, titles in titles_by_reason.items()
+            if reason not in findings_text
+        ]
+        for value in titled_values:
+            additions += [warning for warning in (value.caution, *value.caveats) if warning not in findings_text]
+        return [*self.findings, *dict.fromkeys(additions)]

@@ -40,16 +40,16 @@ class OptionalMethods:
 
     @property
     def has_stages(self) -> bool:
-        """Whether the object is told about each step, and so may change which of its parameters learn."""
+        """Whether the object is called around each step, and so may freeze or unfreeze parameters."""
         return self.before_step is not None or self.after_step is not None
 
-    def announce_step(self, finished: int, steps: int) -> None:
-        """Tell the object that a step begins, with the numbers of the finished steps and of all steps."""
-        self._call("before_step", self.before_step, finished, steps)
+    def announce_step(self, finished_steps: int, total_steps: int) -> None:
+        """Call the object's ``before_step``, if it has one."""
+        self._call("before_step", self.before_step, finished_steps, total_steps)
 
-    def report_step(self, finished: int) -> None:
-        """Tell the object that a step has ended, with the number of the finished steps."""
-        self._call("after_step", self.after_step, finished)
+    def report_step(self, finished_steps: int) -> None:
+        """Call the object's ``after_step``, if it has one."""
+        self._call("after_step", self.after_step, finished_steps)
 
     def _call(self, name: str, method: Callable[..., object] | None, *arguments: int) -> None:
         if method is None:
@@ -63,10 +63,10 @@ class OptionalMethods:
 
 
 def find_methods(owner: object) -> OptionalMethods:
-    """Look at a network, a layer or a loss, but not at its submodules."""
+    """Collect the optional methods of a network, a layer or a loss, without those of its submodules."""
     return OptionalMethods(
         owner=type(owner).__name__,
-        # these two only answer, so they may also be reached through a wrapper, such as that of torch.compile
+        # These two have no side effects, so they may also be reached through a wrapper such as torch.compile's.
         cached_clips=getattr(owner, "cached_clips", None),
         training_clips=getattr(owner, "training_clips", None),
         place=_get_method(owner, "place"),

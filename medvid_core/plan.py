@@ -1,6 +1,7 @@
-"""What a model's plugin returns when it chooses settings from the data; see `Candidate.inspect`.
+"""The record in which a model's plugin returns settings that it chose from the data; see `Candidate.inspect`.
 
-A choice with the topic ``validation`` replaces the plan's own, unless the run needs validation.
+The *plan* is medvid's automatic configuration of a run. A choice with the topic ``validation`` replaces the plan's
+own choice on that topic, unless the run needs validation.
 """
 
 from dataclasses import dataclass, field
@@ -14,8 +15,8 @@ class Choice:
 
     Attributes:
         topic: what is decided, in one word.
-        reason: what was chosen and why, for people.
-        settings: by dotted key.
+        reason: what was chosen and why, as shown to the user.
+        settings: the chosen settings, by dotted key.
     """
 
     topic: str

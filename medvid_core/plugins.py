@@ -1,4 +1,4 @@
-"""Find plugins, load each in isolation, and look names up.
+"""The plugin registry: discovers plugins, loads each in isolation, and looks components up by name.
 
 A plugin that fails to load affects only itself: every step (import, API check, registration, each provider call) is
 guarded against everything but Ctrl-C, and a failure becomes a `Problem` that names the distribution, the stage and the
@@ -23,7 +23,7 @@ import pluggy
 
 from medvid_core import hookspecs, specs
 from medvid_core.errors import ConfigError, MedvidError, PluginError, ReportError, did_you_mean, find_remedy
-from medvid_core.remedies import MOST_NAMES
+from medvid_core.remedies import MAX_LISTED_NAMES
 from medvid_core.specs import PLUGIN_API, Card, ModelSpec, Spec, resolve
 
 GROUP = "medvid.plugins"
@@ -42,20 +42,20 @@ KINDS: Mapping[str, tuple[str, type[Spec]]] = {
     "pooling": ("medvid_poolings", specs.PoolingSpec),
     "baseline": ("medvid_baselines", specs.BaselineSpec),
 }
-"""Kind of thing → the hook that provides it and the type it must return."""
+"""Kind of component → the hook that provides it, and the type of spec that the hook must return."""
 
-REPORTS = ("medvid_scored", "medvid_predicted")
+REPORT_HOOKS = ("medvid_scored", "medvid_predicted")
 """Hooks whose errors end the command."""
 
-_HOOKS = [name for name in vars(hookspecs) if name.startswith("medvid_")]
+_HOOK_NAMES = [name for name in vars(hookspecs) if name.startswith("medvid_")]
 
-_MARK = f"{hookspecs.PROJECT}_impl"
+_HOOKIMPL_ATTRIBUTE = f"{hookspecs.PROJECT}_impl"
 """Where ``@hookimpl`` leaves its options on a function."""
 
 UPGRADE = "Upgrade the plugin; its author finds what changed in medvid's changelog."
 
 is_loading = ContextVar("is_loading", default=False)
-"""Whether plugins are being loaded, so that the registry cannot be asked yet."""
+"""Whether plugins are being loaded, in which case the registry cannot be queried yet."""
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class Provided:
     Attributes:
         distribution: its name.
         version: its version.
-        spec: what it offers.
+        spec: the component.
         formerly: distributions that offered it before; their names occur in model files and configurations.
     """
 
@@ -101,12 +101,12 @@ class Provided:
     @functools.cached_property
     def names(self) -> set[str]:
         """Every name that refers to it, normalised."""
-        homes = (self.distribution, *self.formerly)
-        return {normalise(name) for name in (self.spec.name, *(f"{home}/{self.spec.name}" for home in homes))}
+        distributions = (self.distribution, *self.formerly)
+        return {normalise(name) for name in (self.spec.name, *(f"{home}/{self.spec.name}" for home in distributions))}
 
 
 def normalise(name: str) -> str:
-    """Lower case, with ``_`` as ``-``: how names are compared."""
+    """Return the form in which names are compared: lower case, with ``-`` for ``_``."""
     return name.lower().replace("_", "-")
 
 
@@ -114,7 +114,12 @@ def normalise(name: str) -> str:
 class Registry:
     """Everything the installed plugins offer, and what went wrong with the rest.
 
-    ``tasks`` holds the tasks requested so far, see `medvid_core.tasks.task_named`.
+    Attributes:
+        manager: pluggy's manager, with which the plugins are registered.
+        provided: the components of each kind in `KINDS`.
+        problems: the failures of plugins so far.
+        distributions: the version of each distribution whose plugin was loaded.
+        tasks: a cache of the tasks that were requested so far; see `medvid_core.tasks.task_named`.
     """
 
     manager: pluggy.PluginManager
@@ -124,26 +129,28 @@ class Registry:
     tasks: dict[str, Any] = field(default_factory=dict)
 
     def find(self, kind: str, name: str) -> Provided:
-        """Return the one thing of this kind that ``name`` (short or ``distribution/name``) refers to.
+        """Return the component of this kind that ``name`` (short or ``distribution/name``) refers to.
 
         Raises:
             PluginError: no plugin offers the name, or several do.
         """
         if not isinstance(name, str):
             raise PluginError(f"A {type(name).__name__} is not a name. Give the {kind} by its name.")
-        wanted = normalise(name)
-        candidates = [p for p in self.provided[kind] if wanted in p.names]
+        normalised_name = normalise(name)
+        candidates = [entry for entry in self.provided[kind] if normalised_name in entry.names]
         if len(candidates) == 1:
             return candidates[0]
         if candidates:
-            names = " or ".join(sorted(p.full_name for p in candidates))
+            names = " or ".join(sorted(entry.full_name for entry in candidates))
             raise PluginError(f"The {kind} {name!r} is offered by several plugins. Say which: {names}.")
-        if (unlisted := self.manager.hook.medvid_unlisted(kind=kind, name=wanted)) is not None:
+        if (unlisted := self.manager.hook.medvid_unlisted(kind=kind, name=normalised_name)) is not None:
             return Provided("python", "", unlisted)
-        known = sorted({p.spec.name for p in self.provided[kind]})
-        lines = [f"No {kind} is called '{name}'.{did_you_mean(wanted, known)} Known: {', '.join(known) or 'none'}."]
-        if kind != "model" and len(known) > MOST_NAMES:
-            remedy = did_you_mean(wanted, known).strip() or "See the names in: medvid-run plugins."
+        known = sorted({entry.spec.name for entry in self.provided[kind]})
+        lines = [
+            f"No {kind} is called '{name}'.{did_you_mean(normalised_name, known)} Known: {', '.join(known) or 'none'}."
+        ]
+        if kind != "model" and len(known) > MAX_LISTED_NAMES:
+            remedy = did_you_mean(normalised_name, known).strip() or "See the names in: medvid-run plugins."
             lines = [f"No {kind} is called '{name}'. {remedy}"]
         lines += [str(problem) for problem in self.problems]
         raise PluginError("\n".join(lines))
@@ -155,38 +162,41 @@ class Registry:
 
     def names(self, kind: str) -> set[str]:
         """Return every name that `find` accepts, normalised."""
-        return {name for p in self.provided[kind] for name in p.names}
+        return {name for entry in self.provided[kind] for name in entry.names}
 
     def name_of(self, kind: str, spec: Spec) -> str:
         """Return the name that refers to this spec and no other: short if unique, else ``distribution/name``."""
-        same = [p for p in self.provided[kind] if normalise(p.spec.name) == normalise(spec.name)]
-        return spec.name if len(same) <= 1 else next(p.full_name for p in same if p.spec is spec)
+        namesakes = [entry for entry in self.provided[kind] if normalise(entry.spec.name) == normalise(spec.name)]
+        return spec.name if len(namesakes) <= 1 else next(entry.full_name for entry in namesakes if entry.spec is spec)
 
-    def note_problem(self, distribution: str, stage: str, error: BaseException) -> Problem:
+    def record_problem(self, distribution: str, stage: str, error: BaseException) -> Problem:
         """Record what went wrong with a plugin, once, and return it."""
-        problem = Problem(distribution, stage, _first_line(error))
+        problem = Problem(distribution, stage, _summarise_error(error))
         if problem not in self.problems:
             self.problems.append(problem)
         return problem
 
     def asked[S: Spec](
-        self, spec_type: type[S], what: str, path: Path, failed: list[Problem]
+        self, spec_type: type[S], field_name: str, path: Path, failures: list[Problem]
     ) -> Iterator[tuple[S, object]]:
-        """Yield each spec that names a function in its field ``what``, with that function's answer for a path.
+        """Call the function that each spec names in ``field_name`` on a path, and yield the spec with the result.
 
-        A function that raises affects only its own plugin: the problem is recorded, and added to ``failed``.
+        A function that raises affects only its own plugin: the problem is recorded, and added to ``failures``.
         """
         for entry in itertools.chain(*self.provided.values()):
-            if not isinstance(entry.spec, spec_type) or not (reference := getattr(entry.spec, what)):
+            if not isinstance(entry.spec, spec_type):
+                continue
+            reference = getattr(entry.spec, field_name)
+            if not reference:
                 continue
             try:
-                answer = resolve(reference)(path)
+                result = resolve(reference)(path)
             except KeyboardInterrupt:
                 raise
             except BaseException as error:
-                failed.append(self.note_problem(entry.distribution, what, error))
+                failures.append(self.record_problem(entry.distribution, field_name, error))
             else:
-                yield entry.spec, answer
+                yield entry.spec, result
 
     def specs[S: Spec](self, spec_type: type[S]) -> Iterator[S]:
         """Yield every spec of one type, in the order of distributions."""
@@ -196,7 +206,7 @@ class Registry:
                     yield entry.spec
 
 
-def _first_line(error: BaseException) -> str:
+def _summarise_error(error: BaseException) -> str:
     text = str(error).strip().splitlines()
     return f"{type(error).__name__}: {text[0]}" if text else type(error).__name__
 
@@ -212,37 +222,41 @@ def _check_api(module: ModuleType) -> None:
 
 
 def _list_hooks(plugin: object) -> Iterator[tuple[str, Callable[..., Any], str]]:
-    """Yield the name of each marked function of a module or an object, the function, and the hook that it answers."""
-    for name, function in inspect.getmembers(plugin, lambda value: inspect.isroutine(value) and hasattr(value, _MARK)):
-        yield name, function, getattr(function, _MARK)["specname"] or name
+    """Yield the name of each ``@hookimpl`` function of a module or object, the function, and its hook's name."""
+    for name, function in inspect.getmembers(
+        plugin, lambda value: inspect.isroutine(value) and hasattr(value, _HOOKIMPL_ATTRIBUTE)
+    ):
+        yield name, function, getattr(function, _HOOKIMPL_ATTRIBUTE)["specname"] or name
 
 
 def check_hook_names(plugin: object) -> None:
-    """Raise `PluginError` for a plugin, tracker or callback that would wait in vain for a call."""
+    """Raise `PluginError` if a plugin, tracker or callback implements a hook that does not exist."""
     for _, function, hook in _list_hooks(plugin):
-        if hook not in _HOOKS and not getattr(function, _MARK)["optionalhook"]:
-            raise PluginError(f"there is no hook {hook!r}.{did_you_mean(hook, _HOOKS)}")
+        if hook not in _HOOK_NAMES and not getattr(function, _HOOKIMPL_ATTRIBUTE)["optionalhook"]:
+            raise PluginError(f"there is no hook {hook!r}.{did_you_mean(hook, _HOOK_NAMES)}")
 
 
 def _check_hooks(module: ModuleType) -> None:
     check_hook_names(module)
     for name, value in vars(module).items():
-        if inspect.isroutine(value) and not hasattr(value, _MARK):
-            if name in _HOOKS:
+        if inspect.isroutine(value) and not hasattr(value, _HOOKIMPL_ATTRIBUTE):
+            if name in _HOOK_NAMES:
                 raise PluginError(f"{name!r} is not called: write @hookimpl above it.")
-            if name.startswith("medvid_") and did_you_mean(name, _HOOKS):
-                raise PluginError(f"{name!r} is no hook.{did_you_mean(name, _HOOKS)} Write @hookimpl above it, too.")
+            if name.startswith("medvid_") and did_you_mean(name, _HOOK_NAMES):
+                raise PluginError(
+                    f"{name!r} is no hook.{did_you_mean(name, _HOOK_NAMES)} Write @hookimpl above it, too."
+                )
 
 
-def _listed(returned: Any, spec_type: type[Spec]) -> list[Any]:
+def _require_list(returned: Any, spec_type: type[Spec]) -> list[Any]:
     if not isinstance(returned, Iterable):
-        what = "None" if returned is None else f"a {type(returned).__name__}"
-        raise TypeError(f"returned {what}, expected a list of {spec_type.__name__}")
+        description = "None" if returned is None else f"a {type(returned).__name__}"
+        raise TypeError(f"returned {description}, expected a list of {spec_type.__name__}")
     return list(returned)
 
 
 def _check_fields(spec: Spec) -> None:
-    """Refuse fields of the wrong type that would break a listing, or a look-up, for everyone."""
+    """Reject fields of the wrong type, which would break listing or look-up for all plugins."""
     if not isinstance(spec.name, str) or not spec.name:
         raise TypeError(f"name={spec.name!r} of a {type(spec).__name__}; it must be text")
     if not isinstance(spec.card, Card):
@@ -252,17 +266,20 @@ def _check_fields(spec: Spec) -> None:
         raise TypeError(f"tasks={tasks!r} of {spec.name!r}; it must be a tuple of names")
 
 
-def _provide(registry: Registry, module: ModuleType, distribution: str, version: str) -> None:
+def _collect_specs(registry: Registry, module: ModuleType, distribution: str, version: str) -> None:
     """Call each provider hook of one plugin and keep what it returns."""
     for kind, (hook, spec_type) in KINDS.items():
-        found = [each for each in getattr(registry.manager.hook, hook).get_hookimpls() if each.plugin is module]
-        if not found:
+        hook_caller = getattr(registry.manager.hook, hook)
+        implementations = [impl for impl in hook_caller.get_hookimpls() if impl.plugin is module]
+        if not implementations:
             continue
         try:
-            if any(each.wrapper or each.hookwrapper for each in found):
+            if any(impl.wrapper or impl.hookwrapper for impl in implementations):
                 raise PluginError("wraps what others offer; only observers can be wrapped")
-            offered = [spec for each in found for spec in _listed(each.function(), spec_type)]
-            seen = {normalise(p.spec.name) for p in registry.provided[kind] if p.distribution == distribution}
+            offered = [spec for impl in implementations for spec in _require_list(impl.function(), spec_type)]
+            seen = {
+                normalise(entry.spec.name) for entry in registry.provided[kind] if entry.distribution == distribution
+            }
             for spec in offered:
                 if not isinstance(spec, spec_type):
                     raise TypeError(f"returned a {type(spec).__name__}, expected {spec_type.__name__}")
@@ -273,13 +290,13 @@ def _provide(registry: Registry, module: ModuleType, distribution: str, version:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            registry.note_problem(distribution, hook, error)
+            registry.record_problem(distribution, hook, error)
         else:
             formerly = tuple(getattr(module, "MEDVID_FORMERLY", ()))
             registry.provided[kind] += [Provided(distribution, version, spec, formerly) for spec in offered]
 
 
-def _load_one(registry: Registry, entry_point: importlib.metadata.EntryPoint) -> None:
+def _load_plugin(registry: Registry, entry_point: importlib.metadata.EntryPoint) -> None:
     """Import, check and register one plugin; a failure becomes a problem."""
     metadata = entry_point.dist
     distribution = metadata.name if metadata else entry_point.value
@@ -296,13 +313,13 @@ def _load_one(registry: Registry, entry_point: importlib.metadata.EntryPoint) ->
     except KeyboardInterrupt:
         raise
     except BaseException as error:
-        problem = registry.note_problem(distribution, stage, error)
-        # Results may change without its hooks, though no name goes missing. Workers need not repeat this.
+        problem = registry.record_problem(distribution, stage, error)
+        # Warn, since results may change silently without the plugin's hooks. Worker processes do not repeat this.
         if stage in ("hooks", "register") and multiprocessing.parent_process() is None:
             warnings.warn(f"{problem} Until then, medvid works without this plugin.", stacklevel=2)
         return
     registry.distributions[distribution] = version
-    _provide(registry, module, distribution, version)
+    _collect_specs(registry, module, distribution, version)
 
 
 def _create_manager() -> pluggy.PluginManager:
@@ -318,7 +335,7 @@ def load_registry(entry_points: Sequence[importlib.metadata.EntryPoint] | None =
     registry = Registry(_create_manager())
     with is_loading.set(True):
         for entry_point in sorted(entry_points, key=lambda ep: (ep.dist.name if ep.dist else "", ep.name)):
-            _load_one(registry, entry_point)
+            _load_plugin(registry, entry_point)
     _complete_derived_models(registry)
     _check_tasks(registry)
     return registry
@@ -331,16 +348,16 @@ def refuse_derived_base(base: ModelSpec) -> None:
 
 
 def inherit(registry: Registry, draft: ModelSpec) -> ModelSpec:
-    """Return a derived model with all that its base model has, except for what is true only of the papers' network."""
+    """Complete a derived model's spec from its base, without the card's claims and the tables of the base's papers."""
     provided = registry.find("model", draft.base)
     base = cast(ModelSpec, provided.spec)
     refuse_derived_base(base)
     difference = "a changed network" if draft.change else "another recipe"
     summary = f"{base.name} with {difference}. What was published about {base.name} does not hold for it."
     card = Card(summary=summary, weights=base.card.weights, weights_license=base.card.weights_license)
-    own = {name: getattr(draft, name) for name in ("name", "change", "overrides", "added_settings")}
+    derived_fields = {name: getattr(draft, name) for name in ("name", "change", "overrides", "added_settings")}
     config = draft.config if draft.added_settings else base.config
-    return replace(base, base=provided.full_name, config=config, card=card, tables={}, **own)
+    return replace(base, base=provided.full_name, config=config, card=card, tables={}, **derived_fields)
 
 
 def _complete_derived_models(registry: Registry) -> None:
@@ -351,23 +368,23 @@ def _complete_derived_models(registry: Registry) -> None:
         try:
             models.append(replace(entry, spec=inherit(registry, spec)) if spec.base and not spec.build else entry)
         except MedvidError as error:
-            registry.note_problem(entry.distribution, KINDS["model"][0], error)
+            registry.record_problem(entry.distribution, KINDS["model"][0], error)
     registry.provided["model"] = models
 
 
 def _check_tasks(registry: Registry) -> None:
-    """Record components for tasks that no plugin offers: no data would ever fit them."""
+    """Record a problem for each component whose tasks no plugin offers, since no data could ever fit it."""
     tasks = [entry.spec.name for entry in registry.provided["task"]]
     for kind in ("model", "dataset", "loss", "metric"):
         for entry in registry.provided[kind]:
-            named = getattr(entry.spec, "tasks", ())
-            if tasks and named and not {*named} & {*tasks}:
-                registry.note_problem(
+            spec_tasks = getattr(entry.spec, "tasks", ())
+            if tasks and spec_tasks and not {*spec_tasks} & {*tasks}:
+                registry.record_problem(
                     entry.distribution,
                     KINDS[kind][0],
                     PluginError(
-                        f"the {kind} {entry.spec.name!r} is for the task {named[0]!r}, which no plugin offers."
-                        f"{did_you_mean(named[0], tasks)} Known: {', '.join(tasks)}."
+                        f"the {kind} {entry.spec.name!r} is for the task {spec_tasks[0]!r}, which no plugin offers."
+                        f"{did_you_mean(spec_tasks[0], tasks)} Known: {', '.join(tasks)}."
                     ),
                 )
 
@@ -387,40 +404,44 @@ class Observers:
     pluggy calls them, so ``tryfirst``, ``wrapper`` and the like work as its documentation says.
 
     Args:
-        loaded: the installed plugins; None if only ``own`` observe.
-        own: observers of this run only, by name.
+        installed_plugins: the registry; None to call only ``run_observers``.
+        run_observers: additional observers of this run only, by name.
         enabled: false on all but the main process.
-        handlers: by the name of an observer, what takes its exceptions instead. Such an observer is called again.
+        handlers: exception handlers, by the name of an observer. An observer with a handler stays active after errors.
     """
 
     def __init__(
         self,
-        loaded: Registry | None,
-        own: Mapping[str, object] | None = None,
+        installed_plugins: Registry | None,
+        run_observers: Mapping[str, object] | None = None,
         enabled: bool = True,
         handlers: Mapping[str, _Handler] | None = None,
     ) -> None:
         self._manager = _create_manager()
-        for observer in (own or {}).values():
+        run_observers = run_observers or {}
+        handlers = handlers or {}
+        for observer in run_observers.values():
             check_hook_names(observer)
-        installed = loaded.manager.list_name_plugin() if loaded else ()
-        for name, plugin in (*installed, *(own or {}).items()) if enabled else ():
-            self._manager.register(_guarded(plugin, name, (handlers or {}).get(name)), name)
+        if not enabled:
+            return
+        installed = installed_plugins.manager.list_name_plugin() if installed_plugins else ()
+        for name, plugin in (*installed, *run_observers.items()):
+            self._manager.register(_guard_hooks(plugin, name, handlers.get(name)), name)
 
     def notify(self, hook: str, **arguments: Any) -> None:
         """Call every implementation of ``hook`` that has not failed before.
 
         Raises:
-            ReportError: one of `REPORTS` failed.
+            ReportError: one of `REPORT_HOOKS` failed.
         """
         getattr(self._manager.hook, hook)(**arguments)
 
 
-def _guarded(plugin: object, name: str, handle: _Handler | None) -> ModuleType:
-    """Return the hooks of a plugin, each guarded."""
+def _guard_hooks(plugin: object, name: str, handle: _Handler | None) -> ModuleType:
+    """Return a module with the plugin's hooks, each wrapped in error handling."""
     guarded = ModuleType(name)
     for hook, function, called in _list_hooks(plugin):
-        if handle or called not in REPORTS:
+        if handle or called not in REPORT_HOOKS:
             function = _guard(function, name, hook, handle)
         elif not inspect.isgeneratorfunction(function):
             function = guard_report(f"Plugin {name}")(function)
@@ -428,7 +449,7 @@ def _guarded(plugin: object, name: str, handle: _Handler | None) -> ModuleType:
     return guarded
 
 
-def _end(wrapper: Generator[None, Any, Any], result: Any) -> None:
+def _finish_wrapper(wrapper: Generator[None, Any, Any], result: Any) -> None:
     with contextlib.suppress(StopIteration):
         wrapper.send(result)
 
@@ -442,7 +463,7 @@ def guard_report(author: str) -> Iterator[None]:
         if isinstance(error, MedvidError | KeyboardInterrupt | SystemExit) or find_remedy(error):
             raise  # after a full disk, the result is unfinished
         raise ReportError(
-            f"{author} cannot show the result: {_first_line(error)}. Tables, masks and model are written."
+            f"{author} cannot show the result: {_summarise_error(error)}. Tables, masks and model are written."
         ) from error
 
 
@@ -450,32 +471,32 @@ def _guard(function: Callable[..., Any], plugin: str, hook: str, handle: _Handle
     """Return an observer, or a wrapper of observers, that does nothing once it has raised."""
     failed = False
 
-    def attempt(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    def attempt(call: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         nonlocal failed
         if failed:
             return None
         try:
-            return call(*arguments, **named)
+            return call(*arguments, **keywords)
         except KeyboardInterrupt:
             raise
         except BaseException as error:  # panics in Rust code are not subclasses of Exception
             if handle:
                 return handle(error)
             failed = True
-            told = f"Plugin {plugin}: the observer {hook} raised {_first_line(error)}; it is not called again."
-            warnings.warn(told, stacklevel=2)
+            message = f"Plugin {plugin}: the observer {hook} raised {_summarise_error(error)}; it is not called again."
+            warnings.warn(message, stacklevel=2)
             return None
 
     @functools.wraps(function)
-    def observer(*arguments: Any, **named: Any) -> Any:
-        return attempt(function, *arguments, **named)
+    def observer(*arguments: Any, **keywords: Any) -> Any:
+        return attempt(function, *arguments, **keywords)
 
     @functools.wraps(function)
-    def wrapper(*arguments: Any, **named: Any) -> Generator[None, Any, Any]:
-        inner = function(*arguments, **named)
+    def wrapper(*arguments: Any, **keywords: Any) -> Generator[None, Any, Any]:
+        inner = function(*arguments, **keywords)
         attempt(next, inner, None)
         result = yield
-        attempt(_end, inner, result)
+        attempt(_finish_wrapper, inner, result)
         return result
 
     return wrapper if inspect.isgeneratorfunction(function) else observer

@@ -1,4 +1,4 @@
-"""What medvid tells its user about data, runs and predictions, beside their numbers."""
+"""Notes and warnings about data, runs and predictions. Each is a `Remark`, whose kind gives its severity."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -11,17 +11,18 @@ Kind = Literal["note", "finding", "caveat", "doubt", "guess", "caution"]
 
 @dataclass(frozen=True)
 class Remark:
-    """Something that the user should know about data, a run or a prediction.
+    """A note or warning for the user about data, a run or a prediction.
 
     Attributes:
-        kind: a ``note`` says what was done, a ``finding`` what was seen, and a ``caveat`` that a value is unchecked or
-            biased. A ``doubt`` says what was assumed and may be wrong, a ``guess`` is a doubt for which data are
-            refused, and a ``caution`` says that an answer or a score should not be trusted.
-        text: the remark itself.
-        of_model: whether it holds for every video. A list of videos shows it only once.
-        withholds: whether it is a caution so grave that no measurement is given.
-        code: the name by which a program recognises it, whatever its wording; empty if it is only for people.
-        cases: the ids of the cases that it is about, in a list of remarks on several.
+        kind: three kinds only inform. A ``note`` reports what was done, a ``finding`` what was observed, and a
+            ``caveat`` that a value is unchecked or biased. The other three are warnings. A ``doubt`` reports an
+            assumption that may be wrong, a ``guess`` is an assumption so unsafe that the data are rejected, and a
+            ``caution`` means that a prediction or a score should not be trusted.
+        text: the message.
+        of_model: whether it concerns the model, and so holds for every video. A list of videos shows it only once.
+        withholds: whether it is a ``caution`` so serious that no measurement is reported.
+        code: an identifier by which programs recognise it, whatever its wording; empty if none needs to.
+        cases: the ids of the affected cases, if the remark summarises several.
     """
 
     kind: Kind
@@ -33,7 +34,7 @@ class Remark:
 
     @property
     def needs_action(self) -> bool:
-        """Whether the user should check or mend something. Other remarks only inform."""
+        """Whether it is a warning, on which the user should check or fix something. Other remarks only inform."""
         return self.kind in ("doubt", "guess", "caution")
 
     def __str__(self) -> str:
@@ -49,7 +50,7 @@ Note = Remark | str
 
 
 def as_remark(note: Note) -> Remark:
-    """Return the remark that a note stands for."""
+    """Return a note as a `Remark`. Plain text becomes one of the kind ``doubt``."""
     return note if isinstance(note, Remark) else Remark("doubt", note)
 
 

@@ -1,4 +1,4 @@
-"""What to do about a path or a setting that does not exist: sentences that follow the fault in an error."""
+"""Advice for error messages about a path or a setting that does not exist, such as "Did you mean …?"."""
 
 import difflib
 import itertools
@@ -11,19 +11,19 @@ from pathlib import Path
 
 from medvid_core.errors import quoted
 
-_OPTIONS = ("config", "data", "device", "out", "resume", "weights")
-"""Options that are easily taken for settings."""
-_OTHER_NAMES = {"learning_rate": "lr", "num_workers": "workers"}
+_COMMAND_OPTIONS = ("config", "data", "device", "out", "resume", "weights")
+"""Command-line options that are easily mistaken for settings."""
+_SETTING_SYNONYMS = {"learning_rate": "lr", "num_workers": "workers"}
 """What other programs call a setting."""
 
-MOST_NAMES = 12
+MAX_LISTED_NAMES = 12
 """A longer list of names is not shown in an error."""
-_MOST_ENTRIES = 2000
+_MAX_SCANNED_ENTRIES = 2000
 """Entries of a folder among which a similar name is looked for."""
 
 
-def for_path(path: Path | str, otherwise: str) -> str:
-    """Return the path that was probably meant, or why this one went wrong; ``otherwise`` if nothing can be told."""
+def for_path(path: Path | str, default_advice: str) -> str:
+    """Suggest the intended path, or explain why this one is wrong. Return ``default_advice`` if neither is possible."""
     text = str(path)
     if "*" in text:  # Windows' shells leave it to the program
         return "The wildcards match nothing, or this command takes none: give the folder itself."
@@ -32,66 +32,83 @@ def for_path(path: Path | str, otherwise: str) -> str:
     drive = re.match("([A-Za-z]):(/?)", repaired) if os.name != "nt" else None
     if drive:
         repaired = f"/mnt/{drive[1].lower()}/{repaired[drive.end() :]}"  # as WSL mounts it
-    meant = repaired if os.path.exists(repaired) else "" if drive else _similar(Path(repaired))
-    if meant and Path(meant) != Path(text):
-        return f"Did you mean {quoted(meant)}?"
+    if os.path.exists(repaired):
+        suggestion = repaired
+    elif drive:
+        suggestion = ""
+    else:
+        suggestion = _find_similar_path(Path(repaired))
+    if suggestion and Path(suggestion) != Path(text):
+        return f"Did you mean {quoted(suggestion)}?"
     if drive and not drive[2]:
         return "Write the path with / in place of \\, which the shell removes."
-    return "Give a path of this machine, not of Windows." if drive else otherwise
+    return "Give a path of this machine, not of Windows." if drive else default_advice
 
 
-def _similar(path: Path) -> str:
-    """Return an existing path that differs by a slip in one name; empty if there is none."""
+def _find_similar_path(path: Path) -> str:
+    """Return an existing path that differs by a typo in one component; an empty string if there is none."""
     try:
-        absent = next(each for each in (*reversed(path.parents), path) if not each.exists())
-        with os.scandir(absent.parent) as entries:
-            names = {entry.name.lower(): entry.name for entry in itertools.islice(entries, _MOST_ENTRIES)}
-        close = difflib.get_close_matches(absent.name.lower(), names, cutoff=0.65 if len(absent.name) < 5 else 0.8)
-        found = (absent.parent / names[name] / path.relative_to(absent) for name in close)
-        return str(next((each for each in found if each.exists()), ""))
+        first_missing = next(prefix for prefix in (*reversed(path.parents), path) if not prefix.exists())
+        with os.scandir(first_missing.parent) as entries:
+            names = {entry.name.lower(): entry.name for entry in itertools.islice(entries, _MAX_SCANNED_ENTRIES)}
+        min_similarity = 0.65 if len(first_missing.name) < 5 else 0.8
+        for name in difflib.get_close_matches(first_missing.name.lower(), names, cutoff=min_similarity):
+            candidate = first_missing.parent / names[name] / path.relative_to(first_missing)
+            if candidate.exists():
+                return str(candidate)
+        return ""
     except OSError, ValueError, StopIteration:
         return ""
 
 
-def for_key(key: str, value: object, known: Collection[str]) -> str:
-    """Return what to write in place of a dotted key that is not among the ``known`` ones."""
-    if key in _OPTIONS:
+def for_key(key: str, value: object, known_keys: Collection[str]) -> str:
+    """Return advice on what to write in place of an unknown dotted key."""
+    if key in _COMMAND_OPTIONS:
         return f"Give it as an option, --{key} {quoted(value)}."
-    if meant := _find_meant_key(key, known):
-        return f"Did you mean {meant!r}?"
+    if suggestion := _find_similar_key(key, known_keys):
+        return f"Did you mean {suggestion!r}?"
     section = key.partition(".")[0]
-    names = sorted(name.partition(".")[2] for name in known if name.startswith(f"{section}."))
-    if 0 < len(names) <= MOST_NAMES:
+    names = sorted(name.partition(".")[2] for name in known_keys if name.startswith(f"{section}."))
+    if 0 < len(names) <= MAX_LISTED_NAMES:
         listed = textwrap.shorten(", ".join(names), width=100, placeholder=" ... (see --print-config)")
         return f"After '{section}.', write one of {listed}."
     return "To see the settings, run medvid-run train --print-config."
 
 
-def _find_meant_key(key: str, known: Collection[str]) -> str:
+def _find_similar_key(key: str, known_keys: Collection[str]) -> str:
     """Return the known key that a mistaken one stands for; empty if none is close."""
     section, _, name = key.replace("-", "_").rpartition(".")
-    name = _OTHER_NAMES.get(name, name)
-    beside = {each.rpartition(".")[2]: each for each in known if each.rpartition(".")[0] == section}
-    elsewhere = sorted(
-        (each for each in known if each.rpartition(".")[2] == name), key=lambda each: each[:6] != "train."
-    )
-    close = [beside[each] for each in difflib.get_close_matches(name, beside, cutoff=0.7)]
-    found = [*close, *elsewhere] if section else [*elsewhere, *close]
-    return next(iter(found or difflib.get_close_matches(key, known, cutoff=0.8)), "")
+    name = _SETTING_SYNONYMS.get(name, name)
+    siblings = {}  # the keys of the same section, by their last component
+    same_name = []  # the keys with the same last component, in any section
+    for known_key in known_keys:
+        known_section, _, known_name = known_key.rpartition(".")
+        if known_section == section:
+            siblings[known_name] = known_key
+        if known_name == name:
+            same_name.append(known_key)
+    same_name.sort(key=lambda known_key: not known_key.startswith("train."))
+    similar_siblings = [siblings[match] for match in difflib.get_close_matches(name, siblings, cutoff=0.7)]
+    matches = [*similar_siblings, *same_name] if section else [*same_name, *similar_siblings]
+    if not matches:
+        matches = difflib.get_close_matches(key, known_keys, cutoff=0.8)
+    return matches[0] if matches else ""
 
 
-def kind_of_value(annotation: object) -> str:
-    """Return in words what a setting of a type takes, to follow "it must be"; empty for an unusual type."""
-    words = {int: "an integer", float: "a number", bool: "true or false", str: "a word", type(None): "null"}
-    origin, parts = typing.get_origin(annotation), typing.get_args(annotation)
+def describe_type(annotation: object) -> str:
+    """Describe a setting's type in words that follow "it must be"; return an empty string for an unusual type."""
+    descriptions = {int: "an integer", float: "a number", bool: "true or false", str: "a word", type(None): "null"}
+    origin = typing.get_origin(annotation)
+    type_arguments = typing.get_args(annotation)
     if origin is None:
-        return next((text for kind, text in words.items() if kind is annotation), "")
+        return next((text for plain_type, text in descriptions.items() if plain_type is annotation), "")
     if origin in (tuple, list):
-        example = {int: "64", float: "0.5"}.get(parts[0], "a") if parts else "a"
-        fixed = origin is tuple and parts and ... not in parts
-        size = f" of {len(parts)}" if fixed else ""
-        return f"a list{size} in brackets, such as [{','.join([example] * (len(parts) if fixed else 2))}]"
+        example = {int: "64", float: "0.5"}.get(type_arguments[0], "a") if type_arguments else "a"
+        has_fixed_length = origin is tuple and type_arguments and ... not in type_arguments
+        length = len(type_arguments) if has_fixed_length else 2
+        size = f" of {length}" if has_fixed_length else ""
+        return f"a list{size} in brackets, such as [{','.join([example] * length)}]"
     if origin is dict:
         return "a mapping in braces, such as {name: 0.5}"
-    choices = [kind_of_value(part) for part in parts]
-    return " or ".join(choices) if all(choices) else ""
+    alternatives = [describe_type(member) for member in type_arguments]  # of a union
+    return " or ".join(alternatives) if all(alternatives) else ""

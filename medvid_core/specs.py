@@ -5,6 +5,10 @@
   that shares a task with it, such as ``segmentation``.
 - A `Card` says where a component comes from. The remaining specs are for rarer additions, such as commands.
 
+A run's settings come from several sources. A model's *recipe* holds its default training settings, and a *preset* is a
+named variation of it. The *plan* (``preset=auto``) chooses a `Candidate` network and further settings from the data
+and the time budget. A *method* (`PublishedMethod`) reproduces the setup of a paper.
+
 A spec names code by a *reference*, the text ``"module:attribute"``, which is imported only when it is used. Listing
 plugins therefore never imports torch. Below, a field that is described by a signature, such as
 ``(config) -> nn.Module``, holds a reference to such a function. An empty reference means that there is none.
@@ -75,7 +79,7 @@ class OutputSpec:
         return self.classes if len(self.classes) > 1 else ("background", *self.classes)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return plain data. Stored hashes cover them, so ``lesions`` is there only if it is set."""
+        """Return the fields as plain data. An empty ``lesions`` is omitted, since stored hashes cover the keys."""
         return {name: value for name, value in vars(self).items() if value or name != "lesions"}
 
     @staticmethod
@@ -207,7 +211,7 @@ NO_SETTINGS = f"{__name__}:NoSettings"
 
 @dataclass(frozen=True, kw_only=True)
 class Candidate:
-    """A network that ``preset=auto`` may choose, and how it is trained.
+    """One configuration of a model, with its cost, that the automatic plan (``preset=auto``) may choose.
 
     Costs are seconds of one CPU core per million input pixels (frames · height · width). They are a first guess,
     which the plan corrects by timing the network on the user's machine.
@@ -228,18 +232,18 @@ class Candidate:
         output_stride: the side length of its frames divided by that of its masks, before the masks are enlarged.
         patches: the side lengths, in rising order, of the patches that it trains on, instead of whole frames. Such a
             candidate is chosen only if whole frames would lose the detail of the masks, and ``sides`` has no effect.
-        if_still: further settings that apply if the masks are measured to stand still from frame to frame.
+        if_still: further settings that apply if the masks hardly move from frame to frame.
         span_s: the seconds that a clip should span if videos have one label, or masks throughout; 0 leaves that to
-            the plan. With infinity it reads whole videos, and is chosen exactly if they are long.
-        memory: the gigabytes that a training step keeps for its backward pass, per million pixels.
-        inspect: a reference to a function that chooses further settings of this network. ``(outline) -> choices``
-            gets the planner's ``Outline`` and must be quick. ``(training cases, settings) -> Choice`` is
-            called only for the chosen candidate, and may read the videos. ``preprocess`` asks the first candidate, and
-            offers ``only_measures=True``.
+            the plan. Infinity means whole videos: the candidate is then chosen if and only if the videos are long.
+        memory: the gigabytes of activations that a training step keeps for its backward pass, per million pixels.
+        inspect: a reference to a function that chooses further settings of this network, in one of two forms.
+            ``(outline) -> choices`` gets the planner's ``Outline`` and must be quick.
+            ``(training cases, settings) -> Choice`` is called only for the chosen candidate, and may read the videos.
+            The command ``preprocess`` calls that of the first candidate, with ``only_measures=True`` if it takes that.
         is_fallback: whether it is chosen only if it suits the user's ``model.…`` settings better than the other
             candidates with the same weights do.
         refine: a reference to ``(candidate, draft, outputs) -> Candidate``, for a network whose costs are known only
-            once it is built. ``draft`` holds the settings without a plan.
+            once it is built. ``draft`` holds the run's settings before the plan is applied.
         allows_patches: whether it may learn small structures from patches of its frames, as a convolutional one can.
     """
 
@@ -273,14 +277,15 @@ class PublishedMethod:
         source: where it is described, in a few words, such as ``the U-Net paper``.
         settings: its network, inputs, preprocessing, sampling, loss, optimiser, schedule and metrics. A setting that
             is left out has medvid's own default, whatever the model's recipe says.
-        network: the weights that it starts from, and the cost of its network. Its recipe is kept if there is time for a
-            quarter of its epochs and for ``least_steps``.
-        short: the same for all other runs, with the smaller frames and the further settings that they need to learn.
-        parts: further downloads, by the setting that needs them, such as the network for ``preprocess.flow``.
-        substitutes: what to advise if a download fails: another value of that setting or, under ``weights``, another
-            start. Without the latter, random weights are advised.
-        departures: what no setting can make as in the paper, in a sentence each. In a mapping, each sentence has the
-            settings with which it is true. A value of None stands for a file that the paper uses and users may add.
+        network: the initial weights and the cost of the paper's network. The paper's schedule is kept if the time
+            budget allows a quarter of its epochs, and ``least_steps``.
+        short: the variant for smaller time budgets, with the smaller frames and further settings that these need.
+        parts: further weights to download, by the setting that needs them, such as the network for ``preprocess.flow``.
+        substitutes: what to suggest if a download fails: another value of that setting or, under ``weights``, other
+            initial weights. Without the latter, random weights are suggested.
+        departures: the differences from the paper that no setting can remove, in a sentence each. In a mapping, each
+            sentence has the settings under which it applies. A value of None stands for a file that the paper uses and
+            users may add.
     """
 
     name: str
@@ -308,8 +313,9 @@ class Table:
 
     Attributes:
         summary: what it shows, in one line.
-        rows: the others are compared with the first.
-        settings: those of all rows. Those of a model, such as ``train.method``, hold only for the table's own.
+        rows: the variants to compare. The first is the reference for the others.
+        settings: the settings of all rows. Model-specific ones, such as ``train.method``, apply only to rows of the
+            model that defines the table.
         costs_only: whether nothing is trained or scored: the table gives the memory and the time for one clip.
     """
 
@@ -321,13 +327,13 @@ class Table:
 
 @dataclass(frozen=True, kw_only=True)
 class Head:
-    """A further output of a network, with layers of its own, that only some losses train.
+    """An auxiliary head of a network, which only some losses train.
 
     Attributes:
-        name: for people, such as ``edge branch``.
+        name: its name in messages, such as ``edge branch``.
         output: its key among the network's outputs, or a glob pattern.
-        trained_by: each way to train it, as settings with the key ``loss``. A refusal suggests the first.
-        without: the settings that leave it out; empty if the network always has it.
+        trained_by: each way to train it, as settings with the key ``loss``. Error messages suggest the first.
+        without: the settings that remove the head; empty if the network always has it.
     """
 
     name: str
@@ -349,7 +355,7 @@ class ModelSpec:
     - a layer ``temporal_stage``, such as a ``TemporalStage``. Videos are then segmented frame by frame, by
       its method ``follow_video(frames, segment, output)``, which corrects the network's logits;
     - a method ``revise_answers(values) -> values``, if it streams. After the last ``step`` of a recorded video, it gets
-      the answers [T,…] for all frames, and whatever else the steps have returned as ``OUTPUT:NAME``;
+      the predictions [T,…] for all frames, and whatever else the steps have returned as ``OUTPUT:NAME``;
     - layers with a method ``place``, to choose their kernels for a device (`medvid.system.devices.Placeable`).
 
     Training sees random clips of each video. To score a video, medvid runs the network over windows that cover it, and
@@ -371,7 +377,7 @@ class ModelSpec:
             suit any CPU. If there are none, the plan trains the network of the preset ``full``.
         clip: the input that the model is made for.
         streams: ``(config) -> tuple[str, ...]``, for a model whose settings decide which streams it reads. Without it,
-            ``clip.streams`` says.
+            ``clip.streams`` is used.
         channels: ``(config) -> int``, for a model whose settings decide between grey (1) and RGB (3) frames.
         framing: ``(config) -> Framing``, for a model that crops and resizes frames in its own way; see
             `medvid_core.data.loader.Framing`.
@@ -386,7 +392,7 @@ class ModelSpec:
             loads them. One named ``encoder`` must also take the encoder from this plugin's own model files.
         recognises: ``(given: Path) -> Weights | None`` describes weights that the card does not list, given the name or
             the file after ``--weights``. It must download nothing.
-        inherits_clips: whether a model file after ``--weights`` brings its ``clip`` settings even if a preset,
+        inherits_clips: whether the ``clip`` settings of a model file after ``--weights`` apply even if a preset,
             ``--config`` or ``--source`` is given. It matters only if the card lists weights.
         needs_weights: whether it is of no use without published weights. ``board`` then trains it only if it is named.
         upstream_config: ``(arguments: Mapping) -> config`` converts the constructor arguments of the original code.
@@ -394,8 +400,8 @@ class ModelSpec:
             of their names; the others are frozen.
         shard_units: the class names of its repeated blocks. ``train.shard`` and ``train.checkpointing`` work on these.
         unused_parameters: glob patterns of the parameters that receive no gradient.
-        heads: those that some losses do not train. With such a loss, a head that only a recipe, preset, method or plan
-            has asked for is left out. Otherwise the run is refused.
+        heads: its auxiliary heads, which some losses do not train. With such a loss, a head that was enabled only by a
+            recipe, preset, method or plan is removed. Otherwise the run is refused.
         capturable: whether training on one GPU may replay the network's kernels as a CUDA graph, without calling it
             again. Set it only if nothing but tensors can make one call differ from the next: the network counts no
             calls, and draws no random numbers outside PyTorch. medvid itself notices a network that reads values on
@@ -464,10 +470,10 @@ class DatasetSpec:
         can_read: ``(root: Path) -> bool`` tells from file names alone whether a folder has this layout. Generated data
             need none.
         generic: whether the layout is so general that any other data set that can read a folder is preferred.
-        fallback: whether it reads any files that pair up. Like a generic layout, it yields to any other that reads a
-            folder below the given one.
-        folders: for a published layout, patterns of what lies at its top, such as ``Videos`` or ``*/*_frame.png``. No
-            general layout reads one of these folders.
+        fallback: whether it reads any videos and annotations that can be paired. As with a generic layout, any other
+            data set that reads a subfolder of the given folder is preferred.
+        folders: for a published layout, patterns of its top-level entries, such as ``Videos`` or ``*/*_frame.png``. No
+            generic layout reads one of these folders.
         hint: ``(root: Path) -> str`` gives advice if no data set reads a folder that nearly has this layout, and
             otherwise an empty text.
         unlabelled: like ``index``, but for prediction: it lists every video without looking at annotations. It is not
@@ -508,7 +514,7 @@ class LossSpec:
         name: what the user types after ``loss=``.
         tasks: the tasks that it can train.
         build: ``(config, outputs) -> medvid_core.losses.Loss``. That is any object with two methods, which both return
-            a dict of scalar tensors with a key for each part of the loss. ``counts(batch)`` gives the number of labels,
+            a dict of scalar tensors with a key for each term of the loss. ``counts(batch)`` gives the number of labels,
             which may be 0, and ``__call__(outputs, batch)`` the loss summed over them, attached to the graph. If it is
             an ``nn.Module``, it is moved to the device, trained and stored in checkpoints. Like a network, it may have
             ``before_step`` and ``after_step``.
@@ -612,7 +618,7 @@ class ReaderSpec:
         located: whether files say where in the patient their pixels lie, so that masks are oriented like their clip.
         notes: ``(cases: Sequence[Case], black_out: bool) -> list[str]``: what a user should know about the files of
             this format among the cases, given ``clip.black_out``. Shown as a command starts.
-        recorded: the module that tells what such files record beyond 8-bit pictures, such as deeper grey values; see
+        recorded: the module that reads what such files hold beyond 8-bit images, such as 16-bit grey values; see
             `medvid.media.recorded.Recorded`.
     """
 
@@ -673,19 +679,21 @@ class BaselineSpec:
 
 @dataclass(frozen=True, kw_only=True)
 class PoolingSpec:
-    """A way to combine the answers for the videos of a study into one (``study.pool=NAME``).
+    """A way to pool the predictions for the videos of a study into one (``study.pool=NAME``).
 
     Attributes:
         name: what the user types.
-        predict: ``(model, outputs, study: Case, windows) -> dict[str, Tensor]`` returns each output's answer [K].
-            Under ``NAME:clips`` and ``NAME:weights``, it adds the answers and weights [N,K] of the study's videos,
+        predict: ``(model, outputs, study: Case, windows) -> dict[str, Tensor]`` returns each output's prediction [K].
+            Under ``NAME:clips`` and ``NAME:weights``, it adds the predictions and weights [N,K] of the study's videos,
             with NaN for unreadable ones. Its settings are in the model's `ModelInfo.pooling`.
         fit: ``(session) -> str``, called by every process once the network is trained; the model keeps the text as
             ``fitted``. Until then, validation takes the mean. Empty if there is nothing to fit.
     """
 
-    OF_CLIPS, OF_WEIGHTS = ":clips", ":weights"
-    """Suffixes of an output's name, for the answers and the weights of a study's videos."""
+    OF_CLIPS = ":clips"
+    """The suffix of an output's name for the predictions of a study's single videos."""
+    OF_WEIGHTS = ":weights"
+    """The suffix of an output's name for the pooling weights of these videos."""
 
     name: str
     predict: str
@@ -710,17 +718,18 @@ Spec = (
 
 
 def check_tasks(spec: ModelSpec | LossSpec | MetricSpec, outputs: Sequence[OutputSpec], advice: str = "") -> None:
-    """Refuse outputs of a task that the model, loss or metric is not made for; ``advice`` says what to choose instead.
+    """Check that a model, loss or metric supports the task of every output. ``advice`` says what to choose instead.
 
     Raises:
         ConfigError: naming the component and the first such output.
     """
     kind = {ModelSpec: "model", LossSpec: "loss", MetricSpec: "metric"}[type(spec)]
     if output := next((output for output in outputs if output.task not in spec.tasks), None):
-        masks = ", or make masks with medvid-run annotate" * (kind == "model" and "segmentation" in spec.tasks)
+        could_use_masks = kind == "model" and "segmentation" in spec.tasks
+        mask_advice = ", or make masks with medvid-run annotate" if could_use_masks else ""
         raise ConfigError(
             f"{kind.capitalize()} {spec.name!r} does {', '.join(spec.tasks)}, but the data ask for {output.task} "
-            f"(output {output.name!r}). {advice or f'Choose another {kind} or data set'}{masks}."
+            f"(output {output.name!r}). {advice or f'Choose another {kind} or data set'}{mask_advice}."
         )
 
 
@@ -755,8 +764,8 @@ def resolve(reference: str) -> Any:
     try:
         return getattr(module, attribute)
     except AttributeError as error:
-        meant = did_you_mean(attribute, dir(module))
-        raise PluginError(f"Module {module_name!r} has no attribute {attribute!r}.{meant}") from error
+        suggestion = did_you_mean(attribute, dir(module))
+        raise PluginError(f"Module {module_name!r} has no attribute {attribute!r}.{suggestion}") from error
 
 
 def read_signature(function: Callable[..., Any]) -> inspect.Signature:

@@ -1,4 +1,4 @@
-"""Weights published elsewhere: read without executing anything, loaded strictly, every key accounted for."""
+"""Import of pretrained weights: files are read without executing code, and loaded with a report on every key."""
 
 import fnmatch
 import pickle
@@ -18,30 +18,34 @@ from torch import Tensor, nn
 from medvid_core import limits
 from medvid_core.errors import CheckpointError, raise_if_unavailable
 
-PICKLED = (".pth", ".pt", ".ckpt", ".bin", ".pyth")
-CONTAINERS = ("state_dict", "model", "model_state", "module", "weights")
+PICKLE_SUFFIXES = (".pth", ".pt", ".ckpt", ".bin", ".pyth")
+STATE_DICT_KEYS = ("state_dict", "model", "model_state", "module", "weights")
 """Keys under which training scripts keep a state dict beside other things."""
 
 
-class _Unread:
-    """Stands in for a number, an array or a type of NumPy, which are ignored: only tensors are wanted."""
+class _NumpyPlaceholder:
+    """A placeholder for a pickled NumPy scalar, array or dtype. These are ignored, since only tensors are needed."""
 
     def __init__(self, *_: object) -> None: ...
 
     def __setstate__(self, _: object) -> None: ...
 
 
-class _UnreadObject:
-    """Stands in for an object of any other class. It becomes a mapping, since it may be filled like one."""
+class _ObjectPlaceholder:
+    """A placeholder for a pickled object of any other class. It becomes a mapping, as pickle may fill it like one."""
 
     def __new__(cls, *_: object) -> Any:
         return OrderedDict()
 
 
-_CLASS = re.compile(r".*\.[A-Z]\w*|(collections|datetime)\.\w+|builtins\.(dict|list|tuple|int|float|bool|str|object)")
-"""The full name of a class, which in a pickled file only its spelling tells from that of a function."""
+_CLASS_NAME = re.compile(
+    r".*\.[A-Z]\w*|(collections|datetime)\.\w+|builtins\.(dict|list|tuple|int|float|bool|str|object)"
+)
+"""Matches the full name of a class. In a pickle, only the spelling distinguishes a class from a function."""
 
-_OF_NUMPY = [f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")]
+_NUMPY_CONSTRUCTORS = [
+    f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")
+]
 """The functions with which NumPy 1 and 2 store numbers, such as a loss, and arrays."""
 
 
@@ -71,28 +75,38 @@ def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
     if not path.is_file():
         raise CheckpointError(f"The weights file {path} does not exist.")
     if path.suffix == ".safetensors":
-        with _reading(path, "cannot be read as safetensors"):
+        with _translate_read_errors(path, "cannot be read as safetensors"):
             path.open("rb").close()  # the library would call a forbidden file missing
             state = dict(load_file(path))
-    elif path.suffix in PICKLED:
-        state = _state_dict(_read_pickled(path), path, () if part else CONTAINERS)
+    elif path.suffix in PICKLE_SUFFIXES:
+        state = _extract_state_dict(_read_pickled(path), path, () if part else STATE_DICT_KEYS)
     else:
-        raise CheckpointError(f"{path} is not a weights file medvid reads: .safetensors and {', '.join(PICKLED)}.")
-    if part and not (state := {f".{k}".partition(f".{part}.")[2]: state[k] for k in state if f".{part}." in f".{k}"}):
+        raise CheckpointError(
+            f"{path} is not a weights file medvid reads: .safetensors and {', '.join(PICKLE_SUFFIXES)}."
+        )
+    if not part:
+        return state
+    marker = f".{part}."
+    selected = {f".{key}".partition(marker)[2]: tensor for key, tensor in state.items() if marker in f".{key}"}
+    if not selected:
         raise CheckpointError(f"{path} holds nothing under {part!r}. Leave that name out to see which parts fit.")
-    return state
+    return selected
 
 
 @contextmanager
-def _reading(path: Path, fault: str) -> Iterator[None]:
+def _translate_read_errors(path: Path, fault: str) -> Iterator[None]:
     """Turn what a library raises into a `CheckpointError`, which says that the file has this fault."""
     try:
         yield
     except pickle.UnpicklingError as error:
-        asked = re.search(r"GLOBAL (\S+)", str(error))
-        what = f"asks to import {asked[1]}" if asked else "holds more than tensors and plain containers, or is damaged"
+        forbidden_import = re.search(r"GLOBAL (\S+)", str(error))
+        problem = (
+            f"asks to import {forbidden_import[1]}"
+            if forbidden_import
+            else "holds more than tensors and plain containers, or is damaged"
+        )
         raise CheckpointError(
-            f"{path} {what}, and was not loaded; nothing was executed. "
+            f"{path} {problem}, and was not loaded; nothing was executed. "
             "Save the bare state dict as .safetensors where you trust the file, and import that."
         ) from error
     except Exception as error:  # damaged files fail in many ways: zip, end of file, key and runtime errors
@@ -103,19 +117,19 @@ def _reading(path: Path, fault: str) -> Iterator[None]:
 
 def _read_pickled(path: Path) -> Any:
     _check_archive(path)
-    with _reading(path, "cannot be read as PyTorch weights"):
+    with _translate_read_errors(path, "cannot be read as PyTorch weights"):
         is_archive = zipfile.is_zipfile(path)
         names = torch.serialization.get_unsafe_globals_in_checkpoint(path) if is_archive else ["argparse.Namespace"]
-        stand_ins = dict.fromkeys(filter(_CLASS.fullmatch, names), _UnreadObject)
-        stand_ins |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_OF_NUMPY), _Unread)
-        with torch.serialization.safe_globals([(kind, name) for name, kind in stand_ins.items()]):
-            large = is_archive and path.stat().st_size > 2**30  # mostly an optimiser's state
-            return torch.load(path, map_location="cpu", weights_only=True, mmap=large)
+        placeholders = dict.fromkeys(filter(_CLASS_NAME.fullmatch, names), _ObjectPlaceholder)
+        placeholders |= dict.fromkeys(("numpy.dtype", "numpy.ndarray", *_NUMPY_CONSTRUCTORS), _NumpyPlaceholder)
+        with torch.serialization.safe_globals([(kind, name) for name, kind in placeholders.items()]):
+            is_large = is_archive and path.stat().st_size > 2**30  # mostly an optimiser's state
+            return torch.load(path, map_location="cpu", weights_only=True, mmap=is_large)
 
 
 def _check_archive(path: Path) -> None:
-    """Refuse a zip archive that is past the limit, or has a damaged member: PyTorch does not verify the checksums."""
-    with _reading(path, "is damaged"), open(path, "rb") as file:
+    """Reject a zip bomb, or an archive with a damaged member: PyTorch does not verify the checksums."""
+    with _translate_read_errors(path, "is damaged"), open(path, "rb") as file:
         if file.read(2) != b"PK":
             return
         if not zipfile.is_zipfile(path):
@@ -127,34 +141,45 @@ def _check_archive(path: Path) -> None:
                 raise zipfile.BadZipFile(f"the checksum of {damaged} is wrong")
 
 
-def _state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> dict[str, Tensor]:
+def _extract_state_dict(loaded: Any, path: Path, containers: Sequence[str]) -> dict[str, Tensor]:
     """Find the names and tensors in what a training script saved."""
     for key in containers:
-        if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping) and _tensors(loaded[key]):
+        if isinstance(loaded, Mapping) and isinstance(loaded.get(key), Mapping) and _collect_tensors(loaded[key]):
             loaded = loaded[key]
-    if state := _networks(loaded) or {key[1:]: tensor for key, tensor in _tensors(loaded).items() if key}:
-        return state
-    raise CheckpointError(f"{path} holds no state dict (names with tensors). Save network.state_dict() instead.")
+    state = _flatten_state_dicts(loaded)
+    if not state:
+        state = {key.removeprefix("."): tensor for key, tensor in _collect_tensors(loaded).items() if key}
+    if not state:
+        raise CheckpointError(f"{path} holds no state dict (names with tensors). Save network.state_dict() instead.")
+    return state
 
 
-def _networks(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
-    """Return a state dict as it is, and those in a mapping or list under their names or numbers."""
+def _flatten_state_dicts(loaded: Any, depth: int = 2) -> dict[str, Tensor]:
+    """Return a state dict unchanged, or merge those in a mapping or list, prefixed with their names or indices."""
     if isinstance(loaded, Mapping) and all(isinstance(k, str) and isinstance(v, Tensor) for k, v in loaded.items()):
         return dict(loaded)
-    parts = _list_parts(loaded, depth)
-    return {f"{name}.{key}": value for name, part in parts for key, value in _networks(part, depth - 1).items()}
+    return {
+        f"{name}.{key}": tensor
+        for name, child in _list_children(loaded, depth)
+        for key, tensor in _flatten_state_dicts(child, depth - 1).items()
+    }
 
 
-def _tensors(loaded: Any, depth: int = 5) -> dict[str, Tensor]:
-    """Return all tensors, whatever lies beside them. Each name in the path of one follows a dot."""
-    parts = _list_parts(loaded, depth)
-    inside = {f".{name}{key}": value for name, part in parts for key, value in _tensors(part, depth - 1).items()}
-    return {"": loaded} if isinstance(loaded, Tensor) else inside
+def _collect_tensors(loaded: Any, depth: int = 5) -> dict[str, Tensor]:
+    """Return all tensors in nested containers, ignoring other values. Keys are paths such as ``.encoder.weight``."""
+    if isinstance(loaded, Tensor):
+        return {"": loaded}
+    return {
+        f".{name}{key}": tensor
+        for name, child in _list_children(loaded, depth)
+        for key, tensor in _collect_tensors(child, depth - 1).items()
+    }
 
 
-def _list_parts(loaded: Any, depth: int) -> Iterable[tuple[object, Any]]:
-    parts = dict(enumerate(loaded)) if isinstance(loaded, list | tuple) else loaded
-    return parts.items() if depth and isinstance(parts, Mapping) else ()
+def _list_children(loaded: Any, depth: int) -> Iterable[tuple[object, Any]]:
+    """Return the items of a mapping, list or tuple; none for any other value, or at a ``depth`` of 0."""
+    children = dict(enumerate(loaded)) if isinstance(loaded, list | tuple) else loaded
+    return children.items() if depth and isinstance(children, Mapping) else ()
 
 
 def unwrap_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -165,15 +190,15 @@ def unwrap_state(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 @dataclass(frozen=True, kw_only=True)
 class ImportReport:
-    """What happened to every key of a file and to every entry of the model.
+    """The outcome of loading weights, for every key of the file and every entry of the model's state dict.
 
     Attributes:
-        source: what kind of weights these are, for people.
+        source: a description of the weights, for the user.
         loaded: entries of the model that now hold the file's values.
-        dropped: keys of the file left out on purpose, with the reason.
-        initialised: entries of the model that such files never hold, left as initialised.
+        dropped: keys of the file that are ignored on purpose, with the reason.
+        initialised: entries of the model that such files never hold, and that keep their initial values.
         missing: entries of the model that the file should hold and does not.
-        unexpected: keys of the file that the model has no place for.
+        unexpected: keys of the file that the model does not have.
         mismatched: names whose shapes differ, with the file's and the model's.
     """
 
@@ -186,30 +211,30 @@ class ImportReport:
     mismatched: tuple[tuple[str, tuple[int, ...], tuple[int, ...]], ...] = ()
 
     def text(self) -> str:
-        """The whole report, for people."""
+        """Return the whole report as text."""
         lines = [f"{self.source}: {len(self.loaded)} entries loaded, {len(self.dropped)} keys of the file dropped."]
         for reason in dict.fromkeys(reason for _, reason in self.dropped):
             keys = [key for key, why in self.dropped if why == reason]
-            lines.append(f"  dropped, {reason}: {_summed_up(keys)}")
+            lines.append(f"  dropped, {reason}: {_summarise_keys(keys)}")
         if self.initialised:
-            lines.append(f"  not in such files, left as initialised: {_summed_up(self.initialised)}")
+            lines.append(f"  not in such files, left as initialised: {_summarise_keys(self.initialised)}")
         return "\n".join([*lines, *self.problems()])
 
     def problems(self, most: int | None = None) -> list[str]:
-        """Return what does not fit: all of it, or the first few of each kind."""
+        """Return a line for each mismatch between file and model; with ``most``, only that many keys of each kind."""
 
-        def some(keys: Sequence[str]) -> str:
-            rest = len(keys[most:]) if most else 0
-            return ", ".join(keys[:most]) + (f" and {rest} more" if rest else "")
+        def abbreviate(keys: Sequence[str]) -> str:
+            num_omitted = len(keys[most:]) if most else 0
+            return ", ".join(keys[:most]) + (f" and {num_omitted} more" if num_omitted else "")
 
         lines = []
         if self.missing:
-            lines.append(f"  missing from the file: {some(self.missing)}")
+            lines.append(f"  missing from the file: {abbreviate(self.missing)}")
         if self.unexpected:
-            lines.append(f"  no place in the model: {some(self.unexpected)}")
+            lines.append(f"  no place in the model: {abbreviate(self.unexpected)}")
         lines += [
-            f"  {name}: shape {theirs} in the file, {ours} in the model"
-            for name, theirs, ours in self.mismatched[:most]
+            f"  {name}: shape {file_shape} in the file, {model_shape} in the model"
+            for name, file_shape, model_shape in self.mismatched[:most]
         ]
         if most and self.mismatched[most:]:
             lines[-1] += f"; {len(self.mismatched) - most} more differ in shape"
@@ -244,23 +269,23 @@ class MisfitError(CheckpointError):
 EXAMPLES = 3
 """An error names this many keys for each kind of misfit."""
 
-NAMED = 12
+MAX_LISTED_KEYS = 12
 """Up to this many keys are listed one by one; more are listed as modules with their number of keys."""
 
 
-def _summed_up(keys: Sequence[str]) -> str:
+def _summarise_keys(keys: Sequence[str]) -> str:
     """List keys for people: by name, or by module if there are many."""
-    if len(keys) <= NAMED:
+    if len(keys) <= MAX_LISTED_KEYS:
         return ", ".join(keys)
     depth = 3
-    while depth > 1 and len({_module(key, depth) for key in keys}) > NAMED:
+    while depth > 1 and len({_get_module_pattern(key, depth) for key in keys}) > MAX_LISTED_KEYS:
         depth -= 1
-    counts = Counter(_module(key, depth) for key in keys)
+    counts = Counter(_get_module_pattern(key, depth) for key in keys)
     return ", ".join(f"{module} ({count})" for module, count in counts.items())
 
 
-def _module(key: str, depth: int) -> str:
-    """The first parts of a key, with ``*`` for layer numbers: ``blocks.3.attn.qkv`` is in ``blocks.*.attn``."""
+def _get_module_pattern(key: str, depth: int) -> str:
+    """Return a key's first components, with ``*`` for layer numbers: ``blocks.3.attn.qkv`` gives ``blocks.*.attn``."""
     return ".".join("*" if part.isdigit() else part for part in key.split(".")[:-1][:depth]) or key
 
 
@@ -273,11 +298,11 @@ def load_strictly(
     fresh: Sequence[str] = (),
     hint: str = "",
 ) -> ImportReport:
-    """Load a state dict whose names are the model's, or change nothing and say what does not fit.
+    """Load a state dict into a model if all names and shapes match; otherwise change nothing and raise an error.
 
     Args:
-        model: where the values go.
-        state: names and tensors; renaming is done by the caller.
+        model: the model to load into.
+        state: the tensors, already renamed to the model's names.
         source: what kind of weights these are, for the report.
         dead: glob patterns of keys to drop, with the reason.
         fresh: glob patterns of entries of the model that such files never hold.
@@ -299,25 +324,25 @@ def compare(
     model: nn.Module, state: Mapping[str, Tensor], *, source: str, dead: Mapping[str, str], fresh: Sequence[str] = ()
 ) -> ImportReport:
     """Return the report that `load_strictly` would give, without loading or refusing anything."""
-    own = model.state_dict()
-    dropped = {key: reason for key in state if key not in own and (reason := _reason(key, dead))}
-    common = [name for name in own if name in state]
-    absent = [name for name in own if name not in state]
-    new = tuple(name for name in absent if any(fnmatch.fnmatchcase(name, pattern) for pattern in fresh))
+    model_state = model.state_dict()
+    dropped = {key: reason for key in state if key not in model_state and (reason := _find_drop_reason(key, dead))}
+    common = [name for name in model_state if name in state]
+    absent = [name for name in model_state if name not in state]
+    initialised = tuple(name for name in absent if any(fnmatch.fnmatchcase(name, pattern) for pattern in fresh))
     return ImportReport(
         source=source,
         loaded=tuple(common),
         dropped=tuple(dropped.items()),
-        initialised=new,
-        missing=tuple(name for name in absent if name not in new),
-        unexpected=tuple(key for key in state if key not in own and key not in dropped),
+        initialised=initialised,
+        missing=tuple(name for name in absent if name not in initialised),
+        unexpected=tuple(key for key in state if key not in model_state and key not in dropped),
         mismatched=tuple(
-            (name, tuple(state[name].shape), tuple(own[name].shape))
+            (name, tuple(state[name].shape), tuple(model_state[name].shape))
             for name in common
-            if state[name].shape != own[name].shape
+            if state[name].shape != model_state[name].shape
         ),
     )
 
 
-def _reason(key: str, dead: Mapping[str, str]) -> str:
+def _find_drop_reason(key: str, dead: Mapping[str, str]) -> str:
     return next((why for pattern, why in dead.items() if fnmatch.fnmatchcase(key, pattern)), "")

@@ -59,7 +59,7 @@ def typed_section[C](config_class: type[C], section: str, values: Mapping[str, t
         try:
             plain = _validate(node, key, value)
         except OmegaConfBaseException as error:
-            kind = remedies.kind_of_value(types[key])
+            kind = remedies.describe_type(types[key])
             reason = f"it must be {kind}" if kind else str(error).strip().splitlines()[0].rstrip(".")
             if value == "???":
                 reason = "it stands for a missing value. Give the value itself"

@@ -3,6 +3,6 @@
 import lazy_loader
 
 PREFETCH = 2
-"""Batches that each loading process makes ahead."""
+"""The number of batches that each loader worker prefetches."""
 
 __getattr__, __dir__, __all__ = lazy_loader.attach_stub(__name__, __file__)

@@ -1,4 +1,7 @@
-"""Where authors get cases and batches. They are defined lower down, because tasks, losses and metrics need them."""
+"""Re-exports of `medvid_core.cases`, for plugin authors.
+
+The types are defined outside this package because tasks, losses and metrics need them, and must not import it.
+"""
 
 from medvid_core.arrays import Array as Array
 from medvid_core.box import Box as Box

@@ -29,14 +29,14 @@ def read_extra_streams(
         indices: source frame of each clip frame, [T].
         clip: the clip settings, which give the size and the stride.
         spec: the model's input, which names its streams.
-        box: the part to cut out of every frame first.
+        box: the rectangle to which every frame is cropped before it is resized.
         source_size: the height and width of the video.
 
     Raises:
         DataError: a file cannot be read; vectors link neighbouring frames, but the clip skips frames; or a stream's
             size differs from the video's, so that it cannot be cropped with it.
     """
-    found = {}
+    streams = {}
     has_next_frame = np.append(np.diff(indices) == 1, False)
     for name in spec.streams:
         if name in ("video", "mask") or name not in case.streams or case.streams[name].kind == "numbers":
@@ -49,9 +49,9 @@ def read_extra_streams(
             )
         stream = read_stream(source, [int(index) for index in indices])
         if source.kind == "points":
-            found[name] = transforms.positions(stream, box, clip.size)
+            streams[name] = transforms.positions(stream, box, clip.size)
             continue
-        if source.kind == "vector":
+        if source.kind == "vector":  # flow is zero where the clip does not go on to the next frame, as in padding
             stream = np.where(has_next_frame[:, None, None, None], stream, np.float32(0))
         if box != (0, 0, *source_size):
             if stream.shape[-2:] != source_size:
@@ -62,7 +62,7 @@ def read_extra_streams(
             stream = np.ascontiguousarray(box.cut(stream))
         values = torch.from_numpy(stream)
         if source.kind == "vector":
-            found[name] = transforms.resize_vectors(values, clip.size)
-        else:  # a mask becomes the covered share of each pixel
-            found[name] = transforms.resize_images(values / 255 if source.kind == "mask" else values, clip.size)
-    return found
+            streams[name] = transforms.resize_vectors(values, clip.size)
+        else:  # a mask becomes the covered fraction of each pixel
+            streams[name] = transforms.resize_images(values / 255 if source.kind == "mask" else values, clip.size)
+    return streams

@@ -1,4 +1,4 @@
-"""Where a clip lies in its recording: crops, and the mapping there and back."""
+"""Affine maps between the pixels of a source video and those of a cropped, resized clip."""
 
 from collections.abc import Sequence
 
@@ -16,21 +16,24 @@ def resize_affine(source: tuple[int, int], size: Sequence[int]) -> Tensor:
 
 def crop_affine(box: Box, size: Sequence[int]) -> Tensor:
     """Return the [3,3] map from source to model pixel coordinates (x, y, 1) for a crop that is resized to ``size``."""
-    sy, sx = size[0] / box.height, size[1] / box.width
-    return torch.tensor(
-        [[sx, 0, (sx - 1) / 2 - sx * box.left], [0, sy, (sy - 1) / 2 - sy * box.top], [0, 0, 1]], dtype=torch.float32
-    )
+    scale_y = size[0] / box.height
+    scale_x = size[1] / box.width
+    shift_y = (scale_y - 1) / 2 - scale_y * box.top
+    shift_x = (scale_x - 1) / 2 - scale_x * box.left
+    return torch.tensor([[scale_x, 0, shift_x], [0, scale_y, shift_y], [0, 0, 1]], dtype=torch.float32)
 
 
 def crop_box(affine: Tensor, size: Sequence[int], source_size: tuple[int, int]) -> Box | None:
-    """Return the crop for which `crop_affine` made this map, in a source of (H, W); None if it is no such map."""
-    (sx, _, tx), (_, sy, ty), _ = affine.double().tolist()
-    if sx <= 0 or sy <= 0:
+    """Invert `crop_affine`: return the crop in a source of (H, W), or None if the map is not a crop and a resize."""
+    (scale_x, _, shift_x), (_, scale_y, shift_y), _ = affine.double().tolist()
+    if scale_x <= 0 or scale_y <= 0:
         return None
-    height, width = round(size[0] / sy), round(size[1] / sx)
-    top, left = round(((sy - 1) / 2 - ty) / sy), round(((sx - 1) / 2 - tx) / sx)
-    inside = min(top, left) >= 0 and top + height <= source_size[0] and left + width <= source_size[1]
-    if not inside or height < 1 or width < 1:
+    height = round(size[0] / scale_y)
+    width = round(size[1] / scale_x)
+    top = round(((scale_y - 1) / 2 - shift_y) / scale_y)
+    left = round(((scale_x - 1) / 2 - shift_x) / scale_x)
+    is_inside = min(top, left) >= 0 and top + height <= source_size[0] and left + width <= source_size[1]
+    if not is_inside or height < 1 or width < 1:
         return None
     box = Box(top, left, height, width)
     return box if torch.allclose(affine.cpu(), crop_affine(box, size)) else None
@@ -39,7 +42,7 @@ def crop_box(affine: Tensor, size: Sequence[int], source_size: tuple[int, int]) 
 def to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Tensor:
     """Resample maps [T,K,h,w] in model pixels to source pixels [T,K,H,W], bilinear, by inverting the geometry.
 
-    If only a crop was seen, everything outside it is background: 0, and 1 in the first of several maps.
+    If the model saw only a crop, the rest is background: 1 in the first of several maps, and otherwise 0.
 
     Args:
         maps: values in model pixel coordinates.
@@ -49,13 +52,14 @@ def to_source(maps: Tensor, affine: Tensor, source_size: tuple[int, int]) -> Ten
     height, width = source_size
     box = crop_box(affine, maps.shape[-2:], source_size)
     if box is not None:
-        inside = F.interpolate(maps, size=(box.height, box.width), mode="bilinear", align_corners=False)
+        resized = F.interpolate(maps, size=(box.height, box.width), mode="bilinear", align_corners=False)
         if box == (0, 0, height, width):
-            return inside
-        whole = maps.new_zeros(*maps.shape[:2], height, width)
-        whole[:, 0].fill_(float(maps.shape[1] > 1))
-        box.cut(whole)[:] = inside
-        return whole
+            return resized
+        full_frame = maps.new_zeros(*maps.shape[:2], height, width)
+        has_background_map = maps.shape[1] > 1
+        full_frame[:, 0].fill_(1.0 if has_background_map else 0.0)
+        box.cut(full_frame)[:] = resized
+        return full_frame
     grid = make_grid(affine.to(maps), source_size, maps.shape[-2:])
     return F.grid_sample(
         maps, grid.expand(len(maps), -1, -1, -1), mode="bilinear", padding_mode="border", align_corners=False

@@ -10,7 +10,7 @@
 Training, evaluation and prediction all come through here, with the settings in a `ClipPlan`. `Batch`, in
 `medvid_core.data.cases`, lists the entries of the result.
 
-Two arrays of the clip's length T say which frames are meant. ``indices`` holds their numbers in the video. ``real`` is
+Two arrays of the clip's length T select the frames. ``indices`` holds their indices in the video. ``real`` is
 false where the clip reaches past an end of the video: those frames are padding. They repeat the nearest real frame
 or, with ``clip.padding=zero``, are 0 after normalisation.
 """
@@ -36,6 +36,8 @@ from medvid_core.errors import ConfigError
 from medvid_core.optional_methods import find_methods
 from medvid_core.specs import ClipSpec
 
+_SECONDS_PER_DAY = 86_400
+
 
 def load_sample(
     case: Case,
@@ -50,7 +52,7 @@ def load_sample(
 
     Args:
         case: the video with its labels.
-        indices: the number of each of the clip's frames in the video, [T].
+        indices: the index of each of the clip's frames in the video, [T].
         real: false for frames that are padding, [T].
         clips: the clip plan, which says how frames become the network's input.
         augment: the augmentation and the seed of its random choices; None for no augmentation.
@@ -77,7 +79,8 @@ def load_sample(
         sample, points = _collect_entries(clip, clips.config)
     else:  # the network needs only its cached features
         video = torch.empty(len(indices), clips.spec.channels, 0, 0)
-        sample, points = {"video": video, "frame_real": torch.from_numpy(real)}, {}
+        sample = {"video": video, "frame_real": torch.from_numpy(real)}
+        points = {}
     if augment and clips.augmented_features is not None:
         sample |= clips.augmented_features(sample)
     elif clips.features is not None:
@@ -95,7 +98,7 @@ def load_sample(
 
 @dataclass(frozen=True)
 class ClipPlan:
-    """How the frames of a video become a model's input.
+    """The preprocessing pipeline that turns the frames of a video into a model's input.
 
     Cropping, resizing and normalisation are the same in training, evaluation and prediction. Only the caches differ.
 
@@ -108,12 +111,12 @@ class ClipPlan:
         features: returns a clip's cached features as entries of its sample, given ``(case, indices, real)``. Its
             ``str`` says where they are cached. None unless `adapt_to` has set it.
         pixels: whether frames are read at all. If not, the sample's ``video`` is empty, [T,C,0,0].
-        frame_cache: keeps decoded frames; None if they are decoded whenever they are read.
+        frame_cache: a cache of decoded frames; None if they are decoded whenever they are read.
         augmented_features: with ``augment.variants``, returns the cached features of a sample's augmented ``video``.
-        adaptation: what is done to the one video for which this plan is made; None if that is not chosen yet.
+        adaptation: the test-time normalisation of the one video for which this plan is made; None if not chosen yet.
         feature_precision: ``bf16`` if the cached features are computed in bfloat16; otherwise ``no``.
         find_crop: returns the rectangle to which all frames of a video are cropped; needed for ``clip.fan_crop``.
-        map_images: what is used in place of ``map`` to resize frames, such as a pool of threads.
+        map_images: the ``map`` function with which frames are resized, such as that of a thread pool.
     """
 
     config: ClipConfig
@@ -136,7 +139,7 @@ class ClipPlan:
         return bool(self.steps)
 
     def adapt_to(self, network: object) -> ClipPlan:
-        """Return the plan with the cached features that a network asks for. It suits only clips without augmentation.
+        """Return the plan with a network's cached features, if it has any. It suits only clips without augmentation.
 
         A network with a frozen encoder may have a method ``cached_clips(plan) -> plan``, which sets `features` and
         `pixels`. For any other network, the plan stays as it is.
@@ -158,24 +161,28 @@ class ClipPlan:
         Raises:
             DataError: a file cannot be read.
         """
-        config, source = self.config, case.streams["video"]
-        videos, masks = [], []
+        config = self.config
+        source = case.streams["video"]
+        videos = []
+        masks = []
         # Huge frames are read a few at a time, unless the model's own framing needs the whole clip.
-        for numbers in portions(source, indices.tolist()) if self.framing is None else [indices.tolist()]:
+        chunks = portions(source, indices.tolist()) if self.framing is None else [indices.tolist()]
+        for chunk in chunks:
             if self.framing is None:
                 crop = self._choose_crop(case)
                 video, source_size = transforms.resize_each(
-                    each_image(source, numbers), len(numbers), crop, config.size, self.map_images
+                    each_image(source, chunk), len(chunk), crop, config.size, self.map_images
                 )
                 box = crop or Box(0, 0, *source_size)
             else:
                 frames, real, box = self.framing(case, indices, real, config)
                 video = transforms.resize_frames(frames, config.size)
                 source_size = image_size(source)
-            if any(map(case.is_labelled, numbers)):
-                mask = box.cut(torch.from_numpy(read_case_masks(case, numbers, source_size)[0]))
+            if any(map(case.is_labelled, chunk)):
+                source_masks, _ = read_case_masks(case, chunk, source_size)
+                mask = box.cut(torch.from_numpy(source_masks))
             else:
-                mask = torch.full((len(numbers), 1, 1), UNLABELLED, dtype=torch.uint8)
+                mask = torch.full((len(chunk), 1, 1), UNLABELLED, dtype=torch.uint8)
             videos.append(video)
             masks.append(transforms.resize_masks(mask, config.size))
         return Decoded(torch.cat(videos).contiguous(), torch.cat(masks).contiguous(), real, box, source_size)
@@ -191,7 +198,7 @@ class ClipPlan:
 
 
 class Decoded(NamedTuple):
-    """Frames at the clip's size, before anything random is done to them.
+    """The cropped and resized frames and masks of a clip, before augmentation.
 
     Attributes:
         video: RGB, uint8 [T,3,H,W].
@@ -220,7 +227,7 @@ class Framing(Protocol):
 
 
 class VideoAdaptation(Protocol):
-    """Shows the network other pictures in place of a video's own."""
+    """A test-time normalisation, which replaces a video's frames by corrected ones before the network sees them."""
 
     def apply(self, video: Case) -> Case:
         """Return the video as the network sees it."""
@@ -230,7 +237,7 @@ class VideoAdaptation(Protocol):
 
 
 class FrameCache(Protocol):
-    """Keeps decoded frames. Several threads use it at once, and it is pickled for the loader's workers."""
+    """A cache of decoded frames. Several threads use it at once, and it is pickled for the loader's workers."""
 
     def decode(self, plan: ClipPlan, case: Case, indices: Integers, real: Bools) -> Decoded:
         """Return what `ClipPlan.decode` does, bit for bit."""
@@ -317,7 +324,8 @@ def _decode(case: Case, indices: Integers, real: Bools, plan: ClipPlan) -> Clip:
 
 def _normalise(clip: Clip, spec: ClipSpec, compact_video: bool, compact_mask: bool) -> None:
     """Subtract the model's mean and divide by its std, unless the video stays uint8. Scale other images to [0, 1]."""
-    if not (compact_video and clip.video.dtype == torch.uint8 and spec.channels == 3):
+    stays_uint8 = compact_video and clip.video.dtype == torch.uint8 and spec.channels == 3
+    if not stays_uint8:
         clip.video = transforms.normalise(clip.video, spec)
     clip.mask = clip.mask.to(torch.uint8 if compact_mask else torch.long)
     clip.streams |= {name: transforms.to_float(clip.streams[name]) for name in clip.list_image_streams()}
@@ -364,39 +372,41 @@ def _collect_targets(case: Case, indices: Integers, real: Bools, points: dict[st
     Unknown values of frames become 0 and are marked as not present. Unknown targets of the video are left out here, and
     `medvid_core.data.batches.collate` fills them in likewise.
     """
-    of_frames = {name: select_frame_values(values, indices, real) for name, values in case.frame_targets.items()}
-    of_frames |= points
+    frame_targets = {name: select_frame_values(values, indices, real) for name, values in case.frame_targets.items()}
+    frame_targets |= points
     return {
         "targets": {name: torch.as_tensor(value) for name, value in case.targets.items()},
         "targets_present": {name: torch.tensor(True) for name in case.targets},
-        "frame_targets": {name: values.nan_to_num(0) for name, values in of_frames.items()},
-        "frame_targets_present": {name: ~values.isnan() for name, values in of_frames.items()},
+        "frame_targets": {name: values.nan_to_num(0) for name, values in frame_targets.items()},
+        "frame_targets_present": {name: ~values.isnan() for name, values in frame_targets.items()},
     }
 
 
 def _describe_clip(case: Case, indices: Integers) -> Sample:
-    """Return whose clip this is, when and at what scale it was recorded, and what was measured at earlier visits."""
+    """Return the clip's metadata: its case and patient, timing, pixel spacing, and measurements at earlier visits."""
+    frame_index = np.asarray(case.source_frames)[indices] if case.source_frames else indices
+    time_origin_s = float(case.visit_time) if case.history else 0.0
     return {
         "history": {name: pack_history(visits, float(case.visit_time)) for name, visits in case.history.items()},
-        "frame_index": torch.from_numpy(np.asarray(case.source_frames)[indices] if case.source_frames else indices),
+        "frame_index": torch.from_numpy(frame_index),
         "case_id": case.case_id,
         "group_id": case.group_id,
         "fps": torch.tensor(case.fps if case.fps is not None else math.nan, dtype=torch.float32),
-        "time_s": torch.from_numpy(case.times_of(indices)) - (float(case.visit_time) if case.history else 0.0),
+        "time_s": torch.from_numpy(case.times_of(indices)) - time_origin_s,
         "spacing": torch.tensor(case.spacing or (math.nan, math.nan), dtype=torch.float32),
     }
 
 
-def pack_history(known: Sequence[tuple[float, float]], next_s: float) -> Tensor:
+def pack_history(measurements: Sequence[tuple[float, float]], forecast_time_s: float) -> Tensor:
     """Return the latest measurements of earlier visits as float [8,2]; see ``history`` in `Batch`.
 
     Args:
-        known: the time in seconds and the value of each measurement, the oldest first.
-        next_s: the time of the visit whose value is to be forecast.
+        measurements: the time in seconds and the value of each measurement, the oldest first.
+        forecast_time_s: the time of the visit whose value is to be forecast.
     """
     history = torch.full((LATEST, 2), math.nan)
-    for row, (time_s, value) in enumerate(reversed(known[-LATEST:])):
-        history[row] = torch.tensor([value, (next_s - time_s) / 86_400])
+    for row, (time_s, value) in enumerate(reversed(measurements[-LATEST:])):
+        history[row] = torch.tensor([value, (forecast_time_s - time_s) / _SECONDS_PER_DAY])
     return history
 
 

@@ -1,6 +1,10 @@
-"""Which clips an epoch sees, and in what order: pure functions of (seed, epoch, position).
+"""Clip sampling: where the windows of a video start, and the order of the clips in an epoch.
 
-So the order is the same for any number of workers and processes, and a resumed run needs only its step number.
+All random choices are pure functions of (seed, epoch, position). The order is therefore the same for any number of
+workers and processes, and a resumed run needs only its step number.
+
+A *window* is the set of a clip's frames: ``clip.frames`` frames that are ``clip.stride`` apart. A *phase* is one of
+the ``clip.stride`` interleaved sequences into which a stride divides a video, such as the even and the odd frames.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -19,8 +23,8 @@ class ClipItem:
     """One clip of an epoch.
 
     Attributes:
-        case: the number of its case.
-        start: its first frame, which may lie before the video; None if that is drawn at random.
+        case: the index of its case.
+        start: its first frame, which may lie before the video; None if that is sampled at random.
         is_balanced: whether ``clip.balance_positions`` applies to it.
     """
 
@@ -31,12 +35,12 @@ class ClipItem:
 
 @dataclass(frozen=True)
 class ChosenClip:
-    """A clip that a `TrainingMethod` puts in the place of a usual one.
+    """A clip with which a `TrainingMethod` replaces a regularly sampled one.
 
     Attributes:
         case: the video that it is cut from.
-        frames: the numbers of its ``clip.frames`` frames, in any order. Those outside the video become padding.
-        is_augmented: false if the method changes the pictures itself. ``clip.patch`` still cuts out a part.
+        frames: the indices of its ``clip.frames`` frames, in any order. Those outside the video become padding.
+        is_augmented: false if the method augments the frames itself. ``clip.patch`` still crops a random patch.
     """
 
     case: Case
@@ -46,7 +50,14 @@ class ChosenClip:
 
 @dataclass(frozen=True)
 class ClipKey:
-    """What a loading worker needs to make one training sample. A ``chosen`` clip takes the place of the item."""
+    """The key from which a loader worker makes one training sample.
+
+    Attributes:
+        epoch: the epoch, counted from 0.
+        position: the position of the sample in that epoch.
+        item: the index of the `ClipItem` to load.
+        chosen: a clip that replaces the item, if any.
+    """
 
     epoch: int
     position: int
@@ -56,24 +67,24 @@ class ClipKey:
 
 def window(start: int, frames: int, clip: ClipConfig) -> tuple[Integers, Bools]:
     """Return source frame indices [T] and which are real [T]; those outside the video repeat its nearest frame."""
-    wanted = start + clip.stride * np.arange(clip.frames)
-    return wanted.clip(0, frames - 1), (wanted >= 0) & (wanted < frames)
+    indices = start + clip.stride * np.arange(clip.frames)
+    return indices.clip(0, frames - 1), (indices >= 0) & (indices < frames)
 
 
-def last_start(frames: int, clip: ClipConfig) -> int:
+def last_start(num_frames: int, clip: ClipConfig) -> int:
     """Return the latest start frame whose window still fits in the video.
 
     A short video counts as padded to ``frames * stride`` frames, as in EchoNet-Dynamic, so that its clips start at
     every phase of the stride. Otherwise some frames would be scored but never trained on.
     """
-    end = max(frames, clip.frames * clip.stride)
-    return max(0, min(frames - 1, end - 1 - clip.stride * (clip.frames - 1)))
+    end = max(num_frames, clip.frames * clip.stride)
+    return max(0, min(num_frames - 1, end - 1 - clip.stride * (clip.frames - 1)))
 
 
 def random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
-    """Draw a first frame whose window holds at least one annotated frame, if the case has masks or points."""
+    """Sample the first frame of a window that holds at least one annotated frame, if the case has masks or points."""
     last = last_start(case.frames, clip)
-    if not case.annotated:  # all frames are, or none (but the clip has targets)
+    if not case.annotated:  # all frames are annotated, or the labels belong to the whole video
         return int(rng.integers(last + 1))
     annotated = np.array(case.annotated)
     offsets = clip.stride * np.arange(clip.frames)
@@ -86,111 +97,126 @@ def random_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
 
 def list_labelled_frames(case: Case) -> list[Integers]:
     """Return the labelled frames for each kind of label that a case has: masks or points, then each frame target."""
-    drawn = np.array(range(case.mask_count) if case.annotated is None else case.annotated, np.int64)
-    known = [np.flatnonzero(~np.isnan(values)) for values in case.frame_targets.values()]
-    return [frames for frames in (drawn, *known) if len(frames)]
+    annotated = np.array(range(case.mask_count) if case.annotated is None else case.annotated, np.int64)
+    with_targets = [np.flatnonzero(~np.isnan(values)) for values in case.frame_targets.values()]
+    return [frames for frames in (annotated, *with_targets) if len(frames)]
 
 
 def draw_balanced_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
-    """Draw a kind of label, a frame that has it, and a position for that frame. Return the window's first frame."""
-    kinds = list_labelled_frames(case)
-    return int(rng.choice(kinds[rng.integers(len(kinds))]) - clip.stride * rng.integers(clip.frames))
+    """Sample a kind of label, a frame that has it, and that frame's position in the window. Return the start."""
+    frames_by_kind = list_labelled_frames(case)
+    frame = rng.choice(frames_by_kind[rng.integers(len(frames_by_kind))])
+    position = rng.integers(clip.frames)
+    return int(frame - clip.stride * position)
 
 
 def draw_rare_start(case: Case, clip: ClipConfig, rng: np.random.Generator) -> int:
-    """Draw a class of frames, the rarer the likelier, and return the first frame of a window that holds it."""
-    targets = map(np.array, case.frame_targets.values())
-    classes = [np.flatnonzero(values == each) for values in targets for each in np.unique(values[~np.isnan(values)])]
-    if not classes:
+    """Sample a window that holds a frame of a random class, and return its first frame.
+
+    A class of the frame targets is chosen with a probability proportional to 1 / sqrt(its number of frames).
+    """
+    frames_by_class = []
+    for values in map(np.array, case.frame_targets.values()):
+        frames_by_class += [np.flatnonzero(values == label) for label in np.unique(values[~np.isnan(values)])]
+    if not frames_by_class:
         return random_start(case, clip, rng)
-    weights = np.array([len(frames) ** -0.5 for frames in classes])
-    frame = rng.choice(classes[rng.choice(len(classes), p=weights / weights.sum())])
+    weights = np.array([len(frames) ** -0.5 for frames in frames_by_class])
+    class_index = rng.choice(len(frames_by_class), p=weights / weights.sum())
+    frame = rng.choice(frames_by_class[class_index])
     starts = frame - clip.stride * np.arange(clip.frames)
     return int(rng.choice(starts[(starts >= 0) & (starts <= last_start(case.frames, clip))]))
 
 
-def mirror_window(start: int, frames: int, clip: ClipConfig) -> Integers:
-    """Return the source frames [T] of a window that turns back at the ends of the video.
+def mirror_window(start: int, num_frames: int, clip: ClipConfig) -> Integers:
+    """Return the frame indices [T] of a window with reflection padding at the ends of the video.
 
-    If it repeated the end frame instead, a network could learn to read that frame's answer from its neighbours.
+    If it repeated the end frame instead, a network could learn to copy that frame's prediction from its neighbours.
     """
-    first, phase = divmod(start, clip.stride)
-    last = (frames - 1 - phase) // clip.stride
-    return phase + clip.stride * (last - abs((first + np.arange(clip.frames)) % max(1, 2 * last) - last))
+    first, phase = divmod(start, clip.stride)  # `first` and `last` count the frames of this phase
+    last = (num_frames - 1 - phase) // clip.stride
+    period = max(1, 2 * last)
+    reflected = last - abs((first + np.arange(clip.frames)) % period - last)
+    return phase + clip.stride * reflected
 
 
-def covering_starts(frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
-    """Return the first frames, rising, of windows that together hold every frame of a video.
+def covering_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
+    """Return the sorted first frames of sliding windows that together cover every frame of a video.
 
     Args:
-        frames: length of the video.
-        clip: clip length and stride; a stride visits every phase in turn.
-        overlap: frames that neighbouring windows share.
+        num_frames: the length of the video.
+        clip: the clip's length and stride. With a stride, each phase is covered separately.
+        overlap: the number of frames that neighbouring windows have in common.
     """
     starts = set()
-    for phase in range(min(clip.stride, frames)):
-        last = max(0, len(range(phase, frames, clip.stride)) - clip.frames)
-        starts |= {phase + clip.stride * start for start in (*range(0, last, clip.frames - overlap), last)}
+    for phase in range(min(clip.stride, num_frames)):
+        phase_length = len(range(phase, num_frames, clip.stride))
+        last = max(0, phase_length - clip.frames)
+        starts_in_phase = (*range(0, last, clip.frames - overlap), last)
+        starts |= {phase + clip.stride * start for start in starts_in_phase}
     return sorted(starts)
 
 
-def spread_starts(frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
-    """Return the first frames, rising, of at most ``clip.windows`` windows, evenly spread over a video.
+def spread_starts(num_frames: int, clip: ClipConfig, overlap: int = 0) -> list[int]:
+    """Return the sorted first frames of at most ``clip.windows`` windows, evenly spread over a video.
 
     All lie on the first phase of the stride, and there are no more than it takes to cover that phase. A single window
     lies in the middle.
     """
-    last = max(0, len(range(0, frames, clip.stride)) - clip.frames)
-    count = min(clip.windows, len(range(0, last, clip.frames - overlap)) + 1)
-    return [clip.stride * (last * number // (count - 1) if count > 1 else last // 2) for number in range(count)]
+    phase_length = len(range(0, num_frames, clip.stride))
+    last = max(0, phase_length - clip.frames)
+    num_covering_windows = len(range(0, last, clip.frames - overlap)) + 1
+    num_windows = min(clip.windows, num_covering_windows)
+    if num_windows == 1:
+        return [clip.stride * (last // 2)]
+    return [clip.stride * (last * index // (num_windows - 1)) for index in range(num_windows)]
 
 
-def centred_starts(frames: int, clip: ClipConfig) -> list[int]:
-    """Return the first frames, rising, of one window for each frame of a video, with that frame in the middle.
+def centred_starts(num_frames: int, clip: ClipConfig) -> list[int]:
+    """Return the sorted first frames of one window for each frame of a video, with that frame in the middle.
 
-    The middle is number (T - 1) // 2 counted from zero. Windows of the first and last frames reach beyond the video;
-    `window` says what fills them.
+    The middle is at index (T - 1) // 2. The windows of the first and last frames reach beyond the video, and are
+    padded by `window`.
     """
-    before = clip.stride * ((clip.frames - 1) // 2)
-    return list(range(-before, frames - before))
+    frames_before_centre = clip.stride * ((clip.frames - 1) // 2)
+    return list(range(-frames_before_centre, num_frames - frames_before_centre))
 
 
-def steps_per_epoch(items: int, batch_size: int) -> int:
+def steps_per_epoch(num_items: int, batch_size: int) -> int:
     """Return the number of optimiser steps in an epoch; the last batch is filled from the epoch's beginning."""
-    return -(-items // batch_size)
+    return -(-num_items // batch_size)
 
 
-def epoch_order(seed: int, epoch: int, items: int, batch_size: int) -> Integers:
-    """Return item numbers [steps, batch_size]: every item at least once."""
-    order = np.random.default_rng(np.random.SeedSequence([seed, epoch])).permutation(items)
-    return np.resize(order, (steps_per_epoch(items, batch_size), batch_size))
+def epoch_order(seed: int, epoch: int, num_items: int, batch_size: int) -> Integers:
+    """Return the shuffled item indices of an epoch, [steps, batch_size]. Every item occurs at least once."""
+    order = np.random.default_rng(np.random.SeedSequence([seed, epoch])).permutation(num_items)
+    return np.resize(order, (steps_per_epoch(num_items, batch_size), batch_size))
 
 
-def sample_rng(seed: int, key: ClipKey) -> np.random.Generator:
-    """Return the generator that draws everything random in one training sample."""
+def make_sample_rng(seed: int, key: ClipKey) -> np.random.Generator:
+    """Return the generator for all random choices in one training sample."""
     return np.random.default_rng(np.random.SeedSequence([seed, key.epoch, key.position]))
 
 
 @dataclass(frozen=True)
 class RankBatches:
-    """The micro-batches one process loads, from a given step on to the end of training.
+    """The batch sampler of one process. It yields the keys of each micro-batch, up to the end of training.
 
-    Each optimiser step's batch is cut into equal shares for the processes, and each share into ``accumulate``
-    micro-batches.
+    Each optimiser step's batch is divided equally among the processes, and each process divides its portion into
+    ``accumulate`` micro-batches.
 
     Attributes:
-        seed: of the order.
-        items: clips of an epoch.
-        batch_size: clips of an optimiser step, over all processes.
-        accumulate: micro-batches of a process's share.
-        rank: which process.
-        processes: how many.
-        first_step: where to begin.
-        last_step: where to end.
-        choose_items: ``(seed, epoch)`` → the numbers of the ``items`` clips that an epoch takes; None if it takes all.
-        choose_clips: see `TrainingMethod.choose_clips`; None if all clips are the usual ones.
-        overlap: how many of the step's following clips each micro-batch holds too. If it would have a single clip, 1
-            gives it a pair. Every clip then counts twice, so the mean of the loss remains that of the batch.
+        seed: the seed of the shuffling.
+        items: the number of clips in an epoch.
+        batch_size: the number of clips in an optimiser step, over all processes.
+        accumulate: the number of micro-batches per step and process.
+        rank: the index of this process.
+        processes: the number of processes.
+        first_step: the first step to yield, counted from 0.
+        last_step: the step before which to stop, which is the run's total number of steps.
+        choose_items: ``(seed, epoch)`` → the indices of the ``items`` clips that an epoch uses; None if it uses all.
+        choose_clips: see `TrainingMethod.choose_clips`; None if no clips are replaced.
+        overlap: how many of the step's following clips each micro-batch also holds. With 1, a micro-batch of a single
+            clip becomes a pair. Every clip then counts twice, so the mean of the loss remains that of the batch.
     """
 
     seed: int
@@ -206,11 +232,11 @@ class RankBatches:
     overlap: int = 0
 
     def __post_init__(self) -> None:
-        parts = self.processes * self.accumulate
-        if self.batch_size % parts:
+        num_micro_batches = self.processes * self.accumulate
+        if self.batch_size % num_micro_batches:
             raise DataError(
                 f"train.batch_size={self.batch_size} cannot be divided among {self.processes} processes with "
-                f"train.accumulate={self.accumulate}: it must be a multiple of {parts}."
+                f"train.accumulate={self.accumulate}: it must be a multiple of {num_micro_batches}."
             )
 
     @property
@@ -222,16 +248,20 @@ class RankBatches:
         return (self.last_step - self.first_step) * self.accumulate
 
     def __iter__(self) -> Iterator[list[ClipKey]]:
-        steps = steps_per_epoch(self.items, self.batch_size)
-        share = self.batch_size // self.processes
+        epoch_steps = steps_per_epoch(self.items, self.batch_size)
+        clips_per_process = self.batch_size // self.processes
+        first_column = self.rank * clips_per_process
+        micro_batch_starts = range(first_column, first_column + clips_per_process, clips_per_process // self.accumulate)
         for step in range(self.first_step, self.last_step):
-            epoch, row = divmod(step, steps)
+            epoch, row = divmod(step, epoch_steps)
             if row == 0 or step == self.first_step:
-                order = epoch_order(self.seed, epoch, self.items, self.batch_size)
-                order = order if self.choose_items is None else self.choose_items(self.seed, epoch)[order]
-            chosen = self.choose_clips(step) if self.choose_clips else {}
-            for first in range(self.rank * share, (self.rank + 1) * share, share // self.accumulate):
-                columns = [(first + offset) % self.batch_size for offset in range(self.clips_at_once)]
+                order = epoch_order(self.seed, epoch, self.items, self.batch_size)  # one row for each step
+                if self.choose_items is not None:
+                    order = self.choose_items(self.seed, epoch)[order]
+            chosen_clips = self.choose_clips(step) if self.choose_clips else {}
+            for start in micro_batch_starts:
+                columns = [(start + offset) % self.batch_size for offset in range(self.clips_at_once)]
                 yield [
-                    ClipKey(epoch, row * self.batch_size + at, int(order[row, at]), chosen.get(at)) for at in columns
+                    ClipKey(epoch, row * self.batch_size + column, int(order[row, column]), chosen_clips.get(column))
+                    for column in columns
                 ]

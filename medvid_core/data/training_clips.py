@@ -26,20 +26,20 @@ from medvid_core.cases import Batch, Case, Sample
 from medvid_core.data import PREFETCH, sampling
 from medvid_core.data.batches import collate
 from medvid_core.data.loader import Augmentation, ClipPlan, load_sample
-from medvid_core.data.sampling import ChosenClip, ClipItem, ClipKey, RankBatches, random_start, sample_rng, window
+from medvid_core.data.sampling import ChosenClip, ClipItem, ClipKey, RankBatches, make_sample_rng, random_start, window
 from medvid_core.errors import DataError, MedvidError, PluginError, UnavailableError, trouble
 from medvid_core.runtime.stopping import end_with_parent
 
-_SUBSTITUTES_TO_TRY = 20
+_MAX_SUBSTITUTE_ATTEMPTS = 20
 """Number of other clips to try before concluding that the fault does not lie with a single case."""
 
 
 class TrainingClips(Dataset[Sample]):
     """The data set of training: it maps a `ClipKey` to a sample.
 
-    If a clip cannot be read, a clip of another case fills its place, so that the batch can still be stacked. That
-    sample carries the id of the failed case, and the reason under ``problem``. The training step drops it and, unless
-    the file ``is_unavailable`` and may come back, every later clip of that case.
+    If a clip cannot be read, a clip of another case is substituted, so that the batch can still be stacked. That
+    sample carries the id of the failed case, and the reason under ``problem``. The training step drops it. It also
+    drops every later clip of that case, unless the failure may be temporary (``is_unavailable``).
 
     Args:
         cases: the training videos with their labels.
@@ -47,8 +47,9 @@ class TrainingClips(Dataset[Sample]):
         clips: the clip plan, which says how frames become the network's input.
         seed: the seed of the run.
         augmentation: the random changes of a clip; None for none.
-        variants: see ``augment.variants``.
-        skip_encoder: see ``augment.skip_encoder``.
+        variants: the number of fixed augmentations of each clip whose features are cached; see ``augment.variants``.
+        skip_encoder: the probability that a clip gets zeros for the frozen encoder's features, and a fresh
+            augmentation; see ``augment.skip_encoder``.
         compact: whether to leave videos and masks as uint8. The caller must then apply `expand_batch` to each batch.
     """
 
@@ -77,7 +78,8 @@ class TrainingClips(Dataset[Sample]):
         try:
             return self.load(key) | {"problem": "", "is_unavailable": False}
         except DataError as problem:
-            if (substitute := self._load_substitute(key)) is None:
+            substitute = self._load_substitute(key)
+            if substitute is None:
                 raise  # the cause is probably general, such as a setting or a missing drive
             failure = {"problem": str(problem), "is_unavailable": isinstance(problem, UnavailableError)}
             case = key.chosen.case if key.chosen else self.cases[self.items[key.item].case]
@@ -89,7 +91,7 @@ class TrainingClips(Dataset[Sample]):
         Raises:
             DataError: the clip's files cannot be read.
         """
-        rng = sample_rng(self.seed, key)
+        rng = make_sample_rng(self.seed, key)
         if key.chosen is not None:
             return self._load_chosen(key.chosen, replace(key, chosen=None), rng)
         item = self.items[key.item]
@@ -98,31 +100,36 @@ class TrainingClips(Dataset[Sample]):
         if self.clips.config.rare_share and rng.random() < self.clips.config.rare_share:
             draw_start = sampling.draw_rare_start
         start = draw_start(case, self.clips.config, rng) if item.start is None else item.start
-        indices, inside = window(start, case.frames, self.clips.config)  # `inside` is false past the video's ends
+        indices, is_in_video = window(start, case.frames, self.clips.config)
         if item.is_balanced:
             indices = sampling.mirror_window(start, case.frames, self.clips.config)
         skips_encoder = self.skip_encoder > 0 and rng.random() < self.skip_encoder
         clips = replace(self.clips, augmented_features=None) if skips_encoder else self.clips
         augment = self._draw_augmentation(key.item, rng, skips_encoder)
-        sample = self._read(case, indices, inside | item.is_balanced, clips, augment)
-        if item.is_balanced and not inside.all():
-            _turn_into_context(sample, torch.from_numpy(~inside))
-        return sample | {"features": torch.zeros_like(sample["features"])} if skips_encoder else sample
+        real = is_in_video | item.is_balanced  # mirrored frames count as real
+        sample = self._read(case, indices, real, clips, augment)
+        if item.is_balanced and not is_in_video.all():
+            _unlabel_mirrored_frames(sample, torch.from_numpy(~is_in_video))
+        if skips_encoder:
+            return sample | {"features": torch.zeros_like(sample["features"])}
+        return sample
 
-    def _load_chosen(self, chosen: ChosenClip, usual: ClipKey, rng: np.random.Generator) -> Sample:
-        """Load a clip of a `TrainingMethod`. No cache has its features, so it skips a frozen encoder if it may."""
-        wanted, config = np.array(chosen.frames, np.int64), self.clips.config
-        if wanted.shape != (config.frames,):
-            raise PluginError(f"choose_clips gave a clip of {wanted.size} frames, but clip.frames={config.frames}.")
-        changes = self.augmentation
-        if changes is not None and not chosen.is_augmented:
-            changes = changes.keep_only_patch()
-        augment = None if changes is None else (changes, int(rng.integers(2**31)))
-        if self.skip_encoder and not self.blank_features:
-            self.blank_features = {"features": torch.zeros_like(self[usual]["features"])}
+    def _load_chosen(self, chosen: ChosenClip, replaced_key: ClipKey, rng: np.random.Generator) -> Sample:
+        """Load a clip of a `TrainingMethod`. Its features are not cached, so it skips a frozen encoder if allowed."""
+        requested = np.array(chosen.frames, np.int64)
+        config = self.clips.config
+        if requested.shape != (config.frames,):
+            raise PluginError(f"choose_clips gave a clip of {requested.size} frames, but clip.frames={config.frames}.")
+        augmentation = self.augmentation
+        if augmentation is not None and not chosen.is_augmented:
+            augmentation = augmentation.keep_only_patch()
+        augment = None if augmentation is None else (augmentation, int(rng.integers(2**31)))
+        if self.skip_encoder and not self.blank_features:  # a regular sample gives their shape
+            self.blank_features = {"features": torch.zeros_like(self[replaced_key]["features"])}
         clips = replace(self.clips, features=None, augmented_features=None) if self.skip_encoder else self.clips
-        indices = wanted.clip(0, chosen.case.frames - 1)
-        return self._read(chosen.case, indices, indices == wanted, clips, augment) | self.blank_features
+        indices = requested.clip(0, chosen.case.frames - 1)
+        real = indices == requested
+        return self._read(chosen.case, indices, real, clips, augment) | self.blank_features
 
     def _read(
         self, case: Case, indices: Integers, real: Bools, clips: ClipPlan, augment: tuple[Augmentation, int] | None
@@ -137,10 +144,13 @@ class TrainingClips(Dataset[Sample]):
                 + (trouble(error) or f"{type(error).__name__}: {error}")
             ) from error
 
-    def _draw_augmentation(self, item: int, rng: np.random.Generator, afresh: bool) -> tuple[Augmentation, int] | None:
+    def _draw_augmentation(
+        self, item: int, rng: np.random.Generator, is_uncached: bool
+    ) -> tuple[Augmentation, int] | None:
         """Return the augmentation with its seed. With ``augment.variants``, an item has only that many seeds."""
-        if (self.variants or self.skip_encoder) and not afresh:
-            if not (variant := int(rng.integers(self.variants + 1))):
+        if (self.variants or self.skip_encoder) and not is_uncached:
+            variant = int(rng.integers(self.variants + 1))
+            if variant == 0:  # the clip without augmentation
                 return None
             rng = np.random.default_rng((self.seed, item, variant))
         return None if self.augmentation is None else (self.augmentation, int(rng.integers(2**31)))
@@ -148,15 +158,15 @@ class TrainingClips(Dataset[Sample]):
     def _load_substitute(self, key: ClipKey) -> Sample | None:
         """Return a readable clip of another case than the key's, or None if none is found."""
         failed_case = self.items[key.item].case
-        for item in np.linspace(0, len(self.items) - 1, _SUBSTITUTES_TO_TRY, dtype=int):
+        for item in np.linspace(0, len(self.items) - 1, _MAX_SUBSTITUTE_ATTEMPTS, dtype=int):
             if key.chosen or self.items[item].case != failed_case:
                 with contextlib.suppress(DataError):
                     return self.load(replace(key, item=int(item), chosen=None))
         return None
 
 
-def _turn_into_context(sample: Sample, mirrored: torch.Tensor) -> None:
-    """Let time run forwards in the mirrored frames [T], and drop their targets, which may depend on its direction."""
+def _unlabel_mirrored_frames(sample: Sample, mirrored: torch.Tensor) -> None:
+    """Make time run forwards in the mirrored frames [T], and drop their targets, which may depend on its direction."""
     times = sample["time_s"]
     sample["time_s"] = times[0] + times.diff(prepend=times[:1]).abs().cumsum(0)
     present = sample["frame_targets_present"]
@@ -191,10 +201,10 @@ def start_loader(loader: DataLoader[Sample]) -> Iterator[Batch]:
     That handler raises an error anywhere, even in the middle of a step. Without it, the loss of a worker is noticed
     when the next batch is taken, where the run can still be saved.
     """
-    child_ended = getattr(signal, "SIGCHLD", None)
-    if child_ended is None or threading.current_thread() is not threading.main_thread():
+    sigchld = getattr(signal, "SIGCHLD", None)
+    if sigchld is None or threading.current_thread() is not threading.main_thread():
         return iter(loader)  # PyTorch sets no handler on Windows, or outside the main thread
-    handler = signal.getsignal(child_ended)
+    handler = signal.getsignal(sigchld)
     iterator = iter(loader)
-    signal.signal(child_ended, handler or signal.SIG_DFL)
+    signal.signal(sigchld, handler or signal.SIG_DFL)
     return iterator

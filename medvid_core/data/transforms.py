@@ -17,22 +17,22 @@ LUMA = (0.299, 0.587, 0.114)
 
 
 def positions(points: Array, box: Box, size: Sequence[int]) -> Tensor:
-    """Return where points [T,K,2] of a recording lie in a clip that is cut out of it and resized to ``size``.
+    """Map points [T,K,2] from a recording to a clip that is cropped to ``box`` and resized to ``size``.
 
-    In the recording 0 is the middle of the first pixel, as in `medvid_core.data.cases.Case`. In the result, x and y
-    count from the middle of the picture.
+    In the recording, 0 is the centre of the first pixel, as in `medvid_core.data.cases.Case`. In the result, x and y
+    are in pixels from the centre of the frame.
     """
     corner = np.array([box.left, box.top])
     extent = np.array([box.width, box.height])
-    found = ((points + 0.5 - corner) / extent - 0.5) * np.array([size[1], size[0]])
-    return torch.from_numpy(found.astype(np.float32))
+    centred = ((points + 0.5 - corner) / extent - 0.5) * np.array([size[1], size[0]])
+    return torch.from_numpy(centred.astype(np.float32))
 
 
 def fractions(points: Tensor, size: Sequence[int]) -> Tensor:
-    """Return `positions` as fractions of width and height, from the top left corner; NaN outside of the picture."""
-    found = points / points.new_tensor([size[1], size[0]]) + 0.5
-    inside = ((found >= 0) & (found <= 1)).all(-1, keepdim=True)
-    return torch.where(inside, found, torch.nan)
+    """Convert the result of `positions` to fractions of width and height from the top left; NaN outside the frame."""
+    coordinates = points / points.new_tensor([size[1], size[0]]) + 0.5
+    is_inside = ((coordinates >= 0) & (coordinates <= 1)).all(-1, keepdim=True)
+    return torch.where(is_inside, coordinates, torch.nan)
 
 
 def resize_images(images: Tensor, size: Sequence[int]) -> Tensor:
@@ -44,7 +44,7 @@ def resize_images(images: Tensor, size: Sequence[int]) -> Tensor:
 
 
 def resize_masks(masks: Tensor, size: Sequence[int]) -> Tensor:
-    """Resize [T,H,W]. Each pixel takes the source pixel nearest to its centre, so that masks lie on their images."""
+    """Resize masks [T,H,W] by nearest neighbour of the pixel centres, so that they stay aligned with their images."""
     resized: Tensor = F.interpolate(masks[:, None], tuple(size), mode="nearest-exact")
     return resized[:, 0]
 
@@ -57,33 +57,34 @@ def resize_vectors(vectors: Tensor, size: Sequence[int]) -> Tensor:
 
 def resize_frames(frames: Array, size: Sequence[int]) -> Tensor:
     """Resize uint8 frames [T,H,W,3] to a video [T,3,h,w]."""
-    return _resize_as_decoded(frames, size).contiguous()
+    return _resize_channels_last(frames, size).contiguous()
 
 
 def resize_each(
-    pictures: Iterable[tuple[list[int], Array]],
-    count: int,
+    images: Iterable[tuple[list[int], Array]],
+    num_frames: int,
     box: Box | None,
     size: Sequence[int],
     map_images: Callable[..., Iterable[tuple[int, int]]] = map,
 ) -> tuple[Tensor, tuple[int, int]]:
-    """Crop and resize ``count`` frames, each as it comes from `medvid_core.data.readers.each_image`.
+    """Crop and resize frames one by one, as `medvid_core.data.readers.each_image` yields them.
 
     Returns:
         The video, uint8 [T,3,h,w]; and height and width of the source.
     """
-    video = torch.empty(count, 3, *size, dtype=torch.uint8)
+    video = torch.empty(num_frames, 3, *size, dtype=torch.uint8)
 
-    def resize(numbered: tuple[list[int], Array]) -> tuple[int, int]:
-        places, picture = numbered
-        part = picture if box is None else box.cut_image(picture)
-        video.numpy()[places] = _resize_as_decoded(part[None], size).numpy()
-        return picture.shape[0], picture.shape[1]
+    def resize_into_video(item: tuple[list[int], Array]) -> tuple[int, int]:
+        clip_positions, image = item
+        cropped = image if box is None else box.cut_image(image)
+        video.numpy()[clip_positions] = _resize_channels_last(cropped[None], size).numpy()
+        return image.shape[0], image.shape[1]
 
-    return video, [(0, 0), *map_images(resize, pictures)][-1]
+    source_sizes = list(map_images(resize_into_video, images))
+    return video, source_sizes[-1] if source_sizes else (0, 0)
 
 
-def _resize_as_decoded(frames: Array, size: Sequence[int]) -> Tensor:
+def _resize_channels_last(frames: Array, size: Sequence[int]) -> Tensor:
     """Resize [T,H,W,3] to [T,3,h,w] with the channels last in memory: separating them takes longer than resizing."""
     values = np.require(frames, requirements=["C", "W"]).ravel()  # a single frame may have a stride that hides this
     return resize_images(torch.from_numpy(values).view(frames.shape).permute(0, 3, 1, 2), size)

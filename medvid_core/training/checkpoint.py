@@ -16,14 +16,17 @@ from medvid_core.io.checkpoint import write
 from medvid_core.optional_methods import find_methods
 
 
-def _prefixed(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _add_prefix(prefix: str, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {f"{prefix}/{name}": tensor for name, tensor in tensors.items()}
 
 
 def flatten_optimizer(optimizer: torch.optim.Optimizer) -> dict[str, Tensor]:
-    """Return the state of an optimiser as tensors ``optimizer/<parameter number>/<name>``."""
-    state = optimizer.state_dict()["state"]
-    return {f"optimizer/{n}/{name}": torch.as_tensor(value) for n in state for name, value in state[n].items()}
+    """Return the state of an optimiser as tensors named ``optimizer/<parameter index>/<name>``."""
+    return {
+        f"optimizer/{index}/{name}": torch.as_tensor(value)
+        for index, parameter_state in optimizer.state_dict()["state"].items()
+        for name, value in parameter_state.items()
+    }
 
 
 def save_training(
@@ -46,9 +49,10 @@ def save_training(
         loss: the module that holds the loss's parameters and buffers, if any.
         pack_optimizer: returns the entries that hold the state of the optimiser.
     """
-    tensors = _prefixed("model", model.state_dict()) | pack_optimizer(optimizer)
+    tensors = _add_prefix("model", model.state_dict()) | pack_optimizer(optimizer)
     for prefix, module in (("average", average), ("loss", loss)):
-        tensors |= {} if module is None else _prefixed(prefix, module.state_dict())
-    if find_methods(model).has_stages:
+        if module is not None:
+            tensors |= _add_prefix(prefix, module.state_dict())
+    if find_methods(model).has_stages:  # the network may have frozen or unfrozen parameters during training
         tensors["trainable"] = torch.tensor([weight.requires_grad for weight in model.parameters()])
     write(path, tensors, {"kind": "training", "state": dict(state)})

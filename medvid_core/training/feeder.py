@@ -1,4 +1,4 @@
-"""Bring the clips of each training step from the loader to the device."""
+"""Fetch the micro-batches of each training step from the data loader, and move them to the device."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -30,8 +30,10 @@ class BatchFeeder:
     def load_next_step(self) -> list[Batch]:
         """Return the micro-batches of the next step, normalised and on the device."""
         cache = self.clip_plan.frame_cache
-        if cache and self.trainer.run.main and (remark := cache.remark()):
-            self.trainer.progress.note(str(remark))
+        if cache and self.trainer.run.main:
+            cache_message = cache.remark()
+            if cache_message:
+                self.trainer.progress.note(str(cache_message))
         micro_batches = [self.send(batch) for batch in self._wait_for_micro_batches()]
         if not self.dataset.compact:
             return micro_batches
@@ -50,7 +52,7 @@ class BatchFeeder:
             except RuntimeError:
                 if stop.alone or not stop.asked:
                     raise
-                # The signal has killed the workers too. Load this step anew without them: other processes wait for it.
+                # The signal has killed the workers too. Load this step without them, since other processes wait for it.
                 return _take(iter(self.build_loader(workers=0, pin=False)), count)
 
     def build_loader(self, workers: int, pin: bool) -> DataLoader[Sample]:

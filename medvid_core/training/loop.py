@@ -10,7 +10,7 @@ On a GPU, the host queues the next steps before it reads the loss of the last on
 steps are read and logged before any weights are scored or stored.
 
 A step's batch holds ``train.batch_size`` clips. It is divided among the processes (one for each GPU), and each process
-divides its share into ``train.accumulate`` micro-batches, whose gradients are added up.
+divides its portion into ``train.accumulate`` micro-batches, whose gradients are accumulated.
 
 The order of clips, their augmentation and dropout all follow from the seed and the step number. With the same
 processes and deterministic kernels, a killed run therefore resumes bit for bit from its last checkpoint. The result
@@ -29,7 +29,7 @@ from medvid_core.training.trainer import Trainer
 from medvid_core.training.validate import keep_best, validate
 from medvid_core.training.values import StepValues
 
-_STEPS_AHEAD = 2
+_MAX_UNREAD_STEPS = 2
 """The number of steps that the host may have queued on a GPU without having read their loss."""
 
 
@@ -92,7 +92,7 @@ class _QueuedStep(NamedTuple):
 
 
 class _Schedule:
-    """Counts steps and seconds, and derives the validations and the checkpoints from them."""
+    """Counts steps and seconds, logs finished steps, and triggers validations and checkpoints when they are due."""
 
     def __init__(self, trainer: Trainer) -> None:
         self.trainer = trainer
@@ -103,7 +103,7 @@ class _Schedule:
         self.started_at = time.perf_counter() - self.state.seconds  # as if the run had never been stopped
         self.saved_at_s = self.state.seconds
         self.queued_steps: deque[_QueuedStep] = deque()
-        self.steps_ahead = _STEPS_AHEAD if trainer.accelerator.device.type == "cuda" else 0
+        self.steps_ahead = _MAX_UNREAD_STEPS if trainer.accelerator.device.type == "cuda" else 0
         validation_interval = self.validate_every if trainer.validation_cases else 0
         trainer.progress.start_training(self.last_step, self.state.step, self.epoch_steps, validation_interval)
 
@@ -144,9 +144,9 @@ class _Schedule:
 
     def save_if_due(self, stop_requested: bool) -> None:
         """Save a checkpoint with each validation, before a stop, and every ``train.save_every_s`` seconds."""
-        overdue = self.state.seconds - self.saved_at_s > self.trainer.train.save_every_s
+        is_overdue = self.state.seconds - self.saved_at_s > self.trainer.train.save_every_s
         # Keep `should_save` first in the `or`: it may consult the other processes, so every process must call it.
-        if self.trainer.strategy.should_save(overdue) or self.is_validation_step or stop_requested:
+        if self.trainer.strategy.should_save(is_overdue) or self.is_validation_step or stop_requested:
             self.log_steps()
             self.trainer.save()
             self.saved_at_s = self.state.seconds

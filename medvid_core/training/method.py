@@ -1,4 +1,4 @@
-"""The places at which a plugin may take part in a training step."""
+"""The interface through which a plugin changes what a training step learns from, as in semi-supervised training."""
 
 from collections.abc import Mapping
 
@@ -14,10 +14,10 @@ class TrainingMethod:
     """
 
     def choose_clips(self, step: int) -> Mapping[int, ChosenClip]:
-        """Return the clips that take the places of usual ones in a step, counted from 0.
+        """Return the clips that replace regularly sampled ones in a step, counted from 0.
 
-        The keys are positions in the whole batch, below ``session.batches.batch_size``. Every process must give the
-        same answer. The loader asks some steps ahead, so the answer cannot depend on the weights.
+        The keys are positions in the whole batch, below ``session.batches.batch_size``. Every process must return the
+        same clips. The loader calls this some steps ahead, so the result cannot depend on the weights.
         """
         return {}
 

@@ -2,17 +2,17 @@
 
 `train_step` does the following:
 
-1. It tells the network and the loss which step begins, and lets the trainer's `TrainingMethod` change the clips. It
+1. It calls ``before_step`` of the network and the loss, and lets the trainer's `TrainingMethod` change the clips. It
    drops those that could not be read, and counts the labels in what remains, over all processes.
-2. It passes each micro-batch forward and backward, so that the gradients add up. If the GPU's memory runs out,
+2. It passes each micro-batch forward and backward, so that the gradients accumulate. If the GPU's memory runs out,
    `Trainer.run_passes` may begin again with smaller micro-batches.
-3. It limits the norm of the gradients if asked to, and updates the weights and their moving average.
+3. It clips the gradients if that is configured, and updates the weights and their exponential moving average (EMA).
 
-Nothing in a step waits for a GPU. The values to log come back later (`medvid_core.training.values`).
+A step never synchronises with the GPU. The values to log are read later (`medvid_core.training.values`).
 
-A loss has one or more named parts, such as Dice and cross-entropy. Before the forward pass, ``loss.counts(batch)``
-gives a *count* for each part, such as the number of labelled pixels. After it, ``loss(outputs, batch)`` gives a *sum*,
-such as the cross-entropy summed over these pixels. The step minimises the total of sum / count over the parts, where
+A loss has one or more named terms, such as Dice and cross-entropy. Before the forward pass, ``loss.counts(batch)``
+gives a *count* for each term, such as the number of labelled pixels. After it, ``loss(outputs, batch)`` gives a *sum*,
+such as the cross-entropy summed over these pixels. The step minimises the total of sum / count over the terms, where
 each count covers the whole batch. Averaging the micro-batches' own means instead would make the result depend on how
 the batch is divided, because clips have different numbers of labels. (Batch normalisation, if a network has it, still
 sees one micro-batch at a time.)
@@ -38,7 +38,7 @@ from medvid_core.data.batches import drop_clips
 from medvid_core.errors import PluginError
 from medvid_core.runtime.transfers import copy_tensors, send
 from medvid_core.training.trainer import Trainer
-from medvid_core.training.unreadable import list_changes, record_changes
+from medvid_core.training.unreadable import list_readability_changes, record_readability_changes
 from medvid_core.training.values import StepValues
 
 
@@ -58,7 +58,7 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
 
     Args:
         trainer: the network, the loss, the optimiser and the settings.
-        micro_batches: this process's share of the step's clips.
+        micro_batches: this process's portion of the step's clips.
         lr: the learning rate of this step.
         stop: whether this process was asked to stop.
 
@@ -69,7 +69,7 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     _set_learning_rate(trainer, lr)
     for listener in trainer.listeners:
         listener.announce_step(step, trainer.batches.last_step)
-    micro_batches = [_change_batch(trainer, batch, number) for number, batch in enumerate(micro_batches)]
+    micro_batches = [_change_batch(trainer, batch, index) for index, batch in enumerate(micro_batches)]
     losses, counts, stop_requested = trainer.run_passes(partial(compute_gradients, trainer, stop=stop), micro_batches)
     trainer.strategy.share_gradients()
     gradient_norm = trainer.run_update(update_weights, trainer, lr)
@@ -78,74 +78,84 @@ def train_step(trainer: Trainer, micro_batches: list[Batch], lr: float, stop: bo
     for listener in trainer.listeners:
         listener.report_step(step + 1)
     if trainer.average is not None:
-        update_average(trainer.average, trainer.network, average_decay(trainer.train.ema, step))
+        update_ema(trainer.average, trainer.network, compute_ema_decay(trainer.train.ema, step))
     return values, stop_requested
 
 
 def compute_gradients(
     trainer: Trainer, micro_batches: list[Batch], stop: bool = False
 ) -> tuple[dict[str, Tensor], dict[str, Tensor], bool]:
-    """Add the gradients of a step. Return this process's parts of the loss, their counts, and whether any must stop."""
+    """Accumulate the gradients of a step.
+
+    Returns:
+        This process's contribution to each loss term; the terms' label counts; and whether any process must stop.
+    """
     cleaned, counts, stop_requested = _synchronize_batches(trainer, micro_batches, stop)
-    return trainer.run_accumulation(_accumulate_gradients, trainer, cleaned, counts), counts, stop_requested
+    losses = trainer.run_accumulation(_accumulate_gradients, trainer, cleaned, counts)
+    return losses, counts, stop_requested
 
 
 # -- 1. Agreeing on the clips and their counts -------------------------------------------------------------------------
 
 
-def _change_batch(trainer: Trainer, batch: Batch, number: int) -> Batch:
+def _change_batch(trainer: Trainer, batch: Batch, micro_batch_index: int) -> Batch:
+    """Apply the `TrainingMethod` to a micro-batch, with reproducible random numbers."""
     accelerator = trainer.accelerator
     step = trainer.state.step
-    seed = compute_step_seed(trainer.seed, step, number, accelerator.process_index)
+    seed = compute_step_seed(trainer.seed, step, micro_batch_index, accelerator.process_index)
     _set_seed(seed + 1, accelerator.device)  # dropout gets the seed itself
     return trainer.method.change_batch(batch, step)
 
 
 def _synchronize_batches(
-    trainer: Trainer, micro_batches: list[Batch], stop_asked_here: bool
+    trainer: Trainer, micro_batches: list[Batch], is_stop_requested: bool
 ) -> tuple[list[MicroBatch], dict[str, Tensor], bool]:
     """Let all processes drop the clips of the same damaged cases, and add up their loss counts.
 
     Returns:
-        The cleaned micro-batches; the count of each part of the loss over the whole batch, at least 1; and whether any
+        The cleaned micro-batches; the count of each loss term over the whole batch, at least 1; and whether any
         process was asked to stop.
     """
     accelerator = trainer.accelerator
-    changes = list_changes(trainer, micro_batches)
+    changes = list_readability_changes(trainer, micro_batches)
     cleaned = _drop_damaged_clips(trainer, micro_batches)
     local_counts = _count_labels(trainer, cleaned)
-    # A loss may leave out a part for which a batch has no labels, so processes may name different parts. They name the
-    # same ones if their largest and smallest checksum are equal. Since max(-x) gives the smallest, one reduction, which
-    # stays on the CPU, answers all three questions: whether to stop, whether a case failed, and whether parts differ.
+    # A loss may omit a term for which a batch has no labels, so the terms may differ between processes. They are the
+    # same if the largest and the smallest checksum are equal. Since max(-x) gives the smallest, one reduction on the
+    # CPU finds out all three things: whether to stop, whether a case has failed, and whether the terms differ.
     checksum = zlib.crc32(repr(sorted(local_counts)).encode())
     with trainer.stop.waiting():  # for the slowest process to load its clips
-        any_stop, any_change, largest, minus_smallest = accelerator.reduce_max(
-            [int(stop_asked_here), len(changes), checksum, -checksum]
+        any_stop, any_change, max_checksum, negated_min_checksum = accelerator.reduce_max(
+            [int(is_stop_requested), len(changes), checksum, -checksum]
         )
     if any_change:
-        record_changes(trainer, changes)
+        record_readability_changes(trainer, changes)
         cleaned = _drop_damaged_clips(trainer, micro_batches)
         local_counts = _count_labels(trainer, cleaned)
-    if any_change or largest != -minus_smallest:
-        parts = sorted({part for names in accelerator.gather_objects(list(local_counts)) for part in names})
+    if any_change or max_checksum != -negated_min_checksum:
+        terms = sorted({term for names in accelerator.gather_objects(list(local_counts)) for term in names})
     else:
-        parts = sorted(local_counts)
+        terms = sorted(local_counts)
     zero = torch.zeros((), device=accelerator.device)
-    counts = _sum_over_processes(trainer, torch.stack([local_counts.get(part, zero) for part in parts] or [zero]))
-    return cleaned, dict(zip(parts, counts.clamp(min=1).unbind(), strict=False)), bool(any_stop)
+    stacked_counts = torch.stack([local_counts.get(term, zero) for term in terms] or [zero])
+    counts = _sum_over_processes(trainer, stacked_counts).clamp(min=1)
+    return cleaned, dict(zip(terms, counts.unbind(), strict=False)), bool(any_stop)
 
 
 def _drop_damaged_clips(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[MicroBatch]:
     cleaned = []
-    lost = trainer.state.damaged.keys() - trainer.state.unavailable
+    damaged_ids = trainer.state.damaged.keys() - trainer.state.unavailable
     for batch in micro_batches:
-        rest = drop_clips(batch, lost)
-        cleaned.append(MicroBatch(batch, is_usable=False) if rest is None else MicroBatch(rest, is_usable=True))
+        readable = drop_clips(batch, damaged_ids)
+        if readable is None:
+            cleaned.append(MicroBatch(batch, is_usable=False))
+        else:
+            cleaned.append(MicroBatch(readable, is_usable=True))
     return cleaned
 
 
 def _count_labels(trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> dict[str, Tensor]:
-    """Return the count of each part of the loss, added up over this process's micro-batches, on the device.
+    """Return the label count of each loss term, summed over this process's micro-batches, on the device.
 
     Raises:
         PluginError: the loss does not return a dict of single numbers.
@@ -154,12 +164,12 @@ def _count_labels(trainer: Trainer, micro_batches: Sequence[MicroBatch]) -> dict
     method = f"counts(batch) of the loss {trainer.loss_name!r}"
     expected = "how many each part is averaged over, {'part': tensor []}"
     for batch, is_usable in micro_batches:
-        for part, returned in mapping_of(trainer.loss.counts(batch), method, expected).items():
+        for term, returned in mapping_of(trainer.loss.counts(batch), method, expected).items():
             count = send(returned, trainer.accelerator.device, torch.float32)
             if count.numel() != 1:
-                raise PluginError(f"{method} returned {part!r} as {list(count.shape)}; it must be a scalar.")
+                raise PluginError(f"{method} returned {term!r} as {list(count.shape)}; it must be a scalar.")
             count = count.reshape(()) if is_usable else count.new_zeros(())
-            total[part] = total[part] + count if part in total else count
+            total[term] = total[term] + count if term in total else count
     return total
 
 
@@ -174,28 +184,36 @@ def _sum_over_processes(trainer: Trainer, numbers: Tensor) -> Tensor:
 def _accumulate_gradients(
     trainer: Trainer, micro_batches: Sequence[MicroBatch], counts: Mapping[str, Tensor]
 ) -> dict[str, Tensor]:
-    """Pass each micro-batch forward and backward, and return this process's share of each part of the loss."""
+    """Pass each micro-batch forward and backward, and return this process's contribution to each loss term."""
     total: dict[str, Tensor] = {}
-    for number, (batch, is_usable) in enumerate(micro_batches):
-        statistics = prepare_pass(trainer, batch, is_usable, number)
-        is_last = number == len(micro_batches) - 1  # processes exchange gradients only after the last one
-        with contextlib.nullcontext() if is_last else trainer.accelerator.no_sync(trainer.model), statistics:
+    for index, (batch, is_usable) in enumerate(micro_batches):
+        batch_norm_context = prepare_pass(trainer, batch, is_usable, index)
+        is_last = index == len(micro_batches) - 1  # processes exchange gradients only after the last one
+        sync_context = contextlib.nullcontext() if is_last else trainer.accelerator.no_sync(trainer.model)
+        with sync_context, batch_norm_context:
             if is_usable:
                 losses = trainer.run_micro_batch(backpropagate, trainer, batch, counts)
             else:
                 losses = backpropagate(trainer, batch, counts, is_usable=False)
-        for part, value in losses.items():
-            total[part] = total[part] + value if part in total else value
+        for term, value in losses.items():
+            total[term] = total[term] + value if term in total else value
     return total
 
 
-def prepare_pass(trainer: Trainer, batch: Batch, is_usable: bool, number: int) -> AbstractContextManager[object]:
-    """Seed the pass of a step's micro-batch ``number``, and return the context in which to run it."""
+def prepare_pass(
+    trainer: Trainer, batch: Batch, is_usable: bool, micro_batch_index: int
+) -> AbstractContextManager[object]:
+    """Seed the forward pass of a micro-batch, and return the context in which to run it.
+
+    That context freezes batch normalisation if unreadable clips have left too little to compute statistics from.
+    """
     accelerator = trainer.accelerator
-    seed = compute_step_seed(trainer.seed, trainer.state.step, number, accelerator.process_index)
+    seed = compute_step_seed(trainer.seed, trainer.state.step, micro_batch_index, accelerator.process_index)
     _set_seed(seed, accelerator.device)
-    is_left_alone = len(batch["case_id"]) == 1 < trainer.batches.clips_at_once  # the other clips were unreadable
-    return contextlib.nullcontext() if is_usable and not is_left_alone else freeze_batch_norms(trainer.model)
+    is_single_survivor = len(batch["case_id"]) == 1 and trainer.batches.clips_at_once > 1
+    if not is_usable or is_single_survivor:
+        return freeze_batch_norms(trainer.model)
+    return contextlib.nullcontext()
 
 
 def backpropagate(
@@ -205,12 +223,13 @@ def backpropagate(
     sums = _compute_loss(trainer, batch, counts)
     losses = {term: value / counts[term] if is_usable else 0 * value for term, value in sums.items()}
     # The gradients of the processes will be averaged. Multiply by their number to get the sum.
-    trainer.strategy.backward(torch.stack(list(losses.values())).sum() * trainer.accelerator.num_processes)
+    total_loss = torch.stack(list(losses.values())).sum()
+    trainer.strategy.backward(total_loss * trainer.accelerator.num_processes)
     return {term: value.detach() for term, value in losses.items()}
 
 
 def _compute_loss(trainer: Trainer, batch: Batch, counts: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Run the network, and return the sum of each part of the loss. ``counts`` only tells which parts may occur."""
+    """Run the network, and return the sum of each loss term. ``counts`` is only used to check the terms' names."""
     with trainer.accelerator.autocast(), describe_batch_on_error(batch):
         outputs = convert_to_fp32(trainer.model(batch))
     if trainer.state.step == 0:
@@ -224,8 +243,13 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
 
     The block must include the backward pass, in which gradient checkpointing repeats the forward pass.
     """
-    norms = [each for each in network.modules() if isinstance(each, nn.modules.batchnorm._BatchNorm) and each.training]
-    norms = [each for each in norms if not isinstance(each, nn.SyncBatchNorm)]  # the other processes wait in these
+    norms = [
+        module
+        for module in network.modules()
+        if isinstance(module, nn.modules.batchnorm._BatchNorm)
+        and module.training
+        and not isinstance(module, nn.SyncBatchNorm)  # the other processes would wait for this one in vain
+    ]
     try:
         yield [norm.eval() for norm in norms]
     finally:
@@ -233,9 +257,9 @@ def freeze_batch_norms(network: nn.Module) -> Iterator[list[nn.Module]]:
             norm.train()
 
 
-def compute_step_seed(seed: int, step: int, micro: int, rank: int) -> int:
-    """Return the seed for dropout and the like, for micro-batch number ``micro`` of the process ``rank``."""
-    return int(np.random.SeedSequence([seed, step, micro, rank]).generate_state(1, np.uint64)[0] >> 1)
+def compute_step_seed(seed: int, step: int, micro_batch_index: int, rank: int) -> int:
+    """Return the seed for dropout and other random operations in one micro-batch of the process ``rank``."""
+    return int(np.random.SeedSequence([seed, step, micro_batch_index, rank]).generate_state(1, np.uint64)[0] >> 1)
 
 
 def _set_seed(seed: int, device: torch.device) -> None:
@@ -251,13 +275,13 @@ def _set_seed(seed: int, device: torch.device) -> None:
 
 
 def update_weights(trainer: Trainer, lr: float | Tensor) -> Tensor:
-    """Let the optimiser take its step, and return the norm that the gradients had.
+    """Clip the gradients, take an optimiser step, and return the gradient norm before clipping.
 
     A CUDA graph passes the learning rate as a tensor, so that it can change between replays.
     """
     if isinstance(lr, Tensor):
         _set_learning_rate(trainer, lr)
-    gradient_norm = _limit_gradient_norm(trainer)
+    gradient_norm = _clip_gradients(trainer)
     trainer.optimizer.step()
     return gradient_norm
 
@@ -267,12 +291,12 @@ def _set_learning_rate(trainer: Trainer, lr: float | Tensor) -> None:
         group["lr"] = lr * group.get("lr_scale", 1.0)
 
 
-def _limit_gradient_norm(trainer: Trainer) -> Tensor:
+def _clip_gradients(trainer: Trainer) -> Tensor:
     """Return the norm of the gradients, and scale them down if it exceeds ``optimizer.clip_norm`` (0: no limit)."""
     accelerator = trainer.accelerator
-    limit = trainer.clip_norm
-    if limit or trainer.strategy.is_sharded:  # only this call can find the norm of sharded gradients
-        norm = accelerator.clip_grad_norm_(trainer.parameters, limit or math.inf)
+    max_norm = trainer.clip_norm
+    if max_norm or trainer.strategy.is_sharded:  # only this call can find the norm of sharded gradients
+        norm = accelerator.clip_grad_norm_(trainer.parameters, max_norm or math.inf)
         return cast(Tensor, norm.full_tensor() if hasattr(norm, "full_tensor") else norm)
     accelerator.unscale_gradients()
     return nn.utils.get_total_norm([weight.grad for weight in trainer.parameters if weight.grad is not None])
@@ -290,22 +314,22 @@ def _collect_logged_values(
     summed = _sum_over_processes(trainer, torch.stack([losses.get(term, zero) for term in terms]))
     numbers = torch.cat([summed, send(gradient_norm, summed.device)[None]])
     case_ids = [case_id for batch in micro_batches for case_id in batch["case_id"]]
-    values = StepValues(trainer, numbers, terms, own_terms=list(losses), case_ids=case_ids)
+    values = StepValues(trainer, numbers, terms, local_terms=list(losses), case_ids=case_ids)
     if not numbers.is_cuda:  # nothing is gained by reading them later
         values.read()
     return values
 
 
-def average_decay(decay: float, step: int) -> float:
-    """Return the decay of the moving average after ``step`` steps: lower at first, or it would keep the random start.
+def compute_ema_decay(decay: float, step: int) -> float:
+    """Return the EMA decay after ``step`` steps. It warms up, so that the average forgets the initial weights.
 
     min(decay, (1 + step) / (10 + step)), as in TensorFlow's ``ExponentialMovingAverage`` and timm's ``ModelEmaV3``.
     """
     return min(decay, (1 + step) / (10 + step))
 
 
-def update_average(average: nn.Module, network: nn.Module, decay: float) -> None:
-    """Move the average of the parameters; buffers are copied."""
+def update_ema(average: nn.Module, network: nn.Module, decay: float) -> None:
+    """Update the EMA of the network's parameters in place, and copy its buffers."""
     with torch.no_grad():
         get_ema_multi_avg_fn(decay)([*average.parameters()], [*network.parameters()], None)  # type: ignore[no-untyped-call]
         copy_tensors([*average.buffers()], [*network.buffers()])

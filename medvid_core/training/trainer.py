@@ -1,8 +1,8 @@
-"""What the training loop works with.
+"""The objects that the training loop works with.
 
 - `Trainer` holds the clips, the network, the loss, the optimiser and the scorer.
 - `State` is its progress, which checkpoints store beside the weights.
-- `Strategy` is where several processes work together.
+- `Strategy` is the interface to distributed training.
 """
 
 import math
@@ -47,7 +47,7 @@ class State:
         seconds: the time spent on training, also before the run was resumed.
         scaler: the state of the gradient scaler; empty unless the precision is fp16.
         damaged: the training cases that could not be read, as case id → reason. Training ignores their clips.
-        unavailable: those of them that the file system has failed to deliver. They count again once they can be read.
+        unavailable: those of them whose failure lies with the file system. They are used again once they can be read.
         validation_due: whether the run was stopped before it finished the validation that follows ``step``.
         is_ended_early: whether `Trainer.between_steps` has made ``step`` the last.
     """
@@ -65,7 +65,7 @@ class State:
 
 
 class Strategy:
-    """How a network is trained by one process. A subclass joins several, which then call each method together.
+    """The training strategy for a single process. Subclasses add DDP or sharding; all processes call them together.
 
     Attributes:
         is_sharded: whether each process holds only a part of the weights and their gradients.
@@ -81,10 +81,10 @@ class Strategy:
         self.accelerator.backward(loss)
 
     def share_gradients(self) -> None:
-        """Exchange those gradients of a step that `backward` has not."""
+        """All-reduce those gradients of a step that `backward` has not synchronised."""
 
     def gather_weights(self, network: nn.Module) -> nn.Module:
-        """Return a network that each process can run alone."""
+        """Return the network with unsharded weights, so that each process can run it alone."""
         return network
 
     def should_save(self, due: bool) -> bool:
@@ -98,13 +98,13 @@ class Strategy:
 
 @dataclass(frozen=True, kw_only=True)
 class RunContext:
-    """Where one process of a run computes and writes, and how far it has come.
+    """The device, output folder, display and progress of one process of a run.
 
     Attributes:
         accelerator: Accelerate's interface to the device and to the other processes.
-        run: writes the run's folder. Only the main process really writes, and ``run.main`` tells whether this is it.
+        run: writes the run's folder. Only the main process really writes; there, ``run.main`` is true.
         progress: shows the progress and the messages.
-        stop: handles Ctrl-C and SIGTERM. ``stop.asked`` tells whether one has arrived; the loop then finishes its step,
+        stop: handles Ctrl-C and SIGTERM. ``stop.asked`` is true once one has arrived; the loop then finishes its step,
             saves and ends. Code inside ``stop.waiting()`` changes no weights, so a single process (``stop.alone``) is
             interrupted there at once. Code inside ``stop.writing()`` is given time to finish its file.
         state: the progress so far.
@@ -129,37 +129,38 @@ class Trainer(RunContext):
     """Everything that the training loop needs. Each process has a trainer of its own.
 
     Attributes:
-        seed: every random draw of a step follows from it.
+        seed: the seed from which all random numbers of a step are derived.
         train: the settings of the loop.
         dataset: loads the training clips.
-        batches: which of them this process loads in each step, up to ``batches.last_step``.
+        batches: the batch sampler, which gives this process's clips for each step up to ``batches.last_step``.
         network: the PyTorch module as the plugin built it.
-        model: what a step calls: ``network`` itself, or a wrapper such as DistributedDataParallel.
-        outputs: what it predicts.
-        loss: gives a count and a sum for each of its parts; see `medvid_core.training.step`.
-        loss_name: names it in errors.
+        model: the module that a step calls: ``network`` itself, or a wrapper such as DistributedDataParallel.
+        outputs: what the network predicts.
+        loss: gives a count and a sum for each of its terms; see `medvid_core.training.step`.
+        loss_name: the name of the loss, for error messages.
         optimizer: the optimiser. A parameter group may have a factor on the learning rate, ``lr_scale``.
-        clip_norm: the limit on the gradients' norm; 0 for none.
-        learning_rate: gives the rate of a step, counted from 0.
-        strategy: how the processes work together.
-        validation_cases: the videos that choose the best weights. Without any, the last ones are kept.
-        scorer: scores them. Its first metric chooses.
+        clip_norm: the maximum gradient norm; 0 for no clipping.
+        learning_rate: the schedule, which maps a step (counted from 0) to its learning rate.
+        strategy: the distributed training strategy.
+        validation_cases: the videos on which the best weights are selected. Without any, the last weights are kept.
+        scorer: scores these videos. Its first metric selects the best weights.
         higher_is_better: whether larger values of that metric are better.
-        observers: are told about each step and each validation.
+        observers: the plugins and callbacks that are notified of each step and each validation.
         workers: the number of processes that load clips; 0 loads them in this one.
         method: chooses clips and changes batches.
-        listeners: the optional methods of all that are told about each step, such as the network.
-        average: the moving average of the network's weights, if one is kept.
+        listeners: the objects with ``before_step`` or ``after_step`` methods, such as the network and the loss.
+        average: the exponential moving average of the network's weights, if one is kept.
         loss_module: holds the loss's parameters and buffers, which are trained and stored; None if it has none.
         base: the file that holds the frozen weights, if model files store only the trained ones.
-        run_passes: calls a function on a step's micro-batches. It may divide them further if memory runs out.
-        run_accumulation: calls the function that adds up their gradients. It may give it another loss.
+        run_passes: calls a function on a step's micro-batches. It may divide them further if memory runs out. This
+            and the following fields are extension points, whose defaults give plain training.
+        run_accumulation: calls the function that accumulates their gradients. It may substitute another loss.
         run_micro_batch: calls `medvid_core.training.step.backpropagate`, or replays a CUDA graph of it.
         run_update: does the same for `medvid_core.training.step.update_weights`.
         pack_optimizer: returns the entries of a checkpoint that hold the state of the optimiser.
         after_saving: is called whenever a checkpoint has been written.
         between_steps: is called before the first step and after each, with a function that logs the queued steps.
-        explain_divergence: says why the loss or the gradient of a step, counted from 1, is not finite.
+        explain_divergence: returns the likely cause of a non-finite loss or gradient at a step, counted from 1.
     """
 
     seed: int
@@ -202,7 +203,8 @@ class Trainer(RunContext):
     @cached_property
     def parameters(self) -> list[nn.Parameter]:
         """The parameters of ``model`` and the loss, listed once: walking through a large network takes time."""
-        return [*self.model.parameters(), *(() if self.loss_module is None else self.loss_module.parameters())]
+        loss_parameters = () if self.loss_module is None else self.loss_module.parameters()
+        return [*self.model.parameters(), *loss_parameters]
 
     def save(self) -> None:
         """Write the checkpoint from which the run can resume."""

@@ -1,6 +1,6 @@
 """Keep track of the training cases that cannot be read.
 
-Their clips keep their places in the epoch and are dropped after loading, so that the order of the others stays.
+Their clips are still sampled, and are dropped after loading, so that the order of the other clips does not change.
 """
 
 from collections.abc import Sequence
@@ -9,38 +9,42 @@ from medvid_core.cases import Batch
 from medvid_core.errors import DataError
 from medvid_core.training.trainer import Trainer
 
-Change = tuple[str, str, bool]
-"""The id of a case; why it cannot be read, or nothing if it can be read again; and whether that reason may pass."""
+ReadabilityChange = tuple[str, str, bool]
+"""The id of a case; why it cannot be read (empty if it is readable again); and whether the failure may be temporary."""
 
 
-def list_changes(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[Change]:
+def list_readability_changes(trainer: Trainer, micro_batches: Sequence[Batch]) -> list[ReadabilityChange]:
     """Return the cases in these batches that have newly failed, and those that are available again."""
     state = trainer.state
     changes = []
     for batch in micro_batches:
-        may_pass = batch.get("is_unavailable", [False] * len(batch["case_id"]))
-        for case_id, problem, is_unavailable in zip(batch["case_id"], batch["problem"], may_pass, strict=True):
-            has_failed = problem and case_id not in state.damaged
-            if has_failed or (case_id in state.unavailable and not is_unavailable):
-                changes.append((case_id, DataError.conceal(problem), is_unavailable))  # a worker has not
+        unavailable_flags = batch.get("is_unavailable", [False] * len(batch["case_id"]))
+        for case_id, problem, is_unavailable in zip(batch["case_id"], batch["problem"], unavailable_flags, strict=True):
+            has_newly_failed = problem and case_id not in state.damaged
+            is_available_again = case_id in state.unavailable and not is_unavailable
+            if has_newly_failed or is_available_again:
+                # Loader workers do not pseudonymise their messages, so that is done here.
+                changes.append((case_id, DataError.conceal(problem), is_unavailable))
     return changes
 
 
-def record_changes(trainer: Trainer, own: Sequence[Change]) -> None:
-    """Record the changes that any process has found.
+def record_readability_changes(trainer: Trainer, local_changes: Sequence[ReadabilityChange]) -> None:
+    """Gather the changes from all processes, and record them in the trainer's state and the run's notes.
 
     Raises:
         DataError: no training case is left.
     """
     state = trainer.state
     step = trainer.state.step + 1
-    changes = sorted(change for found in trainer.accelerator.gather_objects(own) for change in found)
-    for case_id, problem, may_pass in {change[0]: change for change in changes}.values():
-        others = tuple(each for each in state.unavailable if each != case_id)
-        state.unavailable = (*others, case_id) if may_pass else others
+    changes_by_process = trainer.accelerator.gather_objects(local_changes)
+    changes = sorted(change for process_changes in changes_by_process for change in process_changes)
+    last_change_by_case = {change[0]: change for change in changes}
+    for case_id, problem, is_temporary in last_change_by_case.values():
+        other_ids = tuple(other_id for other_id in state.unavailable if other_id != case_id)
+        state.unavailable = (*other_ids, case_id) if is_temporary else other_ids
         if problem:
             state.damaged[case_id] = problem
-            until = ", until it can be read" if may_pass else ""
+            until = ", until it can be read" if is_temporary else ""
             trainer.note(f"left out {case_id} from step {step} on{until}: {problem}")
         else:
             del state.damaged[case_id]

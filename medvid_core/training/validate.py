@@ -14,11 +14,13 @@ from medvid_core.training.trainer import RunContext, Trainer
 
 
 def score_and_record(
-    context: RunContext, scorer: PlainScorer, model: nn.Module, cases: Sequence[Case], what: str
+    context: RunContext, scorer: PlainScorer, model: nn.Module, cases: Sequence[Case], title: str
 ) -> list[CaseRow]:
-    """Score cases, and record those that cannot be read. ``what`` is the title of the progress bar."""
+    """Score cases under a progress bar with this ``title``, and record those that cannot be read."""
     with context.stop.waiting():
-        rows = score_cases(model, cases, scorer, context.accelerator, lambda mine: context.progress.track(mine, what))
+        rows = score_cases(
+            model, cases, scorer, context.accelerator, lambda local_cases: context.progress.track(local_cases, title)
+        )
     for line in scorer.list_problems(cases, rows):
         context.note(line)
     readable = {row["case_id"] for row in rows} - context.state.damaged.keys()
@@ -27,15 +29,16 @@ def score_and_record(
 
 
 def validate(trainer: Trainer) -> None:
-    """Score the validation cases, and keep the weights if they are the best. If interrupted, it stays due."""
+    """Score the validation cases, and save the weights if they are the best. If interrupted, it runs on resumption."""
     network = trainer.strategy.gather_weights(trainer.scored_network)
-    if (summary := _validation_summary(trainer, network)) is not None:
+    summary = _validation_summary(trainer, network)
+    if summary is not None:
         _compare_with_best(trainer, network, summary)
     trainer.state.validation_due = False
 
 
 def _validation_summary(trainer: Trainer, network: nn.Module) -> dict[str, float] | None:
-    """Score and log the validation cases. If there are none to score, keep the last weights in want of better."""
+    """Score and log the validation cases. If none can be scored, return None and fall back on the last weights."""
     state = trainer.state
     cases = trainer.validation_cases
     if not cases:
@@ -44,11 +47,11 @@ def _validation_summary(trainer: Trainer, network: nn.Module) -> dict[str, float
     try:
         rows = score_and_record(trainer, trainer.scorer, network, cases, "validation")
         summary = trainer.scorer.summarise(rows)
-    except DataError as error:  # this costs the choice of a checkpoint, not the run
-        chosen = not math.isnan(state.best) and not trainer.run.record.get("keeps_last")
-        kept = "those of earlier steps stay the best" if chosen else "the last weights are kept"
-        trainer.note(f"validation is not possible, so {kept}: {error}")
-        if not chosen:
+    except DataError as error:  # training goes on, but no checkpoint can be selected
+        has_best_weights = not math.isnan(state.best) and not trainer.run.record.get("keeps_last")
+        consequence = "those of earlier steps stay the best" if has_best_weights else "the last weights are kept"
+        trainer.note(f"validation is not possible, so {consequence}: {error}")
+        if not has_best_weights:
             keep_best(trainer, network)
         return None
     trainer.run.log(kind="evaluation", split="val", step=state.step, **summary)
@@ -61,24 +64,27 @@ def _validation_summary(trainer: Trainer, network: nn.Module) -> dict[str, float
 def _compare_with_best(trainer: Trainer, network: nn.Module, summary: dict[str, float]) -> None:
     """Keep the weights if the first metric has improved; otherwise, count towards an early stop."""
     state = trainer.state
-    first = trainer.scorer.metrics[0]
-    name = first.name
-    value = first.criterion(summary)
+    metric = trainer.scorer.metrics[0]
+    name = metric.name
+    value = metric.criterion(summary)
     if math.isnan(value):
-        kept = "the last is kept" if math.isnan(state.best) else "the best so far is kept"
+        consequence = "the last is kept" if math.isnan(state.best) else "the best so far is kept"
         trainer.note(
-            f"{name} of the validation cases is not defined, so it cannot choose a checkpoint: {kept}. "
+            f"{name} of the validation cases is not defined, so it cannot choose a checkpoint: {consequence}. "
             "Choose another first metric (metrics=[…]), or more validation cases (split.val)"
         )
-    better = value > state.best if trainer.higher_is_better else value < state.best
-    if better or math.isnan(state.best) or trainer.run.record.get("keeps_last"):
-        state.best, state.best_step, state.without_improvement = value, state.step, 0
+    has_improved = value > state.best if trainer.higher_is_better else value < state.best
+    if has_improved or math.isnan(state.best) or trainer.run.record.get("keeps_last"):
+        state.best = value
+        state.best_step = state.step
+        state.without_improvement = 0
         keep_best(trainer, network)
     else:
         state.without_improvement += 1
-    charged = " with failed cases" if abs(value - summary.get(name, math.nan)) > 0 else ""
-    best = f"best {state.best:.4f} at step {state.best_step}"
-    trainer.progress.say(f"step {state.step}: validation {name} {value:.4f}{charged} ({best})", "detail")
+    # The criterion differs from the reported metric if it has a penalty for cases on which the metric failed.
+    penalty_text = " with failed cases" if abs(value - summary.get(name, math.nan)) > 0 else ""
+    best_text = f"best {state.best:.4f} at step {state.best_step}"
+    trainer.progress.say(f"step {state.step}: validation {name} {value:.4f}{penalty_text} ({best_text})", "detail")
     trainer.progress.show_score(name, value)
 
 

@@ -1,4 +1,4 @@
-"""The numbers that a training step reports. Reading them is the only place where training waits for a GPU."""
+"""The values that a training step logs. Reading them is the only point at which training synchronises with a GPU."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -11,10 +11,10 @@ from medvid_core.training.trainer import Trainer
 
 
 class StepValues:
-    """The loss and the gradient norm of a step, on their way from the device.
+    """The loss and the gradient norm of a step, which are copied from the device asynchronously.
 
     Args:
-        trainer: has taken the step, and not yet counted it.
+        trainer: the trainer after the step, but before its step counter is advanced.
         numbers: each term of the loss over all processes, followed by the gradient norm.
         terms: the names of these terms.
         own_terms: those that this process has computed, in the loss's own order.
@@ -22,13 +22,18 @@ class StepValues:
     """
 
     def __init__(
-        self, trainer: Trainer, numbers: Tensor, terms: Sequence[str], own_terms: Sequence[str], case_ids: Sequence[str]
+        self,
+        trainer: Trainer,
+        numbers: Tensor,
+        terms: Sequence[str],
+        local_terms: Sequence[str],
+        case_ids: Sequence[str],
     ) -> None:
         self._trainer = trainer
         self._step = trainer.state.step + 1
         self._numbers = PendingCopy(numbers)
         self._terms = terms
-        self._own_terms = own_terms
+        self._local_terms = local_terms
         self._case_ids = case_ids
 
     def read(self) -> dict[str, float]:
@@ -39,9 +44,12 @@ class StepValues:
         """
         *losses, norm = self._numbers.read().tolist()
         by_term = dict(zip(self._terms, losses, strict=True))
-        computed_terms = (*self._own_terms, *(term for term in self._terms if by_term[term]))
+        computed_terms = (*self._local_terms, *(term for term in self._terms if by_term[term]))
         logged = {term: by_term[term] for term in computed_terms}
-        values = {"loss": sum(logged.values()), **(logged if len(logged) > 1 else {}), "grad_norm": norm}
+        values = {"loss": sum(logged.values())}
+        if len(logged) > 1:
+            values.update(logged)
+        values["grad_norm"] = norm
         self._check_finite(values)
         return values
 

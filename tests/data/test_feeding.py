@@ -51,7 +51,7 @@ def test_normalising_gives_the_same_bits_on_every_device():
     video, spec = torch.randint(256, (2, 5, 3, 200, 200), dtype=torch.uint8), ClipSpec()
     expected = (video.float() / 255 - torch.tensor(spec.mean).view(3, 1, 1)) / torch.tensor(spec.std).view(3, 1, 1)
     assert torch.equal(batches.normalised(video, spec), expected)
-    assert torch.equal(batches._looked_up(video, spec), expected)
+    assert torch.equal(batches._normalise_by_lookup(video, spec), expected)
 
 
 def test_a_large_batch_is_aligned_and_can_be_handed_over():

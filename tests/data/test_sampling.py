@@ -17,8 +17,8 @@ from medvid_core.data.sampling import (
     covering_starts,
     epoch_order,
     last_start,
+    make_sample_rng,
     random_start,
-    sample_rng,
     steps_per_epoch,
     window,
 )
@@ -100,7 +100,7 @@ def test_a_position_within_an_epoch_is_drawn_once():
     """No two samples of an epoch share their random numbers, even where the last batch repeats an item."""
     keys = [key for keys in batches(items=10, batch=8, last=2) for key in keys]
     assert len({(key.epoch, key.position) for key in keys}) == 16
-    draws = {sample_rng(0, key).integers(2**62) for key in keys}
+    draws = {make_sample_rng(0, key).integers(2**62) for key in keys}
     assert len(draws) == 16
 
 

@@ -15,7 +15,7 @@ from medvid.training.optimizer import build_optimizer, learning_rate
 from medvid_core.errors import ConfigError
 from medvid_core.io import checkpoint
 from medvid_core.plugins import registry
-from medvid_core.training.step import average_decay, update_average
+from medvid_core.training.step import compute_ema_decay, update_ema
 from medvid_scan import BidirectionalMixer
 
 WORDS = ("preset=tiny", "dataset.cases=5", "dataset.frames=5", "dataset.size=[40,40]", "evaluate.overlays=0")
@@ -335,7 +335,7 @@ def test_moving_average():
     torch.nn.init.normal_(network.weight)
     network.running_mean += 5
     before = average.weight.detach().clone()
-    update_average(average, network, 0.9)
+    update_ema(average, network, 0.9)
     assert torch.allclose(average.weight, 0.9 * before + 0.1 * network.weight)
     assert torch.equal(average.running_mean, network.running_mean)
 
@@ -343,9 +343,9 @@ def test_moving_average():
 def test_the_moving_average_soon_forgets_the_random_start():
     """Of ten thousand steps as of ten, no more than a few per cent of it are left."""
     for steps in (10, 100, 10_000):
-        kept = math.prod(average_decay(0.999, step) for step in range(steps))
+        kept = math.prod(compute_ema_decay(0.999, step) for step in range(steps))
         assert kept < 0.05
-    assert average_decay(0.999, 1_000_000) == 0.999
+    assert compute_ema_decay(0.999, 1_000_000) == 0.999
 
 
 def test_the_moving_average_is_what_is_evaluated_and_kept(trained, tmp_path):

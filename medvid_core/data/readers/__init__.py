@@ -26,37 +26,37 @@ from medvid_core.data.readers.info import places_of, stacked
 from medvid_core.errors import DataError, UnavailableError, few, retry_reads, wait_for_retry
 from medvid_core.specs import resolve
 
-_SHAPES = {"vector": (4, 1, "[T,2,H,W]"), "points": (3, 2, "[T,K,2]")}
-"""Kind of a stream of pairs (x, y) → number of its axes, the axis of the pairs, and the shape in words."""
+_XY_STREAM_LAYOUTS = {"vector": (4, 1, "[T,2,H,W]"), "points": (3, 2, "[T,K,2]")}
+"""For each kind of stream that holds (x, y) pairs: its number of axes, the axis of the pairs, and its shape as text."""
 
 THINNED = "medvid_core.data.readers:read_thinned"
-"""The reader of a source that holds some frames of another. Its options are that source, and their numbers."""
+"""The reader of a temporally subsampled source. Its options are the original source and the indices of the frames."""
 
 
 def unwrap_thinned(source: Source, frames: Sequence[int]) -> tuple[Source, Sequence[int]]:
-    """Return the source behind a thinned one, and the numbers of these frames in it. Any other source stays."""
+    """Return the original of a subsampled source, and these frames' indices in it. Other sources are unchanged."""
     if source.reader != THINNED:
         return source, frames
-    whole, kept = source.options
-    return replace(whole, as_recorded=source.as_recorded), [kept[frame] for frame in frames]
+    original, original_indices = source.options
+    return replace(original, as_recorded=source.as_recorded), [original_indices[frame] for frame in frames]
 
 
 def read_thinned(source: Source, frames: Sequence[int]) -> Array:
-    """Read a source whose reader is `THINNED`."""
+    """Read a temporally subsampled source; see `THINNED`."""
     if source.kind == "image":
         return read_images(*unwrap_thinned(source, frames))
     values = read_stream(*unwrap_thinned(source, frames))
     return values[:, 0] if source.kind == "mask" else values
 
 
-def _is_file(source: Source) -> bool:
+def _is_single_file(source: Source) -> bool:
     """Whether one file holds the whole clip."""
     return source.reader != "frames" and ":" not in source.reader
 
 
 @retry_reads
 def read_images(source: Source, frames: Sequence[int]) -> Array:
-    """Read the wanted frames, in any order and with repeats.
+    """Read the frames with these indices, which may be in any order and may repeat.
 
     Returns:
         uint8 [T,H,W,3]; grey is repeated.
@@ -67,16 +67,16 @@ def read_images(source: Source, frames: Sequence[int]) -> Array:
     if source.reader == "frames":
         _check_range(source, frames)
         return stacked(_read_each_file(source.paths, frames), len(frames))
-    if _is_file(source):
+    if _is_single_file(source):
         module = format_named(source.reader)
         read = getattr(module, "read_as_recorded", module.read) if source.as_recorded else module.read
-        return read(_only_path(source), frames)
+        return read(_get_only_path(source), frames)
     images = read_generated(source, frames)
     return images if images.ndim == 4 else np.stack([images] * 3, axis=-1)
 
 
 def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
-    """Yield the frames of `read_images` one by one in any order: their places among ``frames``, and uint8 [H,W,3].
+    """Yield the frames of `read_images` one by one in any order: their positions in ``frames``, and uint8 [H,W,3].
 
     Folders, and formats with ``read_each``, are decoded as they are consumed, so that only one frame of the source's
     size is in memory.
@@ -87,35 +87,35 @@ def each_image(source: Source, frames: Sequence[int]) -> Iterator[tuple[list[int
     source, frames = unwrap_thinned(source, frames)
     if source.reader == "frames":
         _check_range(source, frames)
-        return _retry_each(lambda: _read_each_file(source.paths, frames))
+        return _iterate_with_retries(lambda: _read_each_file(source.paths, frames))
     read_each = _find_optional_function(source, "read_each")
     if read_each and not (source.as_recorded and hasattr(format_named(source.reader), "read_as_recorded")):
-        return _retry_each(lambda: read_each(_only_path(source), frames))
-    return (([place], image) for place, image in enumerate(read_images(source, frames)))
+        return _iterate_with_retries(lambda: read_each(_get_only_path(source), frames))
+    return (([position], image) for position, image in enumerate(read_images(source, frames)))
 
 
 def _read_each_file(paths: Sequence[str], frames: Sequence[int]) -> Iterator[tuple[list[int], Array]]:
-    """Yield each wanted frame of a source with a file for each: its places among ``frames``, and uint8 [H,W,3]."""
-    first = ""
-    for frame, places in places_of(frames).items():
+    """Like `each_image`, for a source with one file per frame."""
+    first_extent = ""
+    for frame, positions in places_of(frames).items():
         image = format_named("frames").read(paths[frame], [0])[0]
         extent = f"{image.shape[1]}x{image.shape[0]}"
-        first = first or extent
-        if extent != first:
+        first_extent = first_extent or extent
+        if extent != first_extent:
             raise DataError(
-                f"The frame {paths[frame]} is {extent} pixels while {paths[frames[0]]} is {first}: "
+                f"The frame {paths[frame]} is {extent} pixels while {paths[frames[0]]} is {first_extent}: "
                 "frames of one case must have one size. Resize them, or make two cases of them."
             )
-        yield places, image
+        yield positions, image
 
 
-def _retry_each(start: Callable[[], Iterator[tuple[list[int], Array]]]) -> Iterator[tuple[list[int], Array]]:
+def _iterate_with_retries(start: Callable[[], Iterator[tuple[list[int], Array]]]) -> Iterator[tuple[list[int], Array]]:
     """Yield the frames of a reader. If its file fails for a moment, start it again and skip those already yielded."""
-    done = 0
+    num_yielded = 0
     for failures in itertools.count(1):
         try:
-            for frame in itertools.islice(start(), done, None):
-                done += 1
+            for frame in itertools.islice(start(), num_yielded, None):
+                num_yielded += 1
                 yield frame
             return
         except UnavailableError as error:
@@ -124,11 +124,11 @@ def _retry_each(start: Callable[[], Iterator[tuple[list[int], Array]]]) -> Itera
 
 def _find_optional_function(source: Source, name: str) -> Callable[..., Any] | None:
     """Return ``read_each`` or ``frame_pixels`` of the source's `Format`, or None if it offers no such function."""
-    return getattr(format_named(source.reader), name, None) if _is_file(source) else None
+    return getattr(format_named(source.reader), name, None) if _is_single_file(source) else None
 
 
 @retry_reads
-def _at_once(source: Source) -> int:
+def _count_frames_per_chunk(source: Source) -> int:
     """Return how many frames together have the pixels of the largest frame allowed.
 
     This matters for videos and images, of which a tiny file may hold huge frames.
@@ -136,21 +136,21 @@ def _at_once(source: Source) -> int:
     source, _ = unwrap_thinned(source, ())
     pixels = 1
     if frame_pixels := _find_optional_function(source, "frame_pixels"):
-        pixels = frame_pixels(_only_path(source))
+        pixels = frame_pixels(_get_only_path(source))
     elif source.reader == "frames":
         with contextlib.suppress(DataError):  # a damaged first frame need not be among those wanted
             pixels = math.prod(image_size(source))
     return max(1, limits.FRAME_PIXELS // max(1, pixels))
 
 
-def portions(source: Source, frames: Sequence[int], most: int | None = None) -> Iterator[Sequence[int]]:
-    """Yield frame numbers in groups to read together: of up to ``most``, and fewer if the frames are huge.
+def portions(source: Source, frames: Sequence[int], max_frames: int | None = None) -> Iterator[Sequence[int]]:
+    """Yield the frame indices in chunks to read together: up to ``max_frames``, and fewer if the frames are huge.
 
     Raises:
         DataError: the file cannot be read.
     """
-    count = max(1, min(most or len(frames), _at_once(source)))
-    return (frames[first : first + count] for first in range(0, len(frames), count))
+    chunk_size = max(1, min(max_frames or len(frames), _count_frames_per_chunk(source)))
+    return (frames[first : first + chunk_size] for first in range(0, len(frames), chunk_size))
 
 
 @retry_reads
@@ -173,13 +173,19 @@ def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | No
         _check_range(source, frames)
         size = size or image_size(source)
 
-    def classes(frame: int, name: str, raw: Array | None) -> Array:
+    if len(frames) == 0:
+        list(_iterate_raw_masks(source, frames))  # still report a source that cannot be read
+        return np.empty((0, *(size or (0, 0))), np.uint8)
+
+    def convert_mask(frame: int, name: str, raw: Array | None) -> Array:
         if raw is None:
             return np.full(size or (0, 0), UNLABELLED, np.uint8)
         return masks.fit(masks.to_classes(raw, source, name), size, source, name, frame)
 
-    found = stacked((([place], classes(*each)) for place, each in enumerate(_raw_masks(source, frames))), len(frames))
-    return found if len(frames) else np.empty((0, *(size or (0, 0))), np.uint8)
+    converted = (
+        ([position], convert_mask(*stored)) for position, stored in enumerate(_iterate_raw_masks(source, frames))
+    )
+    return stacked(converted, len(frames))
 
 
 def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -> tuple[Array, Bools]:
@@ -194,15 +200,15 @@ def read_case_masks(case: Case, indices: Sequence[int], size: tuple[int, int]) -
     return masks, labelled
 
 
-def _raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str, Array | None]]:
-    """Yield the masks of some frames as they are stored: frame, its name in error texts, and pixels; None: no file."""
+def _iterate_raw_masks(source: Source, frames: Sequence[int]) -> Iterator[tuple[int, str, Array | None]]:
+    """Yield each frame's index, the name of its mask for errors, and the stored pixels (None if it has no file)."""
     if source.reader == "frames":
         for frame in frames:
             path = source.paths[frame]
             yield frame, path, format_named("frames").read_raw(path, [0])[0] if path else None
         return
-    if _is_file(source):  # a second path is that of the clip, see `Format`
-        origin, *clip = source.paths if format_spec(source.reader).located else (_only_path(source),)
+    if _is_single_file(source):  # a second path is that of the clip, see `Format`
+        origin, *clip = source.paths if format_spec(source.reader).located else (_get_only_path(source),)
         stored = format_named(source.reader).read_raw(origin, frames, *clip)
     else:
         origin = few([path for path in source.paths if path], 2) or source.reader
@@ -226,33 +232,33 @@ def read_stream(source: Source, frames: Sequence[int]) -> Array:
     if source.kind == "image":
         return np.ascontiguousarray(read_images(source, frames).transpose(0, 3, 1, 2))
     if source.kind == "mask":
-        by_file = source.reader == "frames" or _is_file(source)
-        images = read_images(source, frames) if by_file else read_generated(source, frames)
+        has_files = source.reader == "frames" or _is_single_file(source)
+        images = read_images(source, frames) if has_files else read_generated(source, frames)
         return np.ascontiguousarray((images if images.ndim == 3 else images[..., 0])[:, None])
-    if source.kind not in _SHAPES:
+    if source.kind not in _XY_STREAM_LAYOUTS:
         raise DataError(f"A stream is of the kind image, mask, vector, points or numbers, not {source.kind!r}.")
-    found: Array = np.asarray(_call_reader(source, frames))
-    axes, pair, shape = _SHAPES[source.kind]
-    fits = found.ndim == axes and found.shape[pair] == 2 and len(found) == len(frames)
-    if not fits or found.dtype != np.float32:
+    values: Array = np.asarray(_call_reader(source, frames))
+    num_axes, xy_axis, shape = _XY_STREAM_LAYOUTS[source.kind]
+    has_right_shape = values.ndim == num_axes and values.shape[xy_axis] == 2 and len(values) == len(frames)
+    if not has_right_shape or values.dtype != np.float32:
         raise DataError(
-            f"The reader {source.reader} gave {found.dtype} of shape {found.shape} for {len(frames)} frames of the "
+            f"The reader {source.reader} gave {values.dtype} of shape {values.shape} for {len(frames)} frames of the "
             f"kind {source.kind}; it must give float32 {shape}."
         )
-    return found
+    return values
 
 
 def read_numbers(source: Source, frames: Sequence[int]) -> Array:
-    """Read numbers known besides the picture, as float32 of any shape; a reader may give them for the wanted frames.
+    """Read a stream of plain numbers, such as age or an ECG, as float32 of any shape. A reader may use ``frames``.
 
     Raises:
         DataError: the source holds something else; the text names its reader.
     """
-    given = _call_reader(source, frames) if source.reader else source.options
+    values = _call_reader(source, frames) if source.reader else source.options
     try:
-        return np.asarray(given, np.float32)
+        return np.asarray(values, np.float32)
     except (TypeError, ValueError) as error:
-        raise DataError(f"{source.reader or 'A stream of numbers'} gave {given!r}, which are no numbers.") from error
+        raise DataError(f"{source.reader or 'A stream of numbers'} gave {values!r}, which are no numbers.") from error
 
 
 @retry_reads
@@ -268,8 +274,8 @@ def image_size(source: Source) -> tuple[int, int]:
         if first is None:
             raise DataError("A source without any file has no image size.")
         return format_named("frames").size(first)
-    if _is_file(source):
-        return format_named(source.reader).size(_only_path(source))
+    if _is_single_file(source):
+        return format_named(source.reader).size(_get_only_path(source))
     shape = read_generated(source, [0]).shape
     return shape[1], shape[2]
 
@@ -283,8 +289,8 @@ def read_generated(source: Source, frames: Sequence[int]) -> Array:
     """Call the source's own reader and check what it gives: uint8 [T,H,W] or [T,H,W,3]."""
     array = _call_reader(source, frames)
     shape: tuple[int, ...] = getattr(array, "shape", ())
-    valid = len(shape) == 3 or (len(shape) == 4 and shape[-1] == 3)
-    if not valid or shape[0] != len(frames) or array.dtype != np.uint8:
+    has_valid_shape = len(shape) == 3 or (len(shape) == 4 and shape[-1] == 3)
+    if not has_valid_shape or shape[0] != len(frames) or array.dtype != np.uint8:
         raise DataError(
             f"The reader {source.reader} gave {getattr(array, 'dtype', type(array).__name__)} of shape "
             f"{tuple(shape)} for {len(frames)} frames; it must give uint8 [T,H,W] or [T,H,W,3]."
@@ -296,14 +302,14 @@ def _check_range(source: Source, frames: Sequence[int]) -> None:
     """Raise `DataError` for a frame number outside the source."""
     for frame in frames:
         if not 0 <= frame < len(source.paths):
-            where = source.paths[0] if source.paths else "a source without files"
+            location = source.paths[0] if source.paths else "a source without files"
             raise DataError(
-                f"Frame {frame} was requested from the {len(source.paths)} frames starting with {where}: the data set "
+                f"Frame {frame} was requested from the {len(source.paths)} frames starting with {location}: the data set "
                 "counts more than there are (Case.frames)."
             )
 
 
-def _only_path(source: Source) -> str:
+def _get_only_path(source: Source) -> str:
     """Return the path of the one file of a source."""
     if len(source.paths) != 1:
         raise DataError(f"A {source.reader} source must name one file, not {len(source.paths)}: {few(source.paths)}.")

@@ -23,7 +23,7 @@ class Format(Protocol):
     for copies of a recording under another name or title. Without it, the whole file counts.
 
     If ``read`` blacks out burned-in text, ``read_as_recorded`` takes the same arguments and does not.
-    If it keeps files open or pixels in memory, ``release()`` lets go of them.
+    If it keeps files open or pixels in memory, ``release()`` frees them.
     If a frame is the same whichever others are read with it, ``by_frame = True`` lets training keep single frames.
 
     Two more optional functions save memory. ``read_each(path, frames)`` yields each wanted frame once, in any order, as
@@ -32,7 +32,7 @@ class Format(Protocol):
     """
 
     def probe(self, path: str) -> CineInfo:
-        """Return what is known without decoding a frame."""
+        """Return the metadata that can be read without decoding a frame."""
 
     def size(self, path: str, *clip: str) -> tuple[int, int]:
         """Return height and width."""

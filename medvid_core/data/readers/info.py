@@ -1,4 +1,4 @@
-"""What files that hold a whole clip say about it without decoding."""
+"""The metadata of a video file, as read from its header without decoding frames."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -13,18 +13,18 @@ from medvid_core.remarks import Note, as_remark, has_code
 
 @dataclass(frozen=True)
 class CineInfo:
-    """What is known of a clip before its frames are read.
+    """The metadata of a video file (a *cine*), which is known before its frames are read.
 
     Attributes:
-        frames: number of frames.
-        fps: mean frames per second, None where unknown.
-        spacing: mm per pixel (row, column), None where unknown.
-        times_s: when each frame was taken in seconds, if they are not evenly spaced.
-        patient: pseudonym of the patient, if the file names one, see `medvid.cohort.pseudonyms`.
-        study: pseudonym of the study it is from, in the same way.
-        notes: what the file leaves unknown or contradicts, see `Case.notes`.
-        pixel_aspect: width over height of a pixel of the upright frame, 1 unless the file says otherwise.
-        aliases: what else the file says about the patient, see `medvid.cohort.header_aliases`.
+        frames: the number of frames.
+        fps: the mean frame rate; None if unknown.
+        spacing: mm per pixel (row, column); None if unknown.
+        times_s: when each frame was taken, in seconds, if the frames are not evenly spaced.
+        patient: the pseudonym of the patient, if the file names one; see `medvid.cohort.pseudonyms`.
+        study: the pseudonym of its study, likewise.
+        notes: warnings about missing or contradictory data in the file; see `Case.notes`.
+        pixel_aspect: the width over the height of a pixel in the upright frame; 1 unless the file declares it.
+        aliases: further identifiers of the patient in the file; see `medvid.cohort.header_aliases`.
         regions: as in `Case`, like the attributes that follow it.
     """
 
@@ -75,27 +75,31 @@ class CineInfo:
             "study_uid": self.study,
             "aliases": (self.patient, *self.aliases) if is_identified else (),
         }
-        settled = {name: fields.get(name) or value for name, value in declared.items()}
-        is_overruled = {self.UNSCALED: fields.get("spacing"), self.PLACEHOLDER: settled["group_id"] != self.patient}
-        is_overruled[self.VOLUME] = fields.get("fps")
+        resolved = {name: fields.get(name) or value for name, value in declared.items()}
+        # Warnings about the file no longer apply where the data set gives the missing value.
+        is_overruled = {
+            self.UNSCALED: fields.get("spacing"),
+            self.PLACEHOLDER: resolved["group_id"] != self.patient,
+            self.VOLUME: fields.get("fps"),
+        }
         notes = [note for note in self.notes if not is_overruled.get(as_remark(note).code)]
-        return Case(**{**fields, **settled, "notes": (*notes, *fields.get("notes", ()))})
+        return Case(**{**fields, **resolved, "notes": (*notes, *fields.get("notes", ()))})
 
 
 def places_of(frames: Sequence[int]) -> dict[int, list[int]]:
-    """Return where each frame number stands in a sequence that may repeat some."""
-    places: dict[int, list[int]] = {}
-    for place, number in enumerate(frames):
-        places.setdefault(number, []).append(place)
-    return places
+    """Return the positions at which each frame index occurs in a sequence that may repeat some."""
+    positions: dict[int, list[int]] = {}
+    for position, frame in enumerate(frames):
+        positions.setdefault(frame, []).append(position)
+    return positions
 
 
-def stacked(pictures: Iterable[tuple[list[int], Array]], count: int) -> Array:
-    """Put pictures of one shape, each given with its places, into one array of ``count`` of them."""
-    out: Array | None = None
-    for places, picture in pictures:
-        if out is None:
-            out = np.empty((count, *picture.shape), picture.dtype)
-        for place in places:
-            out[place] = picture
-    return np.empty((0, 0, 0, 3), np.uint8) if out is None else out
+def stacked(images: Iterable[tuple[list[int], Array]], count: int) -> Array:
+    """Stack images of one shape into an array of length ``count``. Each comes with its positions in that array."""
+    stack: Array | None = None
+    for positions, image in images:
+        if stack is None:
+            stack = np.empty((count, *image.shape), image.dtype)
+        for position in positions:
+            stack[position] = image
+    return np.empty((0, 0, 0, 3), np.uint8) if stack is None else stack

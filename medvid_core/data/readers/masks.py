@@ -1,11 +1,11 @@
-"""From raw mask values to class indices.
+"""Convert the raw pixel values of mask files to class indices.
 
-Black-and-white masks have greys at their edges if they were smoothed, resized or stored in a lossy format. They are
-read as black and white, with each object thresholded at half of its own brightest value: other masks have no influence.
-Greys that cover areas are classes, except the nearly black border of a picture.
+Binary masks have grey edges if they were antialiased, resized or stored in a lossy format. Such masks are binarised
+again. Each connected object is thresholded at half of its own brightest value, so the result does not depend on other
+masks. A grey value that fills an area, rather than an edge, is taken to be a class.
 
-Transparent pixels are black. The nearly black border of an endoscope is background, even if every value above 0 is the
-object.
+Transparent pixels count as black. The nearly black border of an endoscopic image is background, even with
+``Source.nonzero``, where every other value above 0 is the object.
 """
 
 import functools
@@ -18,12 +18,15 @@ from medvid_core.arrays import Array
 from medvid_core.cases import UNLABELLED, Source
 from medvid_core.errors import DataError
 
-_RAW_LIMIT = 65536
-_BAD = 256  # in a lookup table: a raw value that is no class
-_FEW = 12  # classes
-_LEAST_BORDER = 8  # darker greys may be class numbers wherever they lie
+_NUM_RAW_VALUES = 65536
+_NO_CLASS = 256
+"""In a lookup table, marks a raw value that belongs to no class."""
+_MAX_FEW_CLASSES = 12
+"""Up to this many classes are mapped by comparison. More distinct greys than this are not taken for classes."""
+_MIN_BORDER_GREY = 8
+"""The darkest grey that counts as an image border. Darker greys may be class indices wherever they lie."""
 LEAST_WHITE = 32
-"""Values below this are never white objects, but class numbers or nearly black."""
+"""The darkest value that counts as a white object. Lower values are class indices or nearly black."""
 
 
 def to_classes(raw: Array, source: Source, name: str) -> Array:
@@ -48,39 +51,49 @@ def to_classes(raw: Array, source: Source, name: str) -> Array:
         hint = "Set dataset.mask_values=[…], one for each class" if source.configured else "Its data set must say them"
         raise DataError(f"No mask values are declared for {name}. {hint}.")
     white = int(raw.max(initial=0)) if source.nonzero else white_of(source.values)
-    if source.nonzero and white < LEAST_WHITE and _find_darkest_corner(raw) >= _LEAST_BORDER:
+    if source.nonzero and white < LEAST_WHITE and _find_darkest_corner(raw) >= _MIN_BORDER_GREY:
         white = 255  # the mask holds nothing but a border
     if raw.dtype == np.bool_:
         raw = raw * np.uint16(white or 255)
     elif source.ignore < 0 and white >= LEAST_WHITE:
-        raw = _as_drawn(raw, source, white)
-    if (compared := _by_comparison(raw, source)) is not None:
-        return compared
+        raw = _binarise_grey_edges(raw, source, white)
+    classes_by_comparison = _map_by_comparison(raw, source)
+    if classes_by_comparison is not None:
+        return classes_by_comparison
     if raw.dtype not in (np.uint8, np.uint16):
-        raw = raw.astype(np.int64).clip(-1, _RAW_LIMIT)  # -1 also means the last place of the table, which has no class
-    classes = _table(source.values, source.nonzero, source.ignore)[raw]
-    if not source.nonzero and classes.max(initial=0) == _BAD:
-        raise _outside(raw, classes == _BAD, source, name)
+        raw = raw.astype(np.int64).clip(
+            -1, _NUM_RAW_VALUES
+        )  # both bounds index the table's last entry, for other values
+    classes = _make_class_table(source.values, source.nonzero, source.ignore)[raw]
+    if not source.nonzero and classes.max(initial=0) == _NO_CLASS:
+        raise _make_unknown_value_error(raw, classes == _NO_CLASS, source, name)
     return classes.astype(np.uint8)
 
 
-def _by_comparison(raw: Array, source: Source) -> Array | None:
-    """Map a mask of few classes, several times faster than by a table; None if there are many, or values of none."""
-    if len(source.values) > _FEW or raw.dtype not in (np.uint8, np.uint16):
+def _map_by_comparison(raw: Array, source: Source) -> Array | None:
+    """Map raw values to classes by comparing with each, which for few classes is several times faster than a table.
+
+    Returns:
+        The class indices, uint8 [H,W]; None if there are many classes, or if a value belongs to none.
+    """
+    if len(source.values) > _MAX_FEW_CLASSES or raw.dtype not in (np.uint8, np.uint16):
         return None
-    numbers = {0: 0} if source.nonzero else {value: number for number, value in enumerate(source.values)}
+    class_by_value = {0: 0} if source.nonzero else {value: index for index, value in enumerate(source.values)}
     if source.ignore >= 0:
-        numbers[source.ignore] = UNLABELLED
-    classes, known = np.full(raw.shape, source.nonzero, np.uint8), 0
-    for value, number in numbers.items():
-        found = raw == value
-        known += int(np.count_nonzero(found))
-        classes ^= found.view(np.uint8) * np.uint8(number ^ source.nonzero)
-    return classes if source.nonzero or known == raw.size else None
+        class_by_value[source.ignore] = UNLABELLED
+    default_class = 1 if source.nonzero else 0
+    classes = np.full(raw.shape, default_class, np.uint8)
+    num_matched = 0
+    for value, class_index in class_by_value.items():
+        matches = raw == value
+        num_matched += int(np.count_nonzero(matches))
+        # A faster form of classes[matches] = class_index: XOR replaces the default class by this one.
+        classes ^= matches.view(np.uint8) * np.uint8(class_index ^ default_class)
+    return classes if source.nonzero or num_matched == raw.size else None
 
 
 def white_of(values: tuple[int, ...]) -> int:
-    """Return the value of the objects in black-and-white masks; 0 for masks of class numbers."""
+    """Return the value of the objects in a binary mask with these class values; 0 if the mask is not binary."""
     return max(values) if len(values) == 2 and min(values) == 0 else 0
 
 
@@ -88,77 +101,95 @@ def _find_darkest_corner(raw: Array) -> int:
     return int(raw[[0, 0, -1, -1], [0, -1, 0, -1]].min())
 
 
-def _as_drawn(raw: Array, source: Source, white: int) -> Array:
-    """Return a mask without grey edges; unchanged if greys fill areas, as each may be a class."""
+def _binarise_grey_edges(raw: Array, source: Source, white: int) -> Array:
+    """Binarise a mask with grey edges. Return it unchanged if its greys may be classes."""
     greys = (raw > 0) & (raw < white)
-    if not greys.any() or raw.max() > white or _has_numbers(raw, greys, white // 8):
+    if not greys.any() or raw.max() > white or _has_class_indices(raw, greys, white // 8):
         return raw
     if not source.nonzero and _has_close_classes(raw, greys, white):
         return raw
-    inside, areas = _objects(raw, white)
-    return raw if areas and not source.nonzero else inside * np.uint16(white)
+    foreground, has_grey_areas = _threshold_objects(raw, white)
+    if has_grey_areas and not source.nonzero:
+        return raw
+    return foreground * np.uint16(white)
 
 
 def _has_close_classes(raw: Array, greys: Array, white: int) -> bool:
-    """Whether a mask has sharp edges, and more than one value that would pass for white, or for a border."""
-    values, fills_areas = _find_areas(raw, greys)
-    dark = np.count_nonzero(values <= white // 8)
-    bright = len(values) - dark + (raw.max() == white)
-    return bool(fills_areas.all() and 1 < max(dark, bright) <= _FEW)
+    """Return whether a mask has sharp edges, and several values that binarisation would merge into white or black."""
+    values, fills_areas = _find_area_values(raw, greys)
+    num_dark = np.count_nonzero(values <= white // 8)
+    num_bright = len(values) - num_dark
+    if raw.max() == white:
+        num_bright += 1
+    return bool(fills_areas.all() and 1 < max(num_dark, num_bright) <= _MAX_FEW_CLASSES)
 
 
-def _find_areas(raw: Array, chosen: Array) -> tuple[Array, Array]:
-    """Return the values of the chosen pixels, and whether each fills areas, as those of smoothed edges do not."""
-    values, pixels = np.unique(raw[chosen], return_counts=True)
-    in_squares = np.searchsorted(values, raw[1:, 1:][squares(raw) & chosen[1:, 1:]])
-    return values, 2 * np.bincount(in_squares, minlength=len(values)) > pixels
+def _find_area_values(raw: Array, selection: Array) -> tuple[Array, Array]:
+    """Return the distinct values of the selected pixels, and for each whether it fills areas rather than edges.
+
+    A value fills areas if more than half of its pixels lie in flat 2×2 blocks.
+    """
+    values, pixel_counts = np.unique(raw[selection], return_counts=True)
+    flat_value_indices = np.searchsorted(values, raw[1:, 1:][squares(raw) & selection[1:, 1:]])
+    return values, 2 * np.bincount(flat_value_indices, minlength=len(values)) > pixel_counts
 
 
-def _has_numbers(raw: Array, greys: Array, dark: int) -> bool:
-    """Whether dark greys are class numbers, in areas or lines. A border holds all corners, or a bit of an object."""
-    faint = greys & (raw <= dark)
-    bright = np.count_nonzero(raw > dark)
-    touches = (faint[1:] & (raw[:-1] > dark)).any() or (faint[:-1] & (raw[1:] > dark)).any()
-    is_border = touches and faint.sum() < bright and np.median(raw[faint]) >= _LEAST_BORDER
-    if is_border or _find_darkest_corner(raw) >= (1 if bright else _LEAST_BORDER):
+def _has_class_indices(raw: Array, greys: Array, max_dark: int) -> bool:
+    """Return whether the greys up to ``max_dark`` are class indices, rather than noise or an image border.
+
+    A border either covers all four corners, or touches a bright object that is larger than itself.
+    """
+    is_faint = greys & (raw <= max_dark)
+    is_bright = raw > max_dark
+    num_bright = np.count_nonzero(is_bright)
+    touches_bright = (is_faint[1:] & is_bright[:-1]).any() or (is_faint[:-1] & is_bright[1:]).any()
+    is_border = touches_bright and is_faint.sum() < num_bright and np.median(raw[is_faint]) >= _MIN_BORDER_GREY
+    min_corner_grey = 1 if num_bright else _MIN_BORDER_GREY
+    if is_border or _find_darkest_corner(raw) >= min_corner_grey:
         return False
-    if np.array_equal(faint, greys) and (not bright or np.ptp(raw[faint]) < 2):
-        return bool(faint.sum() >= 8 * len(np.unique(raw[faint])))
-    return bool(2 * (squares(raw) & faint[1:, 1:]).sum() > faint.sum())
+    if np.array_equal(is_faint, greys) and (not num_bright or np.ptp(raw[is_faint]) < 2):
+        # Without smoothed edges, even thin lines are classes, if they have 8 pixels for each value.
+        return bool(is_faint.sum() >= 8 * len(np.unique(raw[is_faint])))
+    return bool(2 * (squares(raw) & is_faint[1:, 1:]).sum() > is_faint.sum())  # most of them lie in flat areas
 
 
-def _objects(raw: Array, white: int) -> tuple[Array, bool]:
+def _threshold_objects(raw: Array, white: int) -> tuple[Array, bool]:
     """Threshold each connected object at half of its brightest value, or of the darkest grey that fills areas in it.
 
     Returns:
-        What is inside, bool [H,W]; and whether greys fill areas.
+        The foreground, bool [H,W]; and whether any grey fills an area.
     """
     from scipy import ndimage
 
-    inside, areas, dark = np.zeros(raw.shape, bool), False, white // 8
-    labels, _ = ndimage.label(raw > dark, np.ones((3, 3)))
-    for number, box in enumerate(ndimage.find_objects(labels), 1):
-        part = np.where(labels[box] == number, raw[box], 0)
-        alike = part[1:, 1:][squares(part, white // 16)].astype(np.int64)
-        shades = np.bincount(16 * alike // white, minlength=17)  # wide edges have all of them, areas one or two
-        filled = np.flatnonzero(shades[2:13] + shades[3:14] > 0.2 * np.count_nonzero(part))
-        top = (int(filled[0]) + 3) * white // 16 if len(filled) else int(part.max())
-        areas |= len(filled) > 0
-        if top >= white // 4 or len(filled):  # else a speck left by a lossy format
-            inside[box] |= part > top // 2
-    return inside, areas
+    foreground = np.zeros(raw.shape, bool)
+    has_grey_areas = False
+    labels, _ = ndimage.label(raw > white // 8, np.ones((3, 3)))
+    for label, box in enumerate(ndimage.find_objects(labels), 1):
+        component = np.where(labels[box] == label, raw[box], 0)
+        flat_values = component[1:, 1:][squares(component, white // 16)].astype(np.int64)
+        # Bin the greys in sixteenths of white. A wide edge spreads over all bins, an area over one or two. So a grey
+        # fills an area if two neighbouring bins hold more than a fifth of the component.
+        histogram = np.bincount(16 * flat_values // white, minlength=17)
+        area_bins = np.flatnonzero(histogram[2:13] + histogram[3:14] > 0.2 * np.count_nonzero(component))
+        has_area = len(area_bins) > 0
+        brightness = (int(area_bins[0]) + 3) * white // 16 if has_area else int(component.max())
+        has_grey_areas |= has_area
+        if brightness >= white // 4 or has_area:  # otherwise it is an artefact of lossy compression
+            foreground[box] |= component > brightness // 2
+    return foreground, has_grey_areas
 
 
 def squares(raw: Array, tolerance: int = 0) -> Array:
-    """Return where four neighbouring pixels of a mask [H,W] differ by no more than a tolerance, bool [H-1,W-1]."""
-    upper, lower = np.maximum(raw[1:], raw[:-1]), np.minimum(raw[1:], raw[:-1])
+    """Return which 2×2 blocks of a mask [H,W] vary by no more than ``tolerance``, bool [H-1,W-1]."""
+    upper = np.maximum(raw[1:], raw[:-1])
+    lower = np.minimum(raw[1:], raw[:-1])
     spread = np.maximum(upper[:, 1:], upper[:, :-1]) - np.minimum(lower[:, 1:], lower[:, :-1])
-    alike: Array = spread <= tolerance
-    return alike
+    is_flat: Array = spread <= tolerance
+    return is_flat
 
 
 def colour_error(name: str, configured: bool = True) -> DataError:
-    """The error for a mask whose channels differ; for ``configured``, see `Source`."""
+    """Return the error for a mask whose colour channels differ; for ``configured``, see `Source`."""
     setting = ", or set dataset.mask_nonzero=true if every pixel that is not black is the one class"
     return DataError(
         f"The mask {name} is in colour, and no class is assigned to its colours. Store class numbers (grey or "
@@ -167,31 +198,31 @@ def colour_error(name: str, configured: bool = True) -> DataError:
 
 
 @functools.lru_cache(maxsize=64)
-def _table(values: tuple[int, ...], nonzero: bool, ignore: int) -> Array:
-    """Class of every raw value and, in the last place, of all others, uint16 [65537]; `_BAD` where there is none."""
-    table = np.full(_RAW_LIMIT + 1, 1 if nonzero else _BAD, np.uint16)
-    numbered = [0] if nonzero else list(values)
-    table[numbered] = range(len(numbered))
+def _make_class_table(values: tuple[int, ...], nonzero: bool, ignore: int) -> Array:
+    """Return the class of every raw value, or `_NO_CLASS`, as uint16 [65537]. The last entry is for values out of range."""
+    table = np.full(_NUM_RAW_VALUES + 1, 1 if nonzero else _NO_CLASS, np.uint16)
+    class_values = [0] if nonzero else list(values)
+    table[class_values] = range(len(class_values))
     if ignore >= 0:
         table[ignore] = UNLABELLED
     return table
 
 
-def _outside(raw: Array, bad: Array, source: Source, name: str) -> DataError:
-    """The error for values that belong to no class."""
-    found, fills_areas = _find_areas(raw, bad)
-    shown = ", ".join(map(str, found[:8])) + (f" and {len(found) - 8} more" if len(found) > 8 else "")
+def _make_unknown_value_error(raw: Array, is_unknown: Array, source: Source, name: str) -> DataError:
+    """Return the error for raw values that belong to no class, with advice that depends on their likely cause."""
+    values, fills_areas = _find_area_values(raw, is_unknown)
+    shown = ", ".join(map(str, values[:8])) + (f" and {len(values) - 8} more" if len(values) > 8 else "")
     ignored = f" ({source.ignore} is unlabelled)" if source.ignore >= 0 else ""
-    is_close = len(found) > 3 and np.diff(found).min() < 4
-    if found[-1] >= LEAST_WHITE and fills_areas.mean() < 0.5 and (len(found) > 8 or is_close):
+    has_close_values = len(values) > 3 and np.diff(values).min() < 4
+    if values[-1] >= LEAST_WHITE and fills_areas.mean() < 0.5 and (len(values) > 8 or has_close_values):
         remedy = "Such greys come from smoothing, or a lossy format such as JPEG: export the masks again as PNG"
-    elif source.configured and found[0] <= len(source.values) <= found[-1]:  # they look like numbers of classes
+    elif source.configured and values[0] <= len(source.values) <= values[-1]:  # they look like numbers of classes
         remedy = "Set dataset.classes=[background,…] with a name for each number from 0, or dataset.mask_values=[…]"
     elif source.configured:
         remedy = "Set dataset.mask_values=[…], one value for each class in order"
     else:
         remedy = "Correct the mask, or the values that its data set allows"
-    if source.configured and len(source.values) == 2 and not found[-1] < LEAST_WHITE <= raw.max():
+    if source.configured and len(source.values) == 2 and not values[-1] < LEAST_WHITE <= raw.max():
         remedy += ", or dataset.mask_nonzero=true if every non-zero pixel is the one class"
     return DataError(
         f"The mask {name} holds the values {shown}, which belong to no class; allowed are "
@@ -203,12 +234,12 @@ def fit(mask: Array, size: tuple[int, int] | None, source: Source, name: str, fr
     """Return the mask [H,W] at ``size``: resized by nearest neighbour if ``source.options == "resize"``.
 
     Raises:
-        DataError: if the sizes differ and resizing is not declared, or one is upright and the other lies on its side.
+        DataError: if the sizes differ and resizing is not enabled, or one is in portrait and the other in landscape.
     """
     if size is None or mask.shape == size:
         return mask
     sizes = f"is {mask.shape[1]}x{mask.shape[0]} pixels while frame {frame} of its video is {size[1]}x{size[0]}"
-    if _is_turned(mask.shape, size):
+    if _is_rotated(mask.shape, size):
         if any(path.lower().endswith((".nii", ".nii.gz")) for path in source.paths):
             raise DataError(
                 f"The mask {name} {sizes}: its first two axes are swapped. NIfTI stores columns first, as (x, y, "
@@ -226,18 +257,21 @@ def fit(mask: Array, size: tuple[int, int] | None, source: Source, name: str, fr
     return np.asarray(Image.fromarray(mask).resize((size[1], size[0]), Image.Resampling.NEAREST))
 
 
-def _is_turned(mask: tuple[int, ...], frame: tuple[int, int]) -> bool:
+def _is_rotated(mask_size: tuple[int, ...], frame_size: tuple[int, int]) -> bool:
     """Whether a mask is distorted less if it is first rotated by 90°."""
-    ours, theirs = math.log(mask[0] / mask[1]), math.log(frame[0] / frame[1])
-    return abs(ours + theirs) + 0.05 < abs(ours - theirs)
+    mask_log_aspect = math.log(mask_size[0] / mask_size[1])
+    frame_log_aspect = math.log(frame_size[0] / frame_size[1])
+    return abs(mask_log_aspect + frame_log_aspect) + 0.05 < abs(mask_log_aspect - frame_log_aspect)
 
 
 def grey_if_equal(mask: Array, tint: int = 0) -> Array:
     """Reduce a mask [...,3] whose channels differ by at most ``tint`` to [...]; leave any other unchanged."""
     if mask.ndim < 3 or mask.shape[-1] != 3:
         return mask
-    red, green, blue = channels = [np.ascontiguousarray(mask[..., channel]) for channel in range(3)]
-    equal = np.array_equal(red, green) and np.array_equal(red, blue)
-    if not equal and tint:
-        equal = (functools.reduce(np.maximum, channels) - functools.reduce(np.minimum, channels)).max(initial=0) <= tint
-    return green if equal else mask
+    channels = [np.ascontiguousarray(mask[..., channel]) for channel in range(3)]
+    red, green, blue = channels
+    is_grey = np.array_equal(red, green) and np.array_equal(red, blue)
+    if not is_grey and tint:
+        spread = functools.reduce(np.maximum, channels) - functools.reduce(np.minimum, channels)
+        is_grey = spread.max(initial=0) <= tint
+    return green if is_grey else mask
