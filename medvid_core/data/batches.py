@@ -17,7 +17,7 @@ _MIN_HUGE_PAGE_BYTES = 2**22
 _ALIGNMENT_BYTES = 64
 
 
-def empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
+def allocate_tensor(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
     """Return an uninitialised tensor on the CPU.
 
     A large one is allocated by NumPy, which uses huge pages on Linux. With small pages, the page faults would take
@@ -32,12 +32,14 @@ def empty(shape: Sequence[int], dtype: torch.dtype) -> Tensor:
 
 
 def _stack(tensors: Sequence[Tensor]) -> Tensor:
-    """Like ``torch.stack``, but into memory from `empty` where that is possible."""
+    """Like ``torch.stack``, but into memory from `allocate_tensor` where that is possible."""
     first = tensors[0]
     is_plain = all(
         type(tensor) is Tensor and tensor.dtype == first.dtype and not tensor.requires_grad for tensor in tensors
     )
-    out = empty((len(tensors), *first.shape), first.dtype) if is_plain and first.device.type == "cpu" else None
+    out = (
+        allocate_tensor((len(tensors), *first.shape), first.dtype) if is_plain and first.device.type == "cpu" else None
+    )
     return torch.stack(list(tensors), out=out)
 
 
@@ -45,7 +47,7 @@ def normalised(video: Tensor, spec: ClipSpec) -> Tensor:
     """Return uint8 frames [...,3,H,W] scaled to [0, 1] and normalised, with the same bits on every device."""
     if video.device.type != "cpu":
         return _normalise_by_lookup(video, spec)
-    result = empty(video.shape, torch.float32)
+    result = allocate_tensor(video.shape, torch.float32)
     mean = result.new_tensor(spec.mean).view(-1, 1, 1)
     std = result.new_tensor(spec.std).view(-1, 1, 1)
     # Work in chunks of about 2**18 values for each thread, which stay in the CPU's cache between the operations.
@@ -81,7 +83,7 @@ def expand_batch(batch: Batch, spec: ClipSpec, padding: str) -> Batch:
             expanded["video"].masked_fill_(~batch["frame_real"][..., None, None, None], 0)
     mask = batch.get("mask")
     if mask is not None and mask.dtype == torch.uint8:
-        long_mask = empty(mask.shape, torch.long).copy_(mask) if mask.device.type == "cpu" else mask.long()
+        long_mask = allocate_tensor(mask.shape, torch.long).copy_(mask) if mask.device.type == "cpu" else mask.long()
         expanded["mask"] = keep_original(long_mask, on_host(mask))
     return expanded
 

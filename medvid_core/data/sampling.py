@@ -65,10 +65,10 @@ class ClipKey:
     chosen: ChosenClip | None = None
 
 
-def window(start: int, frames: int, clip: ClipConfig) -> tuple[Integers, Bools]:
+def window(start: int, num_frames: int, clip: ClipConfig) -> tuple[Integers, Bools]:
     """Return source frame indices [T] and which are real [T]; those outside the video repeat its nearest frame."""
     indices = start + clip.stride * np.arange(clip.frames)
-    return indices.clip(0, frames - 1), (indices >= 0) & (indices < frames)
+    return indices.clip(0, num_frames - 1), (indices >= 0) & (indices < num_frames)
 
 
 def last_start(num_frames: int, clip: ClipConfig) -> int:

@@ -19,18 +19,18 @@ from medvid_core.inference.mask_block import MaskBlock
 from medvid_core.metrics.base import Metric, ScoredFrames, values_of_frames
 from medvid_core.runtime.transfers import send
 
-_PIXELS_AT_ONCE = 2**24
-"""Pixels of the masks that are read together to find where they lie."""
+_MAX_CHUNK_PIXELS = 2**24
+"""The number of mask pixels that are read at once to find the annotated region."""
 
 
 @dataclass(frozen=True)
 class Tally:
-    """What some frames add to the row of their case.
+    """The scores of some frames, from which the row of their case is computed.
 
     Attributes:
-        frames: how many of them are scored.
-        pixels: see `CaseRow`.
-        holding: see `CaseRow`.
+        frames: the number of frames that were scored.
+        pixels: the confusion matrix of their pixels, [K,K], with the true class in the rows.
+        holding: the number of annotated frames that contain each class, [K].
         columns: the values of the metrics for each frame, by name.
     """
 
@@ -40,115 +40,155 @@ class Tally:
     columns: Mapping[str, Floats]
 
     @staticmethod
-    def of(classes: int, parts: Sequence[Tally]) -> Tally:
-        """Return the tally of all parts, whose frames follow one another."""
-        names = dict.fromkeys(name for part in parts for name in part.columns)
+    def of(num_classes: int, chunks: Sequence[Tally]) -> Tally:
+        """Combine the scores of consecutive chunks of frames."""
+        names = dict.fromkeys(name for chunk in chunks for name in chunk.columns)
         return Tally(
-            sum(part.frames for part in parts),
-            sum((part.pixels for part in parts), np.zeros((classes, classes), np.int64)),
-            sum((part.holding for part in parts), np.zeros(classes, np.int64)),
-            {name: np.concatenate([part.columns[name] for part in parts if name in part.columns]) for name in names},
+            sum(chunk.frames for chunk in chunks),
+            sum((chunk.pixels for chunk in chunks), np.zeros((num_classes, num_classes), np.int64)),
+            sum((chunk.holding for chunk in chunks), np.zeros(num_classes, np.int64)),
+            {
+                name: np.concatenate([chunk.columns[name] for chunk in chunks if name in chunk.columns])
+                for name in names
+            },
         )
 
 
 class FrameScorer:
-    """Scores the blocks of one case.
+    """Scores the predicted masks of one case, block by block.
 
     Args:
         case: the video.
-        metrics: what is computed.
-        classes: number of values in its masks.
-        at: ``source`` brings the prediction to source pixels, ``model`` the annotation to model pixels.
-        pointed_at: frames whose masks served as prompts; they count as not annotated.
-        together: the pixels of the frames that a metric gets together; a larger frame comes alone.
+        metrics: the metrics to compute.
+        num_classes: the number of classes in its masks, including the background.
+        resolution: ``source`` resizes the prediction to the video, and ``model`` the annotation to the prediction.
+        prompted_frames: frames whose masks served as prompts; they count as not annotated.
+        max_chunk_pixels: the most pixels that a metric gets in one call; a larger frame is passed alone.
     """
 
     frames_class: type[ScoredFrames] = ScoredFrames
 
     def __init__(
-        self, case: Case, metrics: Sequence[Metric], classes: int, at: str, pointed_at: Collection[int], together: int
+        self,
+        case: Case,
+        metrics: Sequence[Metric],
+        num_classes: int,
+        resolution: str,
+        pointed_at: Collection[int],
+        together: int,
     ) -> None:
-        self.case, self.classes, self.at, self.pointed_at = case, classes, at, pointed_at
-        self.of_annotated = [metric for metric in metrics if not metric.every_frame]
-        self.of_all = [metric for metric in metrics if metric.every_frame]
-        self._scale = functools.cache(functools.partial(_annotated_spacing, case))
-        self._together = together
+        self.case = case
+        self.classes = num_classes
+        self.at = resolution
+        self.prompted_frames = pointed_at
+        self.annotated_frame_metrics = [metric for metric in metrics if not metric.every_frame]
+        self.every_frame_metrics = [metric for metric in metrics if metric.every_frame]
+        self._get_spacing = functools.cache(functools.partial(_find_annotated_spacing, case))
+        self._max_chunk_pixels = together
 
     def score(self, block: MaskBlock) -> Iterator[Tally]:
-        """Yield the tallies of the parts of a block. Frames that no metric asks for are not enlarged.
+        """Yield the scores of a block, chunk by chunk. Frames that no metric needs are not resized.
 
         Raises:
             DataError: a mask cannot be read.
         """
-        wanted = [place for place, frame in enumerate(block.frames) if self.of_all or self.case.is_labelled(frame)]
+        needed = [
+            position
+            for position, frame in enumerate(block.frames)
+            if self.every_frame_metrics or self.case.is_labelled(frame)
+        ]
         scored_size = block.source_size if self.at == "source" else block.probabilities.shape[-2:]
-        for places in _groups(wanted, block.source_size, limits.FRAME_PIXELS):
-            masks, _ = read_case_masks(self.case, [block.frames[place] for place in places], block.source_size)
-            for few in _groups(range(len(places)), scored_size, self._together):
-                chosen = [places[number] for number in few]
-                frames = [block.frames[place] for place in chosen]
-                part = replace(block, frames=frames, probabilities=_select(block.probabilities, chosen))
-                yield self._score_part(part, masks[few[0] : few[-1] + 1])
+        # Masks are read in large groups, and each group is scored in smaller chunks.
+        for group in _split_by_pixels(needed, block.source_size, limits.FRAME_PIXELS):
+            masks, _ = read_case_masks(self.case, [block.frames[position] for position in group], block.source_size)
+            for offsets in _split_by_pixels(range(len(group)), scored_size, self._max_chunk_pixels):
+                positions = [group[offset] for offset in offsets]
+                frames = [block.frames[position] for position in positions]
+                chunk = replace(block, frames=frames, probabilities=_select_frames(block.probabilities, positions))
+                yield self._score_part(chunk, masks[offsets[0] : offsets[-1] + 1])
 
     def _score_part(self, block: MaskBlock, annotation: Array) -> Tally:
-        values, masks = bring_to_one_size(block, annotation, self.at)
-        if unknown := list(self.case.unknown_classes):  # the masks show them as background
-            values = values.index_fill(1, send(unknown, values.device), 0)
-            values[:, 0] += 1 - values.sum(1)
-        drawn = zip(block.frames, masks.numpy(), strict=True)
-        labelled = torch.tensor(
-            [frame not in self.pointed_at and int(mask.min()) != UNLABELLED for frame, mask in drawn]
-        )
-        whole = seen(block) if self.at == "model" else Box(0, 0, *block.source_size)
-        mm = self._scale(block.source_size)
-        spacing = mm and (mm[0] * whole.height / masks.shape[1], mm[1] * whole.width / masks.shape[2])
-        every = annotated = self.frames_class(values, masks, labelled, spacing, block.frames, self.case, whole)
+        probabilities, masks = bring_to_one_size(block, annotation, self.at)
+        if unknown_classes := list(self.case.unknown_classes):  # the masks show them as background
+            probabilities = probabilities.index_fill(1, send(unknown_classes, probabilities.device), 0)
+            probabilities[:, 0] += 1 - probabilities.sum(1)
+        is_labelled = [
+            frame not in self.prompted_frames and int(mask.min()) != UNLABELLED
+            for frame, mask in zip(block.frames, masks.numpy(), strict=True)
+        ]
+        labelled = torch.tensor(is_labelled)
+        box = seen(block) if self.at == "model" else Box(0, 0, *block.source_size)
+        spacing = self._get_spacing(block.source_size)
+        if spacing:  # convert it from source pixels to the pixels that are scored
+            spacing = (spacing[0] * box.height / masks.shape[1], spacing[1] * box.width / masks.shape[2])
+
+        all_frames = self.frames_class(probabilities, masks, labelled, spacing, block.frames, self.case, box)
+        annotated = all_frames
         if not labelled.all():
-            indices = [frame for frame, kept in zip(block.frames, labelled.tolist(), strict=True) if kept]
-            kept = _select(values, labelled.nonzero()[:, 0].tolist()), masks[labelled], labelled[labelled]
-            annotated = self.frames_class(*kept, spacing, indices, self.case, whole)
-        back = block.affine.inverse().numpy() if self.at == "model" else np.eye(3)
-        annotated.detections = {frame: (own, affine @ back) for frame, (own, affine) in block.detections.items()}
-        pairs = annotated.pairs if annotated.indices else np.zeros((0, self.classes, self.classes), np.int64)
+            positions = labelled.nonzero()[:, 0].tolist()
+            indices = [block.frames[position] for position in positions]
+            annotated = self.frames_class(
+                _select_frames(probabilities, positions),
+                masks[labelled],
+                labelled[labelled],
+                spacing,
+                indices,
+                self.case,
+                box,
+            )
+        scored_to_source = block.affine.inverse().numpy() if self.at == "model" else np.eye(3)
+        annotated.detections = {
+            frame: (confidence, affine @ scored_to_source) for frame, (confidence, affine) in block.detections.items()
+        }
+
+        confusion = annotated.pairs if annotated.indices else np.zeros((0, self.classes, self.classes), np.int64)
         columns: dict[str, Tensor] = {}
-        for metric in self.of_annotated if annotated.indices else ():
-            columns |= values_of_frames(metric, annotated)
-        for metric in self.of_all:
-            columns |= values_of_frames(metric, every)
-        arrays = {name: column.double().numpy() for name, column in columns.items()}
-        return Tally(len(pairs), pairs.sum(0), np.count_nonzero(pairs.sum(2), axis=0), arrays)
+        if annotated.indices:
+            for metric in self.annotated_frame_metrics:
+                columns |= values_of_frames(metric, annotated)
+        for metric in self.every_frame_metrics:
+            columns |= values_of_frames(metric, all_frames)
+        return Tally(
+            frames=len(confusion),
+            pixels=confusion.sum(0),
+            holding=np.count_nonzero(confusion.sum(2), axis=0),
+            columns={name: column.double().numpy() for name, column in columns.items()},
+        )
 
 
-def _select(maps: Tensor, indices: Sequence[int]) -> Tensor:
+def _select_frames(maps: Tensor, indices: Sequence[int]) -> Tensor:
     return maps[send(indices, maps.device, torch.long)]
 
 
-def _groups(frames: Sequence[int], size: Sequence[int], pixels: int) -> Iterator[Sequence[int]]:
-    """Yield frames of a size in groups of at most so many pixels, or one by one."""
-    count = max(1, pixels // (size[0] * size[1]))
-    return (frames[first : first + count] for first in range(0, len(frames), count))
+def _split_by_pixels(frames: Sequence[int], size: Sequence[int], max_pixels: int) -> Iterator[Sequence[int]]:
+    """Split frames of a given size into chunks of at most ``max_pixels``, but of at least one frame."""
+    chunk_size = max(1, max_pixels // (size[0] * size[1]))
+    return (frames[first : first + chunk_size] for first in range(0, len(frames), chunk_size))
 
 
-def bring_to_one_size(block: MaskBlock, annotation: Array, at: str) -> tuple[Tensor, Tensor]:
-    """Return probabilities [n,K,H,W] and uint8 masks [n,H,W] of one size; ``at``: as for `FrameScorer`."""
-    values, masks = block.probabilities, torch.from_numpy(annotation)
-    if at == "source":
-        return to_source(values, block.affine, block.source_size), masks
-    return values, F.interpolate(seen(block).cut(masks)[:, None], size=values.shape[-2:], mode="nearest-exact")[:, 0]
+def bring_to_one_size(block: MaskBlock, annotation: Array, resolution: str) -> tuple[Tensor, Tensor]:
+    """Return probabilities [n,K,H,W] and uint8 masks [n,H,W] of one size; for ``resolution``, see `FrameScorer`."""
+    masks = torch.from_numpy(annotation)
+    if resolution == "source":
+        return to_source(block.probabilities, block.affine, block.source_size), masks
+    cropped = seen(block).cut(masks)
+    resized = F.interpolate(cropped[:, None], size=block.probabilities.shape[-2:], mode="nearest-exact")
+    return block.probabilities, resized[:, 0]
 
 
 def seen(block: MaskBlock) -> Box:
-    """Return the part of the source that the model saw."""
+    """Return the rectangle of the source frames that the model saw."""
     size = block.probabilities.shape[-2:]
     return crop_box(block.affine, size, block.source_size) or Box(0, 0, *block.source_size)
 
 
-def _annotated_spacing(case: Case, size: tuple[int, int]) -> tuple[float, float] | None:
+def _find_annotated_spacing(case: Case, size: tuple[int, int]) -> tuple[float, float] | None:
     """Return mm per source pixel where the masks of a case lie, the same for all its frames; None where unknown."""
     if not case.regions:
         return case.spacing
-    drawn, frames = np.zeros(size, bool), [frame for frame in range(case.frames) if case.is_labelled(frame)]
-    for some in _groups(frames, size, _PIXELS_AT_ONCE):
-        masks, _ = read_case_masks(case, some, size)
-        drawn |= ((masks > 0) & (masks != UNLABELLED)).any(0)
-    return case.spacing_at(np.argwhere(drawn))
+    is_foreground = np.zeros(size, bool)
+    frames = [frame for frame in range(case.frames) if case.is_labelled(frame)]
+    for chunk in _split_by_pixels(frames, size, _MAX_CHUNK_PIXELS):
+        masks, _ = read_case_masks(case, chunk, size)
+        is_foreground |= ((masks > 0) & (masks != UNLABELLED)).any(0)
+    return case.spacing_at(np.argwhere(is_foreground))

@@ -1,4 +1,4 @@
-"""How a model is scored: case by case, one row per case, the same for any number of processes."""
+"""Score a model case by case. Each case gives one row of values, which is the same for any number of processes."""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
@@ -28,18 +28,18 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import has_target, masks_of, without_masks
 from medvid_core.tasks.scored_case import ScoredCase
 
-_ABOUT_THE_CASE = ("case_id", "group_id", "frames", "fps", "scored_frames")
-_NO_METRICS = (*_ABOUT_THE_CASE, "problem", "adapted", "doubtful", "estimated_dice")
+_CASE_COLUMNS = ("case_id", "group_id", "frames", "fps", "scored_frames")
+_NON_METRIC_COLUMNS = (*_CASE_COLUMNS, "problem", "adapted", "doubtful", "estimated_dice")
 
 
 class CaseRow(dict[str, Any]):
     """The row of one case: its ids, number of scored frames, prediction and ground truth, and every metric.
 
     Attributes:
-        scored: predictions other than masks, from which metrics over several cases are computed; None: none.
-        pixels: for masks, how many annotated pixels of each class were predicted as which, [K,K], rows true; None: no
+        scored: the predictions other than masks, for metrics over several cases; None if there are none.
+        pixels: the confusion matrix of the annotated pixels, [K,K], with the true class in the rows; None without
             masks.
-        holding: for masks, how many annotated frames contain each class, [K].
+        holding: for masks, the number of annotated frames that contain each class, [K].
         classes: its true classes, as ``output: class``.
         curves: by name, the value at each of N thresholds, [N]; one threshold is then chosen for all cases.
     """
@@ -58,7 +58,7 @@ class CaseRow(dict[str, Any]):
 
 @dataclass(frozen=True)
 class PlainScorer:
-    """Scores a model's answers on the plain route. A subclass may get them in other ways, by overriding `score`."""
+    """Scores cases by basic sliding-window inference. A subclass may predict in other ways, by overriding `score`."""
 
     outputs: tuple[OutputSpec, ...]
     metrics: tuple[Metric | CaseMetric, ...]
@@ -84,10 +84,11 @@ class PlainScorer:
         row = CaseRow.begin(case)
         windows = PlainWindows(self.clips, 1, self.device)
         if self.masks is not None:
-            classes = len(self.masks.mask_classes)
-            frames = FrameScorer(case, self._mask_metrics, classes, "source", (), limits.FRAME_PIXELS)
+            num_classes = len(self.masks.mask_classes)
+            frame_scorer = FrameScorer(case, self._mask_metrics, num_classes, "source", (), limits.FRAME_PIXELS)
             blocks = segment_windows(model, self.masks, case, windows)
-            self._add_masks(row, Tally.of(classes, [part for block in blocks for part in frames.score(block)]))
+            chunk_scores = [scores for block in blocks for scores in frame_scorer.score(block)]
+            self._add_masks(row, Tally.of(num_classes, chunk_scores))
         if self.others:
             predicted = predict_windows(model, self.others, case, windows)
             self._add_answers(row, case, with_truth(case, self.others, predicted))
@@ -100,7 +101,7 @@ class PlainScorer:
         return nullcontext(partial(self.score, model, case) for case in cases)
 
     def list_problems(self, cases: Sequence[Case], rows: Sequence[CaseRow]) -> list[str]:
-        """Return a line for all that could not be read."""
+        """Return a message for each case that could not be read."""
         return problems(rows)
 
     def summarise(self, rows: Sequence[CaseRow]) -> dict[str, float]:
@@ -116,7 +117,8 @@ class PlainScorer:
         row.pixels = total.pixels
         row.holding = total.holding
         for metric in self._mask_metrics:
-            row |= metric.per_case({name: v for name, v in total.columns.items() if name.split("/")[0] == metric.name})
+            columns = {name: values for name, values in total.columns.items() if name.split("/")[0] == metric.name}
+            row |= metric.per_case(columns)
 
     def _add_answers(self, row: CaseRow, case: Case, scored: ScoredCase) -> None:
         row.scored = scored
@@ -125,8 +127,8 @@ class PlainScorer:
         row |= {"fps": scored.fps, **case_columns(scored, self.others)}
         for metric in self.metrics:
             if isinstance(metric, CaseMetric):
-                wanted = f"{{{metric.name!r}: number}}"
-                row |= mapping_of(metric.per_case(scored), f"per_case of the metric {metric.name!r}", wanted)
+                expectation = f"{{{metric.name!r}: number}}"
+                row |= mapping_of(metric.per_case(scored), f"per_case of the metric {metric.name!r}", expectation)
 
 
 def problems(rows: Sequence[CaseRow]) -> list[str]:
@@ -140,20 +142,20 @@ def score_cases(
     scorer: PlainScorer,
     accelerator: Accelerator | None = None,
     track: Callable[[Sequence[Case]], Iterable[Case]] = iter,
-    kept: MutableMapping[str, CaseRow] | None = None,
+    cache: MutableMapping[str, CaseRow] | None = None,
 ) -> list[CaseRow]:
     """Return one row per case, in the order of ``cases``, on every process.
 
-    Each process scores its share; the rows are gathered and keyed by case id. A case that cannot be read has no
-    scored frames, and the reason under ``problem``.
+    Each process scores its shard of the cases, and the rows are gathered. A case that cannot be read has no scored
+    frames, and the reason under ``problem``.
 
     Args:
         model: the network.
-        cases: to be scored.
+        cases: the cases to score.
         scorer: turns a case into its row.
-        accelerator: the processes; None for this one alone.
-        track: shows which case is being scored.
-        kept: rows by case id: those that are there are not computed again, and new ones are added at once.
+        accelerator: gives access to the other processes; None to score in this one alone.
+        track: wraps the cases in a progress bar.
+        cache: rows by case id. These are not computed again, and each new row is added as soon as it is finished.
 
     Raises:
         DataError: no case has a readable, annotated frame.
@@ -161,24 +163,28 @@ def score_cases(
     was_training = model.training
     model.eval()
     scorer = scorer.prepare_for(model)
-    rank, processes = (accelerator.process_index, accelerator.num_processes) if accelerator else (0, 1)
-    kept = {} if kept is None else kept
-    known, group = dict(kept), create_waiting_group(processes)
-    share = [case for case in cases if case.case_id not in known][rank::processes]
-    with scorer.schedule(model, share) as scorings:
-        for case, get_row in zip(track(share), scorings, strict=True):
+    rank = accelerator.process_index if accelerator else 0
+    num_processes = accelerator.num_processes if accelerator else 1
+    cache = {} if cache is None else cache
+    cached_rows = dict(cache)
+    process_group = create_waiting_group(num_processes)
+    remaining_cases = [case for case in cases if case.case_id not in cached_rows]
+    local_cases = remaining_cases[rank::num_processes]
+    with scorer.schedule(model, local_cases) as row_getters:
+        for case, get_row in zip(track(local_cases), row_getters, strict=True):
             try:
-                kept[case.case_id] = get_row()
-            except DataError as error:  # a corrupt file costs its case, not the run
-                kept[case.case_id] = CaseRow(CaseRow.begin(case), problem=str(error))
+                cache[case.case_id] = get_row()
+            except DataError as error:  # a corrupt file excludes its case, but does not end the run
+                cache[case.case_id] = CaseRow(CaseRow.begin(case), problem=str(error))
     model.train(was_training)
-    rows = known | gather_results({case.case_id: kept[case.case_id] for case in share}, processes, group)
+    local_rows = {case.case_id: cache[case.case_id] for case in local_cases}
+    rows = cached_rows | gather_results(local_rows, num_processes, process_group)
     ordered = [rows[case.case_id] for case in cases]
     _complete(ordered, cases, scorer.metrics)
     if ordered and not any(row["scored_frames"] for row in ordered):
         reason = next((f" First problem: {row['problem']}" for row in ordered if "problem" in row), "")
-        wanted = "an annotated frame" if scorer.masks is not None else "a known target"
-        raise DataError(f"None of the {len(ordered)} cases to evaluate has {wanted}.{reason}")
+        requirement = "an annotated frame" if scorer.masks is not None else "a known target"
+        raise DataError(f"None of the {len(ordered)} cases to evaluate has {requirement}.{reason}")
     return ordered
 
 
@@ -198,12 +204,12 @@ def _complete(rows: Sequence[CaseRow], cases: Sequence[Case], metrics: Sequence[
 def summarise(rows: Sequence[CaseRow], metrics: Sequence[Metric | CaseMetric]) -> dict[str, float]:
     """Return every metric over all rows that have scored frames."""
     scored = [row for row in rows if row["scored_frames"]]
-    values = [{k: v for k, v in row.items() if k not in _NO_METRICS} for row in scored]
+    values = [{name: value for name, value in row.items() if name not in _NON_METRIC_COLUMNS} for row in scored]
     cases = [row.scored for row in scored if row.scored is not None]
-    found: dict[str, float] = {}
+    summary: dict[str, float] = {}
     for metric in metrics:
-        found |= metric.summarise(values) if isinstance(metric, Metric) else metric.summarise(cases)
+        summary |= metric.summarise(values) if isinstance(metric, Metric) else metric.summarise(cases)
         if isinstance(metric, CaseMetric) and len(metric.outputs) > 1:  # their mean chooses the checkpoint
-            each = [found.get(f"{metric.name}/{output.name}", math.nan) for output in metric.outputs]
-            found[metric.name] = mean(each)
-    return found
+            per_output = [summary.get(f"{metric.name}/{output.name}", math.nan) for output in metric.outputs]
+            summary[metric.name] = mean(per_output)
+    return summary

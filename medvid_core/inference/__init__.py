@@ -1,1 +1,1 @@
-"""Run a model over the windows of a whole video, and blend its answers."""
+"""Sliding-window inference: run a model over the windows of a whole video, and blend its predictions."""

@@ -1,4 +1,4 @@
-"""The answers of a model for one case, beside its ground truth."""
+"""Combine a model's predictions for one case with its ground truth, as a `ScoredCase` and as table columns."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -19,10 +19,24 @@ if TYPE_CHECKING:
 def with_truth(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str, Tensor]) -> ScoredCase:
     """Combine the predictions for a case with its ground truth."""
     arrays = {name: value.double().numpy() for name, value in predicted.items()}
-    clips, weights, uncalibrated = (
-        {name.removesuffix(end): arrays.pop(name) for name in list(arrays) if name.endswith(end)}
-        for end in (PoolingSpec.OF_CLIPS, PoolingSpec.OF_WEIGHTS, UNCALIBRATED)
-    )
+    clips = _pop_by_suffix(arrays, PoolingSpec.OF_CLIPS)
+    weights = _pop_by_suffix(arrays, PoolingSpec.OF_WEIGHTS)
+    uncalibrated = _pop_by_suffix(arrays, UNCALIBRATED)
+    true: dict[str, Floats] = {}
+    true_frames = {}
+    previous_values = {}
+    for output in outputs:
+        task = task_of(output)
+        if output.name in case.targets:
+            shape = (-1,) if task.several else ()
+            true[output.name] = np.asarray(case.targets[output.name], np.float64).reshape(shape)
+        frame_values = task.true_frames(case, output)
+        if frame_values is not None:
+            true_frames[output.name] = frame_values
+        if history := case.history.get(output.name):
+            _, previous_value = history[-1]
+            previous_values[output.name] = np.array([previous_value])
+    has_frame_times = case.times_s and case.is_timed and not case.history
     return ScoredCase(
         case_id=case.case_id,
         group_id=case.group_id,
@@ -30,29 +44,28 @@ def with_truth(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str
         clips=clips,
         weights=weights,
         uncalibrated=uncalibrated,
-        true={
-            output.name: np.asarray(case.targets[output.name], np.float64).reshape(
-                (-1,) if task_of(output).several else ()
-            )
-            for output in outputs
-            if output.name in case.targets
-        },
-        true_frames={
-            output.name: known for output in outputs if (known := task_of(output).true_frames(case, output)) is not None
-        },
+        true=true,
+        true_frames=true_frames,
         fps=case.fps if case.fps and case.is_timed else math.nan,
-        times_s=np.asarray(case.times_s, np.float64) if case.times_s and case.is_timed and not case.history else None,
-        spacing=case.spacing_at(_points(case, outputs, arrays)) or (math.nan, math.nan),
-        last={each.name: np.array([past[-1][1]]) for each in outputs if (past := case.history.get(each.name))},
+        times_s=np.asarray(case.times_s, np.float64) if has_frame_times else None,
+        spacing=case.spacing_at(_collect_points(case, outputs, arrays)) or (math.nan, math.nan),
+        last=previous_values,
     )
 
 
-def _points(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str, Floats]) -> Floats:
-    """Return row and column [N,2] of the true points, or else of the predicted ones."""
-    true = [point for frames in case.points.values() for points in frames.values() for point in points]
-    located = [each.name for each in outputs if task_of(each).located] if case.regions and not true else []
-    found = [predicted[name].reshape(-1, 2) for name in located]
-    return np.concatenate([np.reshape(true, (-1, 2)), *found])[:, ::-1]
+def _pop_by_suffix(arrays: dict[str, Floats], suffix: str) -> dict[str, Floats]:
+    """Remove the entries whose names end with ``suffix``, and return them under their names without it."""
+    return {name.removesuffix(suffix): arrays.pop(name) for name in list(arrays) if name.endswith(suffix)}
+
+
+def _collect_points(case: Case, outputs: Sequence[OutputSpec], predicted: Mapping[str, Floats]) -> Floats:
+    """Return row and column [N,2] of the annotated points, or else of the predicted ones, to look up the spacing."""
+    true_points = [point for frames in case.points.values() for points in frames.values() for point in points]
+    predicted_points = []
+    if case.regions and not true_points:  # without regions, the spacing is the same everywhere
+        predicted_points = [predicted[output.name].reshape(-1, 2) for output in outputs if task_of(output).located]
+    points_xy = np.concatenate([np.reshape(true_points, (-1, 2)), *predicted_points])
+    return points_xy[:, ::-1]
 
 
 def case_columns(case: ScoredCase, outputs: Sequence[OutputSpec]) -> dict[str, Any]:

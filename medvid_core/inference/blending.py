@@ -1,4 +1,4 @@
-"""The plain route of a video through a network: cut it into windows, run the network, and blend its answers."""
+"""Basic sliding-window inference: run the network on each window of a video, and blend the overlapping predictions."""
 
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,43 +19,44 @@ from medvid_core.tasks import task_of
 
 
 class Blend:
-    """Weighted sums of the frames that later windows may still add to."""
+    """A running weighted mean for each frame. Frames are removed once no later window overlaps them."""
 
     def __init__(self) -> None:
         self.sums: dict[int, Tensor] = {}
         self.weights: dict[int, float] = {}
 
-    def add_window(self, start: int, values: Tensor, weights: Tensor, frames: int, stride: int) -> None:
+    def add_window(self, start: int, values: Tensor, weights: Tensor, num_frames: int, stride: int) -> None:
         """Add the values [T,...] of a window; what lies outside the video is dropped."""
         for value, weight, frame in zip(values, weights.tolist(), itertools.count(start, stride), strict=False):
-            if weight and 0 <= frame < frames:
-                self.sums[frame] = self.sums[frame] + weight * value if frame in self.sums else weight * value
+            if weight and 0 <= frame < num_frames:
+                weighted = weight * value
+                self.sums[frame] = self.sums[frame] + weighted if frame in self.sums else weighted
                 self.weights[frame] = self.weights.get(frame, 0.0) + weight
 
     def pop_before(self, frame: int) -> tuple[list[int], Tensor | None]:
         """Remove and return the finished frames, those before ``frame``."""
-        done = sorted(number for number in self.sums if number < frame)
-        if not done:
+        finished = sorted(index for index in self.sums if index < frame)
+        if not finished:
             return [], None
-        values = torch.stack([self.sums.pop(number) / self.weights.pop(number) for number in done])
-        return done, values
+        values = torch.stack([self.sums.pop(index) / self.weights.pop(index) for index in finished])
+        return finished, values
 
 
 class FrameMeans:
-    """Weighted means for all frames of a video. Each has one tensor: many small ones would fragment the memory."""
+    """Weighted means for all frames of a video, in one tensor per output: many small ones would fragment the memory."""
 
-    def __init__(self, frames: int) -> None:
+    def __init__(self, num_frames: int) -> None:
         self.sums = Values()
-        self.weights = torch.zeros(frames)
+        self.weights = torch.zeros(num_frames)
 
     def add(self, frames: Tensor, values: Values, weights: Tensor) -> None:
         """Add the values [T,...] of some frames [T]."""
-        used = weights > 0
-        self.weights[frames[used]] += weights[used]
+        has_weight = weights > 0
+        self.weights[frames[has_weight]] += weights[has_weight]
         for name, value in values.items():
             if name not in self.sums:
                 self.sums[name] = value.new_zeros(*value.shape[1:], len(self.weights))
-            self.sums[name][..., frames[used]] += value[used].movedim(0, -1) * weights[used]
+            self.sums[name][..., frames[has_weight]] += value[has_weight].movedim(0, -1) * weights[has_weight]
 
     def compute(self) -> Values:
         """Return the means [T,...] by name."""
@@ -73,50 +74,53 @@ def blend_masks(
     batches: Iterable[WindowBatch], output: OutputSpec, case: Case, windows: PlainWindows
 ) -> Iterator[MaskBlock]:
     """Blend what `activate_masks` gave for the windows; yield frames as soon as no later window adds to them."""
-    weights = windows.weights[windows.counted]
+    weights = windows.weights[windows.weighted_frames]
     stride = windows.clip.stride
-    offset = windows.counted.start * stride
+    offset = windows.weighted_frames.start * stride
     blend = Blend()
     for batch in batches:
         values = batch.outputs[output.name]
         frames = [start + offset + stride * step for start in batch.starts for step in range(len(weights))]
-        done: Tensor | None
+        probabilities: Tensor | None
         if not blend.sums and frames[0] >= 0 and frames == list(range(frames[0], batch.following)):
-            done = values.flatten(0, 1).contiguous()  # each frame lies in one window alone
+            probabilities = values.flatten(0, 1).contiguous()  # the windows do not overlap, so nothing is blended
         else:
             for start, value in zip(batch.starts, values, strict=True):
                 blend.add_window(start + offset, value, weights, case.frames, stride)
-            frames, done = blend.pop_before(batch.following)
-        if done is not None:
+            frames, probabilities = blend.pop_before(batch.following)
+        if probabilities is not None:
             height, width = batch.samples[0]["source_size"].tolist()
-            yield MaskBlock(frames, done, batch.samples[0]["affine"], (height, width))
+            yield MaskBlock(frames, probabilities, batch.samples[0]["affine"], (height, width))
 
 
 def predict_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: PlainWindows) -> Values:
-    """Return clip values averaged over at most ``clip.windows`` windows, and frame values blended over all."""
+    """Return video-level predictions, averaged over at most ``clip.windows`` windows, and blended frame-level ones."""
     if not windows.clip.windows:  # the same windows serve all outputs
         return _average_windows(model, outputs, case, windows)
-    of_frames = [output for output in outputs if task_of(output).belongs_to == "frame"]
-    of_video = [output for output in outputs if output not in of_frames]
-    found = _average_windows(model, of_video, case, replace(windows, whole_clip=True))
-    return found | _average_windows(model, of_frames, case, windows)
+    frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
+    video_outputs = [output for output in outputs if output not in frame_outputs]
+    video_predictions = _average_windows(model, video_outputs, case, replace(windows, whole_clip=True))
+    return video_predictions | _average_windows(model, frame_outputs, case, windows)
 
 
 def _average_windows(model: nn.Module, outputs: Sequence[OutputSpec], case: Case, windows: PlainWindows) -> Values:
-    of_frames = [output for output in outputs if task_of(output).belongs_to == "frame"]
-    of_video = [output.name for output in outputs if output not in of_frames]
-    frames = FrameMeans(case.frames)
-    sums = Values()
-    count = 0
+    """Run the windows, and return the mean of each video-level output and the blend of each frame-level one."""
+    frame_outputs = [output for output in outputs if task_of(output).belongs_to == "frame"]
+    video_output_names = [output.name for output in outputs if output not in frame_outputs]
+    frame_means = FrameMeans(case.frames)
+    video_sums = Values()
+    num_windows = 0
     batches = run_windows(model, case, windows, partial(activate_outputs, model, outputs)) if outputs else ()
-    copying = ((batch, {name: PendingCopy(value) for name, value in batch.outputs.items()}) for batch in batches)
-    for batch, copies in look_ahead(copying, windows.device):
-        answers = {name: copy.read() for name, copy in copies.items()}
-        count += len(batch.starts)
-        for name in (each for each in answers if each.removesuffix(INTERVAL) in of_video):
-            sums[name] = answers[name].sum(0) + sums.get(name, 0)
-        for place, start in enumerate(batch.starts):
+    # The next batch is started before this one's copies to the host are read, so that a GPU stays busy.
+    pending = ((batch, {name: PendingCopy(value) for name, value in batch.outputs.items()}) for batch in batches)
+    for batch, copies in look_ahead(pending, windows.device):
+        predictions = {name: copy.read() for name, copy in copies.items()}
+        num_windows += len(batch.starts)
+        for name, prediction in predictions.items():
+            if name.removesuffix(INTERVAL) in video_output_names:
+                video_sums[name] = prediction.sum(0) + video_sums.get(name, 0)
+        for index, start in enumerate(batch.starts):
             indices, real = map(torch.from_numpy, window(start, case.frames, windows.clip))
-            values = take_window(of_frames, answers, place, batch.samples[place])
-            frames.add(indices, values, windows.weights * real)
-    return {name: total / count for name, total in sums.items()} | frames.compute()
+            values = take_window(frame_outputs, predictions, index, batch.samples[index])
+            frame_means.add(indices, values, windows.weights * real)
+    return {name: total / num_windows for name, total in video_sums.items()} | frame_means.compute()

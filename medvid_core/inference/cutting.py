@@ -1,4 +1,4 @@
-"""How a video is cut into windows."""
+"""The sliding windows of a video: where they start, how their frames are weighted, and how they are read."""
 
 import operator
 from collections.abc import Callable, Iterator, Mapping
@@ -16,26 +16,26 @@ from medvid_core.data.loader import ClipPlan, load_sample
 from medvid_core.data.sampling import centred_starts, covering_starts, spread_starts, window
 
 Chunk = tuple[list[int], list[Sample]]
-"""First frames and samples of the windows that are computed together."""
+"""The first frames and the samples of the windows in one batch."""
 
 RunNetwork = Callable[[nn.Module, Batch], Any]
 """Returns the outputs of a network for a batch."""
 
 Keep = Callable[[Mapping[str, Tensor]], Mapping[str, Tensor]]
-"""Returns what is needed of these outputs."""
+"""Selects and postprocesses those of a network's outputs that are needed."""
 
 
 @dataclass(frozen=True)
 class PlainWindows:
-    """How a video is cut into windows, which are read one after the other.
+    """Cuts a video into windows, and reads them in order.
 
     Attributes:
-        clips: how a window is made, how many frames neighbours share, and how they are blended.
-        batch_size: windows computed together, whatever the number of processes.
-        device: where they are computed.
-        whole_clip: whether they are for answers about the whole clip, so that ``clip.windows`` limits their number.
-        only: the first frames, rising, of the only windows to read; empty for all.
-        run_network: calls the network, or knows its outputs from an earlier call.
+        clips: the clip plan, whose settings give the length, overlap and blending of the windows.
+        batch_size: the number of windows in a batch, independent of the number of processes.
+        device: the device of the network.
+        whole_clip: whether they serve video-level predictions, so that ``clip.windows`` limits their number.
+        only: the sorted first frames of the only windows to read; empty for all.
+        run_network: calls the network, or returns its cached outputs from an earlier call.
     """
 
     clips: ClipPlan
@@ -51,15 +51,15 @@ class PlainWindows:
         return self.clips.config
 
     @property
-    def limited(self) -> bool:
+    def is_limited(self) -> bool:
         """Whether there are only a few windows, which need not hold every frame."""
         return self.whole_clip and self.clip.windows > 0
 
     def starts(self, frames: int) -> list[int]:
-        """Return the first frames, rising, of the windows of a video with this many frames."""
+        """Return the sorted first frames of the windows of a video with this many frames."""
         if self.only:
             return list(self.only)
-        if self.limited:
+        if self.is_limited:
             return spread_starts(frames, self.clip, self.clip.overlap)
         if self.clip.blend == "centre":
             return centred_starts(frames, self.clip)
@@ -67,37 +67,38 @@ class PlainWindows:
 
     @property
     def weights(self) -> Tensor:
-        """How much each frame of a window counts, [T]: less near its ends, which have less context; 0 if unused."""
-        if self.clip.blend == "centre" and not self.limited:
+        """The blending weight of each frame of a window, [T]. It falls towards the ends, which have less context."""
+        if self.clip.blend == "centre" and not self.is_limited:
             return (torch.arange(self.clip.frames) == (self.clip.frames - 1) // 2).float()
         rising = torch.arange(1, self.clip.frames + 1, dtype=torch.float32)
         return torch.minimum(rising, rising.flip(0))
 
     @property
-    def counted(self) -> slice:
+    def weighted_frames(self) -> slice:
         """The frames of a window that have a weight: with ``clip.blend=centre``, a single one."""
-        places = self.weights.nonzero().flatten().tolist()
-        return slice(places[0], places[-1] + 1)
+        positions = self.weights.nonzero().flatten().tolist()
+        return slice(positions[0], positions[-1] + 1)
 
     def group_starts(self, frames: int) -> list[list[int]]:
-        """Return the `starts` in groups that are computed together."""
+        """Return the `starts`, grouped into batches."""
         starts = self.starts(frames)
         return [starts[first : first + self.batch_size] for first in range(0, len(starts), self.batch_size)]
 
     def batches(self, case: Case) -> Iterator[Chunk]:
-        """Yield first frames and samples of the windows that are computed together, in order."""
+        """Yield the first frames and the samples of each batch of windows, in order."""
         for starts in self.group_starts(case.frames):
             yield starts, [self.read(case, start) for start in starts]
 
     def read(self, case: Case, start: int, real_only: bool = False, compact: bool = False) -> Sample:
-        """Return the window that begins at a frame, without annotation; ``real_only``: cut off where the video ends."""
+        """Read the window that begins at a frame, without masks. With ``real_only``, its padding is dropped."""
         indices, real = window(start, case.frames, self.clip)
         if real_only:
-            indices, real = indices[real], real[real]
+            indices = indices[real]
+            real = real[real]
         return load_sample(case, indices, real, self.clips, masks=False, compact=compact)
 
     def run(self, model: nn.Module, samples: list[Sample], keep: Keep) -> tuple[Tensor, Mapping[str, Tensor]]:
-        """Return the frames that a network gets for a chunk, and what is kept of its outputs; both on the device."""
+        """Run the network on a batch of windows. Return its input video and the selected outputs, on the device."""
         batch = to_device(collate(samples), self.device)
         with torch.inference_mode(), describe_batch_on_error(batch):
             return batch["video"], keep(self.run_network(model, batch))
@@ -105,13 +106,13 @@ class PlainWindows:
 
 @dataclass(frozen=True)
 class WindowBatch:
-    """Some windows of a case and the model's outputs for them.
+    """A batch of windows from one case, with the model's outputs.
 
     Attributes:
-        starts: first frame of each.
-        samples: what was read; their frames may still be bytes.
-        outputs: of the model; the first axis is the windows.
-        following: first frame of the next batch's first window; the number of frames after the last.
+        starts: the first frame of each window.
+        samples: the windows as they were read; their frames may still be uint8.
+        outputs: the model's outputs, with the windows along the first axis.
+        following: the first frame of the next batch; for the last batch, the video's number of frames.
         video: the frames as the model got them, on its device; None if they were not kept.
     """
 

@@ -10,10 +10,10 @@ from medvid_core.arrays import Array
 
 @dataclass(frozen=True)
 class MaskBlock:
-    """Some finished frames of a case.
+    """The final class probabilities of some frames of a case.
 
     Attributes:
-        frames: source frame indices, rising.
+        frames: the sorted indices of the frames in the source video.
         probabilities: float [n,K,h,w] in model pixels, on the network's CUDA GPU, or else on the CPU.
         affine: [3,3], source → model pixel coordinates.
         source_size: height and width of the source in pixels.

@@ -1,4 +1,4 @@
-"""The masks of a video, in which medvid and the plugins measure."""
+"""The predicted masks of a video, from which medvid and plugins compute measurements."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -14,12 +14,12 @@ class PredictedMasks:
 
     Attributes:
         case: the video, with its true times and the size of its pixels.
-        output: names the classes.
+        output: the segmentation output, which names the classes.
         read: returns the class of each pixel of a frame, uint8 [H,W].
-        doubt: why no clinical value should be given, in words that continue "because …"; empty if one may be.
-        quality: if there is an estimate, it may narrow the doubt down to some frames and classes.
-        adaptation: how the video was brought into the form of the training videos.
-        tracks: the objects that medvid has followed through the masks; None if it has not.
+        doubt: why the masks are too unreliable for clinical values, in words that continue "because …"; else empty.
+        quality: the estimate of the masks' quality, if any. It may restrict ``doubt`` to some frames and classes.
+        adaptation: the test-time normalisation that was applied to the video.
+        tracks: the objects that medvid has tracked through the masks; None if it has not.
     """
 
     case: Case

@@ -1,4 +1,4 @@
-"""Run a network over the windows of a video, and turn its raw outputs into answers."""
+"""Run a network over the windows of a video, and apply each task's activation to its raw outputs."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -12,18 +12,17 @@ from medvid_core.specs import OutputSpec
 from medvid_core.tasks import task_of
 
 CONFIDENCE = ":confidence"
-"""After the name of an output of frames: what `Task.estimate_confidence` says about its values."""
-
+"""Suffix of a frame-level output's name for the result of `Task.estimate_confidence`."""
 
 INTERVAL = ":interval"
-"""After the name of a forecast: the two ends of its 90 % interval."""
-
+"""Suffix of a forecast's name for the two ends of its 90% prediction interval."""
 
 Values = dict[str, Tensor]
+"""Predictions, by the name of their output."""
 
 
 class Answers(nn.Module):
-    """A baseline that answers from what is known about a case, without looking at any frame."""
+    """A baseline that predicts from the metadata of a case alone, without reading any frame."""
 
     def answer(self, case: Case) -> dict[str, Tensor]:
         """Return what it predicts, in the shapes of `ScoredCase.predicted`."""
@@ -33,33 +32,42 @@ class Answers(nn.Module):
 def run_windows(
     model: nn.Module, case: Case, windows: PlainWindows, keep: Keep, chunks: Iterable[Chunk] | None = None
 ) -> Iterator[WindowBatch]:
-    """Run the model over the windows of a case; yield on its device what ``keep`` makes of its outputs."""
-    following = [*windows.starts(case.frames), case.frames]
-    done = 0
-    for starts, samples in chunks or replace(windows, clips=windows.clips.adapt_to(model)).batches(case):
+    """Run the model over the windows of a case, and yield each batch with the outputs that ``keep`` selects.
+
+    ``chunks`` may supply windows that are already read. The outputs stay on the model's device.
+    """
+    boundaries = [*windows.starts(case.frames), case.frames]
+    if not chunks:
+        chunks = replace(windows, clips=windows.clips.adapt_to(model)).batches(case)
+    num_finished = 0
+    for starts, samples in chunks:
         video, outputs = windows.run(model, samples, keep)
-        done += len(starts)
-        yield WindowBatch(starts, samples, outputs, following[done], video)
+        num_finished += len(starts)
+        yield WindowBatch(starts, samples, outputs, boundaries[num_finished], video)
 
 
 def activate_outputs(model: nn.Module, outputs: Sequence[OutputSpec], raw: Mapping[str, Tensor]) -> Values:
-    """Return the answers other than masks for a batch, with any interval and confidence."""
-    found = {name: raw[name] for output in outputs if (name := output.name + INTERVAL) in raw}
+    """Return a batch's predictions other than masks, with their intervals and confidences if they have any."""
+    interval_names = [output.name + INTERVAL for output in outputs]
+    predictions = {name: raw[name] for name in interval_names if name in raw}
     for output in outputs:
-        task = task_of(output).adapt_to(describe(model)) if hasattr(model, "medvid") else task_of(output)
-        found[output.name] = task.activate(raw[output.name].float())
-        if (confidence := task.estimate_confidence(raw[output.name].float())) is not None:
-            found[output.name + CONFIDENCE] = confidence
-    return found
+        task = task_of(output)
+        if hasattr(model, "medvid"):
+            task = task.adapt_to(describe(model))
+        predictions[output.name] = task.activate(raw[output.name].float())
+        confidence = task.estimate_confidence(raw[output.name].float())
+        if confidence is not None:
+            predictions[output.name + CONFIDENCE] = confidence
+    return predictions
 
 
 def activate_masks(output: OutputSpec, windows: PlainWindows, raw: Mapping[str, Tensor]) -> Values:
-    """Return the class probabilities of those frames of the windows that count."""
-    return {output.name: task_of(output).activate(raw[output.name][:, windows.counted].float())}
+    """Return the class probabilities of those frames of the windows that have a blending weight."""
+    return {output.name: task_of(output).activate(raw[output.name][:, windows.weighted_frames].float())}
 
 
-def take_window(outputs: Sequence[OutputSpec], values: Mapping[str, Tensor], place: int, sample: Sample) -> Values:
-    """Return one window's values, in the pixels of the recording, and any confidence."""
-    found = {each.name: task_of(each).to_recording(values[each.name][place], sample) for each in outputs}
-    confidences = [name + CONFIDENCE for name in found]
-    return found | {name: values[name][place] for name in confidences if name in values}
+def take_window(outputs: Sequence[OutputSpec], values: Mapping[str, Tensor], index: int, sample: Sample) -> Values:
+    """Return the predictions of one window in a batch, in the pixels of the recording, with any confidences."""
+    predictions = {output.name: task_of(output).to_recording(values[output.name][index], sample) for output in outputs}
+    confidence_names = [name + CONFIDENCE for name in predictions]
+    return predictions | {name: values[name][index] for name in confidence_names if name in values}

@@ -1,4 +1,4 @@
-"""What a loss is. The losses themselves come from plugins."""
+"""The interface of losses. The losses themselves come from plugins."""
 
 from medvid_core.losses.base import ChecksTraining, Loss, build_loss, segmentation_output
 

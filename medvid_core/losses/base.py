@@ -1,4 +1,4 @@
-"""What a loss is."""
+"""The `Loss` protocol, and helpers for building losses."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ if TYPE_CHECKING:
 
 
 class Loss(Protocol):
-    """A loss as sums and counts, so that it is exact over processes and accumulation steps.
+    """A loss that returns sums and counts, so that its mean is exact under gradient accumulation and on several GPUs.
 
-    The engine computes ``Σ_part sum / count``, with the counts summed over all processes and accumulation steps before
-    the backward pass; a part with count 0 is zero. That is why counts must not depend on anything but the batch.
+    A loss has one or more named terms. Training minimises the total of ``sum / count`` over the terms; a term with the
+    count 0 is zero. The counts are summed over all processes and micro-batches before the backward pass, so they must
+    depend only on the batch.
 
     Outputs are matched with their labels by name: ``outputs[name]`` is compared with ``batch["targets"][name]`` (of a
     clip) or ``batch["frame_targets"][name]`` (of every frame), masks with ``batch["mask"]``. The names are those of the
@@ -28,11 +29,11 @@ class Loss(Protocol):
     """
 
     def counts(self, batch: Batch) -> dict[str, Tensor]:
-        """Return what each part is averaged over (pixels, frames, clips), as scalar tensors on any device."""
+        """Return how many pixels, frames or clips each term is averaged over, as scalar tensors on any device."""
         ...
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, Tensor]:
-        """Return the sum of each part, weights folded in, as differentiable scalar tensors."""
+        """Return the sum of each term, multiplied by the term's weight, as differentiable scalar tensors."""
         ...
 
 
@@ -79,7 +80,7 @@ def segmentation_output(outputs: tuple[OutputSpec, ...]) -> OutputSpec:
     Raises:
         ConfigError: there is none, or more than one.
     """
-    found = [output for output in outputs if task_of(output).belongs_to == "pixel"]
-    if len(found) != 1:
-        raise ConfigError(f"This loss needs one segmentation output; the data set has {len(found)}.")
-    return found[0]
+    mask_outputs = [output for output in outputs if task_of(output).belongs_to == "pixel"]
+    if len(mask_outputs) != 1:
+        raise ConfigError(f"This loss needs one segmentation output; the data set has {len(mask_outputs)}.")
+    return mask_outputs[0]

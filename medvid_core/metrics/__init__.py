@@ -1,4 +1,4 @@
-"""What a metric is: one row of values per case, and a summary over rows.
+"""The interface of metrics. A metric gives one row of values per case, and a summary over all rows.
 
 The metrics themselves come from plugins.
 """

@@ -1,4 +1,7 @@
-"""What a metric is, and what it is given. Reports import this module, so it loads torch only where tensors are made."""
+"""The base classes of metrics: `Metric` for masks, and `CaseMetric` for all other predictions.
+
+Reports import this module, so it imports torch only where tensors are made.
+"""
 
 import functools
 import math
@@ -15,7 +18,7 @@ from medvid_core.box import Box
 from medvid_core.cases import UNLABELLED, Batch, Case
 from medvid_core.contract import check_arguments, mapping_of
 from medvid_core.errors import ConfigError, PluginError
-from medvid_core.metrics.batches import PredictedClip, clips_of
+from medvid_core.metrics.batches import PredictedClip, split_into_clips
 from medvid_core.metrics.pixels import count_values, likeliest
 from medvid_core.specs import OutputSpec
 from medvid_core.tasks.scored_case import ScoredCase
@@ -27,16 +30,16 @@ Row = Mapping[str, float]
 
 
 class ScoredFrames:
-    """Some frames of a case, predicted and annotated.
+    """The predicted probabilities and the annotated masks of some frames of a case.
 
     Args:
-        probabilities: [T,K,H,W]; K = 1: of the foreground.
-        mask: class of each pixel, long or uint8 [T,H,W]; 255 = unlabelled.
+        probabilities: the class probabilities, [T,K,H,W]. For K = 1, they are those of the foreground.
+        mask: the annotated class of each pixel, long or uint8 [T,H,W]; 255 where it is unlabelled.
         labelled: which frames are annotated, bool [T].
-        spacing: mm per pixel (row, column) of these arrays; None where unknown.
-        indices: number of each frame in its video.
-        case: the video; None where unknown.
-        window: the part of the video's picture that these arrays show; None: all of it, at its own size.
+        spacing: mm per pixel (row, column) of these arrays; None if unknown.
+        indices: the index of each frame in its video.
+        case: the video; None if unknown.
+        window: the rectangle of the video's frames that these arrays show; None for the whole frame at its own size.
 
     Attributes:
         detections: as in `MaskBlock`, with the affine from the pixels of these arrays.
@@ -52,8 +55,13 @@ class ScoredFrames:
         case: Case | None = None,
         window: Box | None = None,
     ) -> None:
-        self.probabilities, self._mask, self.labelled = probabilities, mask, labelled
-        self.spacing, self.indices, self.case, self.window = spacing, tuple(indices), case, window
+        self.probabilities = probabilities
+        self._mask = mask
+        self.labelled = labelled
+        self.spacing = spacing
+        self.indices = tuple(indices)
+        self.case = case
+        self.window = window
         self.detections: Mapping[int, tuple[Tensor, Array]] = {}
 
     @functools.cached_property
@@ -64,20 +72,21 @@ class ScoredFrames:
     @functools.cached_property
     def mask_array(self) -> Array:
         """`mask` as a uint8 array, with which large frames are compared many times faster."""
-        return (self.mask if self._replaced("mask") else self._mask).byte().cpu().numpy()
+        mask = self.mask if self._is_overridden("mask") else self._mask
+        return mask.byte().cpu().numpy()
 
     @functools.cached_property
     def predicted_array(self) -> Array:
         """`predicted` as a uint8 array."""
-        found = self.predicted if self._replaced("predicted") else self._likeliest
-        return found.byte().cpu().numpy()
+        classes = self.predicted if self._is_overridden("predicted") else self._likeliest
+        return classes.byte().cpu().numpy()
 
     @functools.cached_property
     def _likeliest(self) -> Tensor:
-        return _class_bytes(self.probabilities)
+        return _to_uint8_classes(self.probabilities)
 
-    def _replaced(self, name: str) -> bool:
-        """Whether an attribute may have been assigned or overridden, as by a metric of cleaned masks."""
+    def _is_overridden(self, name: str) -> bool:
+        """Return whether an attribute may have been assigned or overridden, as by a metric of postprocessed masks."""
         return name in vars(self) or getattr(type(self), name) is not getattr(ScoredFrames, name)
 
     @functools.cached_property
@@ -99,16 +108,18 @@ class ScoredFrames:
 
     def get_tensors(self) -> tuple[Tensor, Tensor]:
         """Return the probabilities and the annotation as bytes, on the device where they are cheapest to use."""
-        return self.probabilities, (self.mask if self._replaced("mask") else self._mask).byte()
+        mask = self.mask if self._is_overridden("mask") else self._mask
+        return self.probabilities, mask.byte()
 
     @functools.cached_property
     def pairs(self) -> Integers:
-        """For each frame, how many annotated pixels of each class were predicted as which, [T,K,K]."""
-        classes = self.foreground.stop
-        # the codes of unlabelled pixels lie beyond the table
-        frames = zip(self.mask_array, self.predicted_array, strict=True)
-        counts = [count_values(true * np.uint16(classes) + predicted, classes**2) for true, predicted in frames]
-        return np.array(counts, np.int64).reshape(-1, classes, classes)
+        """The confusion matrix of each frame's annotated pixels, [T,K,K], with the true class in the rows."""
+        num_classes = self.foreground.stop
+        counts = []
+        for true, predicted in zip(self.mask_array, self.predicted_array, strict=True):
+            pair_codes = true * np.uint16(num_classes) + predicted  # those of unlabelled pixels are too large to count
+            counts.append(count_values(pair_codes, num_classes**2))
+        return np.array(counts, np.int64).reshape(-1, num_classes, num_classes)
 
     @functools.cached_property
     def confusion(self) -> Tensor:
@@ -122,59 +133,64 @@ class ScoredFrames:
         arrays = self.mask_array, self.predicted_array, self.valid.cpu().numpy()
         for row, mask, classes, valid in zip(counts, *arrays, strict=True):
             total = np.count_nonzero(valid)
-            for place, number in enumerate(self.foreground):
-                predicted, actual = (classes == number) & valid, (mask == number) & valid
+            for position, class_index in enumerate(self.foreground):
+                predicted = (classes == class_index) & valid
+                actual = (mask == class_index) & valid
                 tp = np.count_nonzero(predicted & actual)
-                fp, fn = np.count_nonzero(predicted) - tp, np.count_nonzero(actual) - tp
-                row[place] = tp, fp, fn, total - tp - fp - fn
+                fp = np.count_nonzero(predicted) - tp
+                fn = np.count_nonzero(actual) - tp
+                row[position] = tp, fp, fn, total - tp - fp - fn
         return torch.from_numpy(counts).to(self._mask.device)
 
 
-class _OverBatches:
-    """How any metric is used in one's own loop. Each clip counts as a case, and masks are compared at its size."""
+class _BatchMetric:
+    """The interface for custom loops, as in torchmetrics: call a metric on a batch, or use update, compute and reset.
+
+    Each clip counts as a case, and masks are compared at the clip's size.
+    """
 
     name = ""
     outputs: tuple[OutputSpec, ...]
 
     def __call__(self, outputs: Mapping[str, Tensor], batch: Batch) -> dict[str, float]:
-        """Return the metric and its parts for one batch, given what the model returned for it; nothing is kept."""
-        return self._over_clips(self._scored_clips(outputs, batch))
+        """Return the metric's values for one batch, given the model's outputs for it. No state is kept."""
+        return self._summarise_clips(self._score_clips(outputs, batch))
 
     def update(self, outputs: Mapping[str, Tensor], batch: Batch) -> None:
         """Add a batch to those that `compute` summarises, given what the model returned for it."""
-        vars(self).setdefault("_updates", []).extend(self._scored_clips(outputs, batch))
+        vars(self).setdefault("_updates", []).extend(self._score_clips(outputs, batch))
 
     def compute(self) -> dict[str, float]:
-        """Return the metric and its parts over all batches since the last `reset`."""
+        """Return the metric's values over all batches since the last `reset`."""
         if "_updates" not in vars(self):
             raise ConfigError(f"The metric {self.name!r} has seen no batch. Call update(outputs, batch) first.")
-        return self._over_clips(vars(self)["_updates"])
+        return self._summarise_clips(vars(self)["_updates"])
 
     def reset(self) -> None:
         """Forget all batches."""
         vars(self).pop("_updates", None)
 
     def criterion(self, summary: Mapping[str, float]) -> float:
-        """Return the value that chooses a checkpoint. A metric that leaves out failed cases can charge for them."""
+        """Return the value that selects a checkpoint. A metric that excludes failed cases can add a penalty here."""
         return summary.get(self.name, math.nan)
 
-    def _scored_clips(self, outputs: Mapping[str, Tensor], batch: Batch) -> list[Any]:
-        checked = check_arguments(f"The metric {self.name!r}", self.outputs, outputs, batch)
-        clips = (self._score_clip(clip) for clip in clips_of(self.outputs, outputs, checked))
-        return [scored for scored in clips if scored is not None]
+    def _score_clips(self, outputs: Mapping[str, Tensor], batch: Batch) -> list[Any]:
+        checked_batch = check_arguments(f"The metric {self.name!r}", self.outputs, outputs, batch)
+        results = (self._score_clip(clip) for clip in split_into_clips(self.outputs, outputs, checked_batch))
+        return [scored for scored in results if scored is not None]
 
     def _score_clip(self, clip: PredictedClip) -> Any:
         """Return what is kept of a clip; None if it has no annotation."""
         raise NotImplementedError
 
-    def _over_clips(self, scored: list[Any]) -> dict[str, float]:
+    def _summarise_clips(self, scored: list[Any]) -> dict[str, float]:
         raise NotImplementedError
 
 
-class CaseMetric(_OverBatches):
-    """A metric for predictions of whole cases or of their frames, in two stages.
+class CaseMetric(_BatchMetric):
+    """A metric of video-level or frame-level predictions, such as accuracy or the mean absolute error.
 
-    Subclasses implement one or both stages.
+    Subclasses implement `per_case`, `summarise`, or both.
 
     Attributes:
         outputs: what it measures: all outputs whose task its `MetricSpec` names.
@@ -189,9 +205,13 @@ class CaseMetric(_OverBatches):
         self.outputs = outputs
 
     def column(self, output: OutputSpec, part: str = "") -> str:
-        """Return the column name of a value: ``name``, the output's name if there are several, and a part's."""
-        words = [self.name, *([output.name] if len(self.outputs) > 1 else []), *([part] if part else [])]
-        return "/".join(words)
+        """Return a column name, ``METRIC/OUTPUT/PART``. A single output and an empty ``part`` are omitted."""
+        components = [self.name]
+        if len(self.outputs) > 1:
+            components.append(output.name)
+        if part:
+            components.append(part)
+        return "/".join(components)
 
     def per_case(self, case: ScoredCase) -> dict[str, float]:
         """Return a case's own values, for its row; NaN where undefined."""
@@ -218,7 +238,7 @@ class CaseMetric(_OverBatches):
             last={name: past[0, :1].double().numpy() for name, past in clip.sample.get("history", {}).items()},
         )
 
-    def _over_clips(self, scored: list[ScoredCase]) -> dict[str, float]:
+    def _summarise_clips(self, scored: list[ScoredCase]) -> dict[str, float]:
         return self.summarise(scored)
 
 
@@ -229,7 +249,7 @@ def to_classes(probabilities: Tensor) -> Tensor:
     return probabilities.max(1).indices  # the same as argmax, which is slow along any axis but the last
 
 
-def _class_bytes(probabilities: Tensor) -> Tensor:
+def _to_uint8_classes(probabilities: Tensor) -> Tensor:
     """Return `to_classes` as uint8."""
     import torch
 
@@ -238,11 +258,11 @@ def _class_bytes(probabilities: Tensor) -> Tensor:
     return to_classes(probabilities).to(torch.uint8)
 
 
-class Metric(_OverBatches):
-    """A metric of masks in three stages: per frame, per case, over all cases.
+class Metric(_BatchMetric):
+    """A metric of masks, such as Dice. It is computed per frame, then per case, and then over all cases.
 
-    Subclasses implement `per_frame`; the other two stages are means unless overridden. Values that are not defined are
-    NaN and left out of means.
+    Subclasses implement `per_frame`; the other two steps take means unless they are overridden. Undefined values are
+    NaN, and are excluded from means.
 
     Attributes:
         name: the name given by its `MetricSpec`; all its columns begin with it.
@@ -262,7 +282,7 @@ class Metric(_OverBatches):
         self.outputs = outputs
 
     def per_frame(self, frames: ScoredFrames) -> Mapping[str, Tensor]:
-        """Return the metric and its parts (``dice``, ``dice/lv``) for each frame, [T].
+        """Return the metric and its components (``dice``, ``dice/lv``) for each frame, [T].
 
         Values that `per_case` reduces to numbers may have further axes, [T,...].
         """
@@ -289,35 +309,42 @@ class Metric(_OverBatches):
     def _score_clip(self, clip: PredictedClip) -> tuple[Mapping[str, Any], Case] | None:
         import torch
 
-        mask, real = clip.sample["mask"].long(), clip.sample["frame_real"]
+        mask = clip.sample["mask"].long()
+        real = clip.sample["frame_real"]
         labelled = real & clip.sample["mask_labelled"] & (mask != UNLABELLED).flatten(1).any(1)
         if not labelled.any():
             return None
-        chosen = real if self.every_frame else labelled
-        indices = clip.sample.get("frame_index", torch.arange(len(mask)))[chosen].tolist()
-        probabilities = clip.predicted[self.outputs[0].name][chosen]
-        frames = ScoredFrames(probabilities, mask[chosen], labelled[chosen], clip.spacing(), indices)
+        is_scored = real if self.every_frame else labelled
+        indices = clip.sample.get("frame_index", torch.arange(len(mask)))[is_scored].tolist()
+        probabilities = clip.predicted[self.outputs[0].name][is_scored]
+        frames = ScoredFrames(probabilities, mask[is_scored], labelled[is_scored], clip.spacing(), indices)
         values = {name: column.double().numpy() for name, column in values_of_frames(self, frames).items()}
         return self.per_case(values), clip.case
 
-    def _over_clips(self, scored: list[tuple[Mapping[str, Any], Case]]) -> dict[str, float]:
+    def _summarise_clips(self, scored: list[tuple[Mapping[str, Any], Case]]) -> dict[str, float]:
         rows = [dict(row) for row, _ in scored]
         self.across(rows, [case for _, case in scored])
-        return self.summarise([{k: v for k, v in row.items() if not isinstance(v, np.ndarray)} for row in rows])
+        scalar_rows = [
+            {name: value for name, value in row.items() if not isinstance(value, np.ndarray)} for row in rows
+        ]
+        return self.summarise(scalar_rows)
 
 
 def values_of_frames(metric: Metric, frames: ScoredFrames) -> Mapping[str, Tensor]:
-    """Return a metric's values for frames, by name.
+    """Call a metric's ``per_frame``, and check its result.
 
     Raises:
         PluginError: the metric does not return a value for each frame.
     """
-    whose, count = f"per_frame of the metric {metric.name!r}", len(frames.labelled)
-    found = mapping_of(metric.per_frame(frames), whose, f"{{{metric.name!r}: tensor [T]}}, a value for each frame")
-    for name, column in found.items():
-        if tuple(column.shape[:1]) != (count,):
-            raise PluginError(f"{whose} returned {name!r} as {list(column.shape)}; it must be [T], here [{count}].")
-    return found
+    subject = f"per_frame of the metric {metric.name!r}"
+    num_frames = len(frames.labelled)
+    values = mapping_of(metric.per_frame(frames), subject, f"{{{metric.name!r}: tensor [T]}}, a value for each frame")
+    for name, column in values.items():
+        if tuple(column.shape[:1]) != (num_frames,):
+            raise PluginError(
+                f"{subject} returned {name!r} as {list(column.shape)}; it must be [T], here [{num_frames}]."
+            )
+    return values
 
 
 def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
@@ -329,5 +356,5 @@ def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
 
 def confusion(true: npt.NDArray[Any], predicted: npt.NDArray[Any], classes: int) -> Integers:
     """Return how often class i was predicted as j, [K,K], from class indices [N]."""
-    flat = true.astype(np.int64) * classes + predicted.astype(np.int64)
-    return np.bincount(flat, minlength=classes * classes).reshape(classes, classes)
+    pair_codes = true.astype(np.int64) * classes + predicted.astype(np.int64)
+    return np.bincount(pair_codes, minlength=classes * classes).reshape(classes, classes)

@@ -1,4 +1,8 @@
-"""Make, load, save and import models by name: the library's main interface, also used by the commands."""
+"""Create, save and load models by name, and import pretrained weights. Both the library and the commands use this.
+
+A model is an ordinary ``nn.Module`` with its `ModelInfo` in the attribute ``medvid``. A *derived* model is an installed
+one that a user's function has modified; see ``medvid.derive``.
+"""
 
 import copy
 import dataclasses
@@ -47,13 +51,13 @@ def model_spec(name: str) -> ModelSpec:
 
 
 def build_network(spec: ModelSpec, config: Any, outputs: tuple[OutputSpec, ...], clip: ClipSpec) -> nn.Module:
-    """Call what ``ModelSpec.build`` names, with the clip if it takes one.
+    """Call the function that ``ModelSpec.build`` names, and pass it ``clip`` if it has such a parameter.
 
     Raises:
         PluginError: it returns no network.
     """
-    more = {"clip": clip} if "clip" in read_signature(resolve(spec.build)).parameters else {}
-    module = call(spec.build, "config, outputs", config, outputs, **more)
+    optional_arguments = {"clip": clip} if "clip" in read_signature(resolve(spec.build)).parameters else {}
+    module = call(spec.build, "config, outputs", config, outputs, **optional_arguments)
     network: nn.Module = require(module, nn.Module, spec.build, "the network, a torch.nn.Module")
     return network
 
@@ -69,24 +73,24 @@ def build_model(info: ModelInfo) -> nn.Module:
         module = build_network(spec, config, info.outputs, info.trained_clip)
     except (ValueError, ArithmeticError, RuntimeError, MemoryError) as error:  # for a negative or infinite width
         raise ConfigError(f"Model {spec.name!r} cannot be built with these settings: {error}") from error
-    return _attach(module, info)
+    return _attach_info_and_hooks(module, info)
 
 
-def derive_model(unchanged: nn.Module, info: ModelInfo) -> nn.Module:
-    """Make the derived model that ``info`` describes out of its base model, which may have been given weights."""
-    clip = describe(unchanged).clip  # weights may bring their normalisation
-    del unchanged.medvid
-    for hooks in (unchanged._forward_pre_hooks, unchanged._forward_hooks):  # the change may wrap the network
+def derive_model(base_model: nn.Module, info: ModelInfo) -> nn.Module:
+    """Apply a derived model's ``change`` function to its base model, which may already have pretrained weights."""
+    clip = describe(base_model).clip  # an importer of weights may have set another normalisation
+    del base_model.medvid
+    for hooks in (base_model._forward_pre_hooks, base_model._forward_hooks):  # the change may wrap the network
         for key in [key for key, hook in hooks.items() if isinstance(hook, Inputs | Outputs)]:
             del hooks[key]
     assert info.spec.change is not None
     config = build_section(info.spec.config, "model", info.config)
-    changed = info.spec.change(unchanged, **{name: getattr(config, name) for name in info.spec.added_settings})
-    return _attach(changed, dataclasses.replace(info, clip=clip))
+    changed = info.spec.change(base_model, **{name: getattr(config, name) for name in info.spec.added_settings})
+    return _attach_info_and_hooks(changed, dataclasses.replace(info, clip=clip))
 
 
-def _attach(module: nn.Module, info: ModelInfo) -> nn.Module:
-    """Give a network its description, and the checks of its inputs and outputs."""
+def _attach_info_and_hooks(module: nn.Module, info: ModelInfo) -> nn.Module:
+    """Attach the `ModelInfo` to a network, and the hooks that check its inputs and outputs."""
     vars(module)["medvid_layers"] = _describe_layers(module)
     module.medvid = info  # type: ignore[assignment]  # plain data on a module
     module.register_forward_pre_hook(Inputs(info), prepend=True)  # the network's own hooks may convert the video
@@ -95,13 +99,13 @@ def _attach(module: nn.Module, info: ModelInfo) -> nn.Module:
 
 
 def _describe_layers(network: nn.Module) -> dict[str, object]:
-    """Describe each layer, by name. A layer takes the place of PyTorch's wrappers around it, which files ignore."""
+    """Return the signature of each layer by name. PyTorch's wrappers are removed from the names, as in model files."""
     wrappers = re.compile(r"(^|\.)(_orig_mod|_checkpoint_wrapped_module)\b")
     return {wrappers.sub("", name): _describe_layer(layer) for name, layer in network.named_modules()}
 
 
 def _describe_layer(layer: nn.Module) -> object:
-    """Return what a layer must keep for its weights to load. Fitting may give buffers other shapes."""
+    """Return what must stay the same for a layer's weights to load. Buffers may change shape when they are fitted."""
     if "BatchNorm" in type(layer).__name__:  # it may have been frozen or synchronised
         return tuple(getattr(getattr(layer, name, None), "shape", None) for name in ("weight", "running_mean"))
     shapes = frozenset((name, weight.shape) for name, weight in layer.named_parameters(recurse=False))
@@ -129,23 +133,25 @@ def create_model(name: str, *, outputs: Sequence[OutputSpec], preset: str = "ful
 def planned(
     name: str, outputs: Sequence[OutputSpec], preset: str, config: Settings, weights: Weights | None = None
 ) -> ModelInfo:
-    """Describe the model that `create_model` builds, with the settings that go with published ``weights``."""
+    """Return the `ModelInfo` of the model that `create_model` builds, with the settings that ``weights`` need."""
     spec = model_spec(name)
-    provided = plugins.registry().find("model", spec.base if spec.base and not spec.change else name)
+    only_overrides_settings = spec.base and not spec.change
+    entry = plugins.registry().find("model", spec.base if only_overrides_settings else name)
     outputs = output_specs(outputs)
+    # In rising priority: the recipe, the preset, implied settings, and the overrides.
     settings = {**spec.recipe, **get_preset_settings(spec, preset or "full"), "weights": weights is not None}
     settings |= {"preset": preset, "source": weights and weights.source}
-    given = {**(weights.settings if weights else {}), **spec.overrides}
-    given |= {f"model.{key}": value for key, value in config.items()}
-    settings |= {**derive_settings(spec, settings | given), **given}
-    own = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
-    built = build_section(spec.config, "model", own)
+    overrides = {**(weights.settings if weights else {}), **spec.overrides}
+    overrides |= {f"model.{key}": value for key, value in config.items()}
+    settings |= {**derive_settings(spec, settings | overrides), **overrides}
+    model_settings = {key.removeprefix("model."): value for key, value in settings.items() if key.startswith("model.")}
+    model_config = build_section(spec.config, "model", model_settings)
     return ModelInfo(
-        name=provided.full_name,
-        version=provided.version,
-        config=dataclasses.asdict(built),
+        name=entry.full_name,
+        version=entry.version,
+        config=dataclasses.asdict(model_config),
         outputs=outputs,
-        clip=input_of(spec, built, settings.get("clip.mean", ()), settings.get("clip.std", ())),
+        clip=input_of(spec, model_config, settings.get("clip.mean", ()), settings.get("clip.std", ())),
         frames=settings.get("clip.frames", spec.clip.frames),
         size=tuple(settings.get("clip.size", spec.clip.size)),
         stride=settings.get("clip.stride", 1),
@@ -159,7 +165,7 @@ def planned(
 
 
 def describe(model: nn.Module) -> ModelInfo:
-    """Return the description of a model made by medvid.
+    """Return the `ModelInfo` of a model that medvid has built.
 
     Raises:
         CheckpointError: the module was not made by `create_model` or `load_model`.
@@ -177,14 +183,14 @@ def describe(model: nn.Module) -> ModelInfo:
 
 @dataclass(frozen=True)
 class Base:
-    """A published weights file that holds what a model file leaves out.
+    """A file of pretrained weights that holds the frozen tensors which a model file omits to save space.
 
     Attributes:
-        file: its name.
-        sha256: of its content.
-        source: the importer that reads it.
-        entries: what the model file leaves out.
-        folder: where it was when training began; only in the run's record.
+        file: its file name.
+        sha256: the checksum of its content.
+        source: the name of the importer that reads it.
+        entries: the keys of the state dict that the model file omits.
+        folder: where it was when training began; stored only in the run's record.
     """
 
     file: str
@@ -195,7 +201,7 @@ class Base:
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> Base:
-        """Read plain data back.
+        """Restore it from plain data.
 
         Raises:
             CheckpointError: a field is missing or unknown.
@@ -205,22 +211,26 @@ class Base:
         except TypeError as error:
             raise CheckpointError(f"The description of the weights a model starts from is damaged: {error}.") from error
 
-    def find(self, beside: Path) -> Path:
+    def find(self, model_path: Path) -> Path:
         """Return the file: next to the model file, where the run had it, or in PyTorch's cache of checkpoints.
 
         Raises:
             CheckpointError: it is in none of these places, or a different file has its name.
         """
-        folder = StoredRun.of_model(beside).training_record.get("base", {}).get("folder")
-        places = [beside.parent, *([Path(folder)] if folder else []), downloads()]
-        found = [place / self.file for place in places if (place / self.file).is_file()]
-        for path in found:
+        folder = StoredRun.of_model(model_path).training_record.get("base", {}).get("folder")
+        folders = [model_path.parent]
+        if folder:
+            folders.append(Path(folder))
+        folders.append(downloads())
+        candidates = [directory / self.file for directory in folders if (directory / self.file).is_file()]
+        for path in candidates:
             if sha256(path) == self.sha256:
                 return path
-        what = f"{found[0]} has different content" if found else "it was not found"
+        problem = f"{candidates[0]} has different content" if candidates else "it was not found"
         raise CheckpointError(
-            f"{beside} holds what was trained, and takes the rest from {self.file} (sha256 {self.sha256}); {what}. "
-            f"Put that file into {beside.parent}."
+            f"{model_path} holds what was trained, and takes the rest from {self.file} (sha256 {self.sha256}); "
+            f"{problem}. "
+            f"Put that file into {model_path.parent}."
         )
 
 
@@ -232,11 +242,13 @@ def save_model(
     Raises:
         CheckpointError: layers were added, removed or replaced after the model was built.
     """
-    model = getattr(model, "_orig_mod", model)  # as torch.compile has wrapped it
-    model = model.module if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel) else model
+    model = getattr(model, "_orig_mod", model)  # unwrap torch.compile
+    if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
+        model = model.module
     layers = _describe_layers(model).items()
-    as_built = vars(model).get("medvid_layers", dict(layers)).items()
-    if edited := sorted({name or "its top level" for name, _ in layers ^ as_built}):
+    layers_as_built = vars(model).get("medvid_layers", dict(layers)).items()
+    edited = sorted({name or "its top level" for name, _ in layers ^ layers_as_built})
+    if edited:
         raise CheckpointError(
             f"This network was edited after it was built, at {few(edited)}, so its file could not be loaded. Make the "
             "edit in a function, and give create_model the result of medvid.derive(MODEL, name=NAME, change=FUNCTION)."
@@ -245,7 +257,7 @@ def save_model(
 
 
 def write_model(model: nn.Module, path: Path | str, extra: Mapping[str, Any] | None, base: Base | None) -> None:
-    """Write the file of `save_model`, for a model that only training has changed."""
+    """Like `save_model`, but without checking that the layers are still those that were built."""
     header = {"kind": "model", **describe(model).to_header(), **(extra or {})}
     tensors = model.state_dict()
     if base is not None:
@@ -261,7 +273,8 @@ def model_file(run_or_file: os.PathLike[str] | str) -> Path:
         CheckpointError: there is none.
     """
     run = StoredRun(run_or_file)
-    if (path := run.path).is_dir():
+    path = run.path
+    if path.is_dir():
         if not run.model_file.is_file():
             if run.config_file is None:
                 raise CheckpointError(f"{path} holds no {MODEL_FILE}. {for_run(path)}")
@@ -272,35 +285,40 @@ def model_file(run_or_file: os.PathLike[str] | str) -> Path:
     if path.suffix != ".safetensors" and path.is_file():
         with path.open("rb") as file:
             if file.read(9)[8:] != b"{":  # where the header of a safetensors file begins
-                foreign = path.suffix in (".pth", ".pt", ".ckpt", ".bin", ".pyth")
-                remedy = f"Convert it first: medvid-run import {quoted(path)}." if foreign else for_run(path)
+                is_foreign_weights = path.suffix in (".pth", ".pt", ".ckpt", ".bin", ".pyth")
+                remedy = f"Convert it first: medvid-run import {quoted(path)}." if is_foreign_weights else for_run(path)
                 raise CheckpointError(f"{path} is not a model file of medvid. {remedy}")
     return path
 
 
 @contextmanager
-def _no_larger(weights: int, size: int) -> Iterator[None]:
+def _limit_model_size(num_tensors: int, file_bytes: int) -> Iterator[None]:
     """Stop the construction of a network far larger than its model file, before its weights are initialised.
 
-    The file states sizes and numbers of layers, and may come from anybody. Some networks are built from larger ones, of
-    which they keep a part: these may be 2 GB larger.
+    The file declares the widths and the numbers of layers, and may come from an untrusted source. The limits are
+    generous, because some networks are built by pruning a larger one.
 
     Args:
-        weights: number of tensors that the network should have.
-        size: of its files, in bytes.
+        num_tensors: the number of tensors that the network should have.
+        file_bytes: the size of its files.
 
     Raises:
-        CheckpointError: it is larger.
+        CheckpointError: the network exceeds the limits.
     """
-    count, taken = 0, 0
+    max_parameters = 2 * num_tensors + 2000
+    max_bytes = 4 * file_bytes + 2**31
+    num_parameters = 0
+    num_bytes = 0
 
-    def add(module: nn.Module, name: str, weight: nn.Parameter | None) -> None:
-        nonlocal count, taken
-        count, taken = count + (weight is not None), taken + (0 if weight is None else weight.nbytes)
-        if count > 2 * weights + 2000 or taken > 4 * size + 2**31:
+    def count_parameter(module: nn.Module, name: str, parameter: nn.Parameter | None) -> None:
+        nonlocal num_parameters, num_bytes
+        if parameter is not None:
+            num_parameters += 1
+            num_bytes += parameter.nbytes
+        if num_parameters > max_parameters or num_bytes > max_bytes:
             raise CheckpointError("the network that it describes is far larger than the weights that it holds.")
 
-    hook = register_module_parameter_registration_hook(add)
+    hook = register_module_parameter_registration_hook(count_parameter)
     try:
         yield
     finally:
@@ -308,9 +326,10 @@ def _no_larger(weights: int, size: int) -> Iterator[None]:
 
 
 def stored_info(file: Path, header: Mapping[str, Any]) -> ModelInfo:
-    """Return the description in a model file's header.
+    """Return the `ModelInfo` in a model file's header.
 
-    An older file does not say whether it learnt from synthetic clips; its run, or the manifest published with it, does.
+    Older files do not record whether the training clips were synthetic. That is read from the file's run, or from the
+    manifest that was published with it.
 
     Raises:
         CheckpointError: it is damaged.
@@ -339,19 +358,21 @@ def load_model(run_or_file: os.PathLike[str] | str) -> nn.Module:
         raise CheckpointError(f"{path} is not a model file (its header says {header.get('kind')!r}).")
     try:
         base = Base.from_dict(header["base"]) if "base" in header else None
-        foreign = None if base is None else base.find(path)
-        entries = len(tensors) + (0 if base is None else len(base.entries))
-        with _no_larger(entries, sum(file.stat().st_size for file in (path, foreign) if file is not None)):
+        base_path = None if base is None else base.find(path)
+        num_tensors = len(tensors) + (0 if base is None else len(base.entries))
+        file_bytes = sum(file.stat().st_size for file in (path, base_path) if file is not None)
+        with _limit_model_size(num_tensors, file_bytes):
             model = build_model(stored_info(path, header))
     except MedvidError as error:
         raise type(error)(f"{path} cannot be loaded: {error}") from error
-    if base is not None and foreign is not None:
-        stored = describe(model)
-        import_weights(model, foreign, base.source)
-        model.medvid = stored  # type: ignore[assignment]  # an importer may set another normalisation
-        own = model.state_dict()
-        tensors |= {name: own[name] for name in base.entries if name in own}
-    names = {name.replace("_orig_mod.", ""): name for name in model.state_dict()}  # any part may have been compiled
+    if base is not None and base_path is not None:
+        stored_description = describe(model)
+        import_weights(model, base_path, base.source)
+        model.medvid = stored_description  # type: ignore[assignment]  # an importer may set another normalisation
+        imported_state = model.state_dict()
+        tensors |= {name: imported_state[name] for name in base.entries if name in imported_state}
+    # Any submodule may have been compiled, which adds `_orig_mod.` to its keys.
+    names = {name.replace("_orig_mod.", ""): name for name in model.state_dict()}
     try:
         model.load_state_dict({names.get(name.replace("_orig_mod.", ""), name): tensors[name] for name in tensors})
     except RuntimeError as error:
@@ -386,36 +407,41 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
     header = checkpoint.peek(Path(path))
     if precedes_change(header, describe(model)):
         return _import_before_change(model, path, source)
-    partial = "base" in header
-    state: dict[str, Tensor] = load_model(path).state_dict() if partial else read_state(path, part)
+    omits_base_weights = "base" in header
+    state: dict[str, Tensor] = load_model(path).state_dict() if omits_base_weights else read_state(path, part)
     load: Callable[..., ImportReport] = resolve(spec.importers[kind])
-    if (bare := unwrap_state(state)).keys() != state.keys():
-        with suppress(CheckpointError, KeyError):  # an importer may count on the prefix that a published file has
+    unwrapped_state = unwrap_state(state)
+    if unwrapped_state.keys() != state.keys():
+        with suppress(CheckpointError, KeyError):  # an importer may expect the prefix that a published file has
             return load(state, model)
-    return load(bare, model)
+    return load(unwrapped_state, model)
 
 
 def precedes_change(header: Mapping[str, Any], info: ModelInfo) -> bool:
-    """Whether the model is derived, and the file with this header holds weights for its unchanged network."""
-    stored = header["model"].get("name", "") if isinstance(header.get("model"), dict) else ""
-    is_namesake = plugins.normalise(str(stored).rpartition("/")[2]) == plugins.normalise(info.spec.name)
-    return bool(info.spec.base) and (stored == info.spec.base or not is_namesake)  # it may have become a plugin since
+    """Return whether the model is derived, and the file with this header holds weights for its base model."""
+    stored_name = header["model"].get("name", "") if isinstance(header.get("model"), dict) else ""
+    has_same_name = plugins.normalise(str(stored_name).rpartition("/")[2]) == plugins.normalise(info.spec.name)
+    # The full names may differ for one and the same derived model, if it has been moved into a plugin since.
+    return bool(info.spec.base) and (stored_name == info.spec.base or not has_same_name)
 
 
 def _import_before_change(model: nn.Module, path: Path | str, source: str) -> ImportReport:
-    """Import weights into the base model, repeat the change, and give the result to a derived model."""
+    """Import weights into the base model, apply the change again, and copy the result into the derived model."""
     info = describe(model)
     with torch.random.fork_rng(devices=()):
-        unchanged = build_model(info.of_base)
-    before = unchanged.state_dict()
-    after = derive_model(copy.deepcopy(unchanged), info).state_dict()
-    untouched = {name for name in before.keys() & after.keys() if before[name].equal(after[name])}
-    kept = {name: tensor for name, tensor in model.state_dict().items() if name in untouched}
-    unchanged.load_state_dict(kept, strict=False)  # for all that the file lacks; the rest would be changed twice
-    report = import_weights(unchanged, path, source)
-    changed = derive_model(unchanged, info)
-    model.load_state_dict(changed.state_dict())
-    model.medvid = changed.medvid
+        base_model = build_model(info.of_base)
+    base_state = base_model.state_dict()
+    derived_state = derive_model(copy.deepcopy(base_model), info).state_dict()
+    unchanged_names = {
+        name for name in base_state.keys() & derived_state.keys() if base_state[name].equal(derived_state[name])
+    }
+    unchanged_state = {name: tensor for name, tensor in model.state_dict().items() if name in unchanged_names}
+    # These supply the tensors that the file lacks. Changed tensors are excluded, or they would be changed twice.
+    base_model.load_state_dict(unchanged_state, strict=False)
+    report = import_weights(base_model, path, source)
+    derived_model = derive_model(base_model, info)
+    model.load_state_dict(derived_model.state_dict())
+    model.medvid = derived_model.medvid
     return report
 
 

@@ -1,4 +1,4 @@
-"""What a model is and needs: kept in its file, so that its clips are always made as in training."""
+"""`ModelInfo`, the metadata of a model. It is stored in the model file, so that clips are made as in training."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ if TYPE_CHECKING:
 
 
 OF_CLIPS = ("frames", "size", "stride", "padding", "fan_crop", "blend", "black_out", "windows", "rate")
-"""Clip settings that a model is trained with and keeps (`ModelInfo`, `ClipConfig`)."""
+"""The clip settings that a model is trained with and stores; fields of both `ModelInfo` and `ClipConfig`."""
 
 OF_ANSWERS = ("blends_passes", "locates_peaks")
-"""Fields of `ModelInfo` that switch on a better way to answer. Older models and their resumed runs lack them."""
+"""Fields of `ModelInfo` that switch on improvements in inference. Older models and their resumed runs lack them."""
 
 OF_TRAINING = (
     "synthetic",
@@ -48,26 +48,26 @@ OF_TRAINING = (
 )
 """Fields of `ModelInfo` about its training. A file has them under ``training``, which older versions ignore."""
 
-_SETTINGS = {"model": "config", "preprocess": "preprocess"}
+_FIELD_BY_SECTION = {"model": "config", "preprocess": "preprocess"}
 """Section of the settings → the field of `ModelInfo` that holds it."""
 
 USUAL_FPS = 25.0
-"""Assumed where no file states a frame rate."""
+"""The frame rate that is assumed if no file states one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Calibration:
-    """How the K probabilities of an output are corrected, after pooling: ``activate(slope * logits + intercept)``.
+    """The calibration of an output's K probabilities, applied after pooling: ``activate(slope * logits + intercept)``.
 
     Attributes:
-        output: its name.
-        slope: [K]; 1 / T for a temperature T.
-        intercept: [K].
-        prior: the prevalences that the corrected probabilities assume, [K].
-        cases: on which it was fitted, in words.
-        answers: whether these were videos or studies, in words.
-        unfitted: labels for which these cases allowed no fit.
-        thresholds: by label and rule, the corrected probability from which a case counts as positive.
+        output: the name of the output.
+        slope: the factors on the logits, [K]; 1 / T for temperature scaling with a temperature T.
+        intercept: the offsets of the logits, [K].
+        prior: the prevalences that the calibrated probabilities assume, [K].
+        cases: a description of the cases on which it was fitted.
+        answers: text that says whether these predictions were for videos or for studies.
+        unfitted: the labels for which these cases allowed no fit.
+        thresholds: by label and decision rule, the calibrated probability from which a case counts as positive.
     """
 
     output: str
@@ -84,57 +84,62 @@ class Calibration:
         logits = task_of(output).logits(probabilities.double())
         return task_of(output).activate(logits * logits.new_tensor(self.slope) + logits.new_tensor(self.intercept))
 
-    def suits(self, output: OutputSpec) -> bool:
-        """Whether it is made for an output, and its numbers can be used."""
-        vectors, count = (self.slope, self.intercept, self.prior), len(task_of(output).labels(output))
-        usable = all(len(vector) == count and np.isfinite(vector).all() for vector in vectors)
-        cuts = all(0 <= cut <= 1 for rules in self.thresholds.values() for cut in rules.values())
-        return self.output == output.name and usable and cuts
+    def is_valid_for(self, output: OutputSpec) -> bool:
+        """Return whether it belongs to this output, and has finite values of the right length and range."""
+        num_labels = len(task_of(output).labels(output))
+        vectors = (self.slope, self.intercept, self.prior)
+        has_valid_vectors = all(len(vector) == num_labels and np.isfinite(vector).all() for vector in vectors)
+        has_valid_thresholds = all(0 <= value <= 1 for rules in self.thresholds.values() for value in rules.values())
+        return self.output == output.name and has_valid_vectors and has_valid_thresholds
 
 
 @dataclass(frozen=True)
 class ModelInfo:
-    """What a model is, kept as ``module.medvid`` and in the header of its file.
+    """The metadata of a model, kept as ``module.medvid`` and in the header of its file.
 
     Attributes:
-        name: full name, ``distribution/name``.
-        version: version of the distribution that built it.
-        config: the model's own configuration.
+        name: the full name, ``distribution/name``.
+        version: the version of the distribution that built it.
+        config: the model's own settings, ``model.…``.
         outputs: what it predicts.
         clip: the input that its architecture was designed for, with its own normalisation. For the length and size that
             it was trained with, see `trained_clip`.
-        frames: clip length it was trained with.
-        size: height and width it was trained with.
-        stride: frame stride it was trained with.
-        padding: what filled clips that extended beyond their video, see `ClipConfig`.
-        fan_crop: whether its clips were cropped to the sector, see `ClipConfig`.
-        blend: how a frame gets its prediction from windows, see `ClipConfig`.
-        black_out: whether it reads frames without burned-in text, see `ClipConfig`; older models do not.
-        fps: lowest and highest frame rate of its training videos; empty if unknown.
-        pooling: how the videos of a study get one answer: the fields of `StudyConfig`, and what was ``fitted``.
-        preprocess: name and settings of the preprocessor applied to its videos; empty for none.
+        frames: the clip length that it was trained with.
+        size: the height and width that it was trained with.
+        stride: the frame stride that it was trained with.
+        padding: how clips that extended beyond their video were padded; see `ClipConfig`.
+        fan_crop: whether its clips were cropped to the ultrasound sector; see `ClipConfig`.
+        blend: how the predictions of overlapping windows are combined for a frame; see `ClipConfig`.
+        black_out: whether burned-in text is blacked out in its frames; see `ClipConfig`. It is false in older models.
+        fps: the lowest and highest frame rate of its training videos; empty if unknown.
+        pooling: how the predictions for a study's videos are pooled: the fields of `StudyConfig`, and ``fitted``.
+        preprocess: the name and settings of the preprocessor that is applied to its videos; empty for none.
         weights: ``name``, ``terms``, ``trained_on`` and ``datasets`` of the weights it started from; empty for none.
-        calibration: of the outputs that have one.
-        windows: the most windows on which a video gets its answers about the whole clip, see `ClipConfig`.
-        synthetic: whether it was trained on generated clips, see `medvid_core.data.cases.Index`.
-        pictures: a summary of its training pictures.
-        form: the form of its training videos, and how the quality of its masks is estimated.
-        depends_on_position: whether shifted windows give other answers for the same frames; None if not checked.
-        overlap: the frames that neighbouring windows shared when its run scored it, see `ClipConfig`.
-        rate: the frames a second that it analyses, see `ClipConfig`; 0 for all.
-        blends_passes: whether classes of frames are averaged over the passes of a stride. Models up to 0.5.0 do not.
-        locates_peaks: whether a point is located around the peak of its map. Models up to 0.5.0 use the whole map.
-        alarms: the thresholds of its anomalies, as in `ScoredCase.alarms`.
-        alarm_curves: by output, falling thresholds, each with the false alarms an hour that it is expected to raise.
-        lesions: their ``threshold``, the ``level`` of their pieces, and whether training ``had_empty_frames`` (1 or 0).
-        shrinkage: by output, the network's ``shares`` of its numbers, and any ``forecast``; see `Task.shrink`.
-        agreement: by measurement in its masks, the number of other ``patients`` on whom it was checked, its ``bias``,
-            and the ``margin`` of that at 95 %: in points of an ejection fraction, and otherwise in percent.
-            ``most_patients`` are those of an earlier, larger check.
+        calibration: the calibration of each output that has one.
+        windows: the maximum number of windows that a video-level prediction is averaged over; see `ClipConfig`.
+        synthetic: whether it was trained on generated clips; see `medvid_core.data.cases.Index`.
+        pictures: statistics of its training images, for out-of-distribution detection.
+        form: the appearance statistics of its training videos, for test-time normalisation and for estimating the
+            quality of its masks.
+        depends_on_position: whether a frame's prediction changes with its position in the window; None if not checked.
+        overlap: the number of frames that neighbouring windows shared when its run scored it; see `ClipConfig`.
+        rate: the frames per second to which videos are subsampled; see `ClipConfig`. 0 keeps all frames.
+        blends_passes: whether the classes of frames are averaged over the interleaved passes of a stride. It is false
+            in models up to 0.5.0.
+        locates_peaks: whether a point is located around the peak of its heatmap. Models up to 0.5.0 use the whole map.
+        alarms: the thresholds on its anomaly scores, as in `ScoredCase.alarms`.
+        alarm_curves: by output, falling thresholds, each with its expected number of false alarms per hour.
+        lesions: the parameters of lesion detection: the ``threshold`` of a lesion, the ``level`` at which connected
+            components are formed, and whether training ``had_empty_frames`` (1 or 0).
+        shrinkage: by regression output, the weight from 0 to 1 that the network's prediction gets for each number
+            (``shares``), and any ``forecast``; see `Task.shrink`.
+        agreement: how well each measurement in its masks agrees with the annotation: the number of held-out
+            ``patients``, the ``bias``, and the 95% ``margin`` of the bias. These are in points for an ejection
+            fraction, and otherwise in percent. ``most_patients`` is the number in an earlier, larger check.
         class_weights: by output, the factors by which training has raised the odds of its classes or labels. Reported
             probabilities are corrected for them, and decisions are not; see `ScoredCase.get_weighted`.
-        constants: the outputs, or labels as ``OUTPUT/LABEL``, whose probabilities have come to ignore the video.
-        training_summary: how many videos and patients it has learnt from, and its score, as plain data.
+        constants: the outputs, or labels as ``OUTPUT/LABEL``, whose probabilities have collapsed to a constant.
+        training_summary: the numbers of videos and patients that it was trained on, and its score, as plain data.
         added_settings: the dotted keys that its file lacked, and that have the defaults of release 0.8.0.
     """
 
@@ -190,7 +195,7 @@ class ModelInfo:
 
     @property
     def of_base(self) -> ModelInfo:
-        """For a derived model, the description of its unchanged network."""
+        """For a derived model, the metadata of its base model."""
         config = {name: value for name, value in self.config.items() if name not in self.spec.added_settings}
         return dataclasses.replace(self, name=self.spec.base, config=config)
 
@@ -210,38 +215,49 @@ class ModelInfo:
         return float(f"{max(self.fps, default=USUAL_FPS):.2g}")  # push and export keep two digits
 
     def adapts(self, setting: bool | None) -> bool:
-        """Whether videos are brought into its form, given ``clip.adapt``."""
+        """Return whether videos get test-time normalisation, given the setting ``clip.adapt`` (None: automatic)."""
         return bool(self.form) if setting is None else setting
 
     def thresholds(self, output: OutputSpec) -> dict[str, Mapping[str, float]]:
-        """Return an output's thresholds by label and rule; of two classes, one such as ``normal`` is no finding."""
-        fits = [fit.thresholds for fit in self.calibration if fit.output == output.name]
-        return {label: cuts[label] for cuts in fits for label in task_of(output).list_findings(output) if label in cuts}
+        """Return an output's decision thresholds by label and rule, for findings only (not a class like ``normal``)."""
+        return {
+            label: calibration.thresholds[label]
+            for calibration in self.calibration
+            if calibration.output == output.name
+            for label in task_of(output).list_findings(output)
+            if label in calibration.thresholds
+        }
 
-    def clip_config(self, like: ClipConfig | None = None, **changes: Any) -> ClipConfig:
-        """Return the settings under which the model's clips are made; all others as in ``like``, or by default."""
-        return dataclasses.replace(like or ClipConfig(), **{**self.clip_settings, "patch": (), **changes})
+    def clip_config(self, defaults: ClipConfig | None = None, **changes: Any) -> ClipConfig:
+        """Return the model's clip settings as a `ClipConfig`. Settings that it does not store keep their defaults."""
+        return dataclasses.replace(defaults or ClipConfig(), **{**self.clip_settings, "patch": (), **changes})
 
     def to_dict(self) -> dict[str, Any]:
         """Return all that determines the network and its clips, as plain data."""
         data = {name: value for name, value in dataclasses.asdict(self).items() if name not in OF_TRAINING}
         data["outputs"] = tuple(output.to_dict() for output in self.outputs)
-        # Stored predictions name their model by a hash of this, so what came later counts only if it was stored.
-        for section, _, name in (key.partition(".") for key in data.pop("added_settings")):
-            data[_SETTINGS[section]].pop(name, None)
-        return {name: value for name, value in data.items() if value or name not in ("windows", "rate", "shrinkage")}
+        # Stored predictions identify their model by a hash of this dict. To keep old hashes valid, fields and settings
+        # that were introduced later are included only if the file had them.
+        for key in data.pop("added_settings"):
+            section, _, name = key.partition(".")
+            data[_FIELD_BY_SECTION[section]].pop(name, None)
+        omitted_if_empty = ("windows", "rate", "shrinkage")
+        return {name: value for name, value in data.items() if value or name not in omitted_if_empty}
 
     def to_header(self) -> dict[str, Any]:
         """Return the entries of a model file's header that describe the model."""
         plain = vars(self) | {"pictures": self.pictures.to_dict(), "form": self.form.to_dict()}
         training = {name: plain[name] for name in OF_TRAINING if plain[name]}
-        training |= {"depends_on_position": False} if self.depends_on_position is False else {}
+        if self.depends_on_position is False:  # unlike None, this is a result
+            training["depends_on_position"] = False
         header = {"model": dataclasses.replace(self, added_settings=()).to_dict(), "settings_format": earlier.FORMAT}
-        return header | ({"training": training} if training else {})
+        if training:
+            return header | {"training": training}
+        return header
 
     @staticmethod
     def from_header(header: Mapping[str, Any]) -> ModelInfo:
-        """Read back what `to_header` gave. Errors: as in `from_dict`."""
+        """Restore the metadata from the result of `to_header`. Errors: as in `from_dict`."""
         training = header.get("training", {})
         if not isinstance(training, Mapping):
             raise CheckpointError("The model file's description of its training is damaged.")
@@ -249,17 +265,20 @@ class ModelInfo:
         if "settings_format" in header:
             upgraded("settings", {"format": header["settings_format"]}, earlier.FORMAT, "The model", CheckpointError)
             return info
+        # Older files lack the settings that were introduced since. Add them with the values that applied then.
         stored = flatten({"model": {"name": info.name, **info.config}, "preprocess": info.preprocess})
         added = earlier.list_missing_settings(stored)
-        completed: dict[str, Any] = {field_name: dict(getattr(info, field_name)) for field_name in _SETTINGS.values()}
+        completed: dict[str, Any] = {
+            field_name: dict(getattr(info, field_name)) for field_name in _FIELD_BY_SECTION.values()
+        }
         for key, value in added.items():
             section, _, name = key.partition(".")
-            completed[_SETTINGS[section]][name] = value
+            completed[_FIELD_BY_SECTION[section]][name] = value
         return dataclasses.replace(info, added_settings=tuple(added), **completed)
 
     @staticmethod
     def from_dict(data: Mapping[str, Any]) -> ModelInfo:
-        """Read plain data back.
+        """Restore the metadata from plain data, and validate it.
 
         Raises:
             CheckpointError: a field is missing, unknown or of the wrong type. ConfigError: no clip can have its size.
@@ -267,34 +286,42 @@ class ModelInfo:
         try:
             values = dict(data)
             values["outputs"] = outputs_from(values["outputs"])
-            # any_frames is of plugin API 1
+            # Files of plugin API 1 have the obsolete field any_frames.
             values["clip"] = restored(ClipSpec, {k: v for k, v in values["clip"].items() if k != "any_frames"})
             values["calibration"] = [restored(Calibration, fit) for fit in values.get("calibration", ())]
             values["pictures"] = read_record(PictureSummary, values.get("pictures", {}))
             values["form"] = read_record(VideoForm, values.get("form", {}))
             info = restored(ModelInfo, values)
-            if not all(any(map(fit.suits, info.outputs)) for fit in info.calibration):
-                raise TypeError("its calibration does not suit its outputs")
-            if not all(
-                np.isfinite(value) for entry in (*info.alarms.values(), info.lesions) for value in entry.values()
-            ):
-                raise TypeError("its alarm thresholds are not finite")
-            for output in (each for each in info.outputs if each.name in info.shrinkage):
-                if [0 <= share <= 1 for share in info.shrinkage[output.name]["shares"]] != [True] * len(output.center):
-                    raise TypeError("its shrinkage does not suit its outputs")
-            counts = {output.name: len(output.classes) for output in info.outputs}
-            if any([0 < w < np.inf for w in own] != [True] * counts[name] for name, own in info.class_weights.items()):
-                raise TypeError("its class weights do not suit its outputs")
-            info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)  # refuses impossible clips
+            _check_fitted_values(info)
+            info.clip_config(mean=info.clip.mean, std=info.clip.std, overlap=info.overlap)  # rejects impossible clips
             return info
         except (KeyError, TypeError, AttributeError) as error:
             raise CheckpointError(f"The model file's description is incomplete or unknown: {error}.") from error
 
 
-def read_record[Record: (PictureSummary, VideoForm)](kind: type[Record], data: Mapping[str, Any]) -> Record:
-    """Read back what a record of the training videos has stored. CheckpointError: it is damaged."""
+def _check_fitted_values(info: ModelInfo) -> None:
+    """Raise TypeError if the calibration, thresholds, shrinkage or class weights do not fit a model's outputs."""
+    for calibration in info.calibration:
+        if not any(calibration.is_valid_for(output) for output in info.outputs):
+            raise TypeError("its calibration does not suit its outputs")
+    for thresholds in (*info.alarms.values(), info.lesions):
+        if not all(np.isfinite(value) for value in thresholds.values()):
+            raise TypeError("its alarm thresholds are not finite")
+    for output in info.outputs:
+        if output.name in info.shrinkage:
+            is_fraction = [0 <= value <= 1 for value in info.shrinkage[output.name]["shares"]]
+            if len(is_fraction) != len(output.center) or not all(is_fraction):
+                raise TypeError("its shrinkage does not suit its outputs")
+    num_classes = {output.name: len(output.classes) for output in info.outputs}
+    for name, weights in info.class_weights.items():
+        if len(weights) != num_classes[name] or not all(0 < weight < np.inf for weight in weights):
+            raise TypeError("its class weights do not suit its outputs")
+
+
+def read_record[Record: (PictureSummary, VideoForm)](record_type: type[Record], data: Mapping[str, Any]) -> Record:
+    """Restore statistics of the training videos from plain data. Raises CheckpointError if they are damaged."""
     try:
-        return msgspec.convert(data, kind)
+        return msgspec.convert(data, record_type)
     except msgspec.ValidationError as error:
         raise CheckpointError(f"The record of the training videos is damaged: {error}. Get the file again.") from error
 
@@ -305,7 +332,7 @@ def outputs_from(data: Sequence[Mapping[str, Any]]) -> tuple[OutputSpec, ...]:
 
 
 def terms_of(weights: Weights | None) -> dict[str, str]:
-    """Return what a model remembers of the published weights it starts from."""
+    """Return the name, licence terms and training data of pretrained weights, as a model file stores them."""
     if weights is None:
         return {}
     datasets = " ".join(weights.datasets)

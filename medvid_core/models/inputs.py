@@ -1,4 +1,4 @@
-"""Check what a network is called with, so that a mistake in one's own loop gets a sentence."""
+"""Check a network's input, so that a mistake in a custom training loop gets a clear error message."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -12,14 +12,15 @@ from medvid_core.models.info import ModelInfo
 
 
 class Inputs:
-    """A forward pre-hook of every network: checks the video, and makes a batch of a bare one.
+    """The forward pre-hook on every network. It checks the video, and wraps a bare tensor in a batch.
 
-    It looks at types and shapes only, so it neither waits for a GPU nor adds to a compiled or exported graph.
+    It looks at types and shapes only, so it neither synchronises with a GPU nor adds to a compiled or exported graph.
     """
 
     def __init__(self, info: ModelInfo) -> None:
-        self.name, self.channels = info.name.rpartition("/")[2], info.clip.channels
-        self.first_layer = info.config.get("in_channels", self.channels)  # it may be built for other pictures
+        self.name = info.name.rpartition("/")[2]
+        self.channels = info.clip.channels
+        self.in_channels = info.config.get("in_channels", self.channels)  # the network may differ from its clips
 
     def __call__(self, network: nn.Module, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         """Return the arguments for the network.
@@ -29,17 +30,19 @@ class Inputs:
         """
         batch = arguments[0] if arguments else None
         video = batch.get("video") if isinstance(batch, Mapping) else batch
-        if problem := self._problem(video, network):
+        if problem := self._describe_problem(video, network):
             raise ConfigError(
-                f"{problem} The model {self.name} takes a float video [B,T,{self.first_layer},H,W], or a batch that "
+                f"{problem} The model {self.name} takes a float video [B,T,{self.in_channels},H,W], or a batch that "
                 "holds one under 'video', as medvid.clips makes them."
             )
         if isinstance(batch, Tensor):
             batch = {"video": batch, "frame_real": batch.new_ones(batch.shape[:2], dtype=torch.bool)}
-        return batch if torch.compiler.is_compiling() else handmade(batch), *arguments[1:]
+        if not torch.compiler.is_compiling():
+            batch = handmade(batch)
+        return batch, *arguments[1:]
 
-    def _problem(self, video: Any, network: nn.Module) -> str:
-        """Say what is wrong with a video; empty if nothing is."""
+    def _describe_problem(self, video: Any, network: nn.Module) -> str:
+        """Return what is wrong with a video; an empty string if nothing is."""
         if video is None:
             return "No video was given: call model(batch), without a keyword."
         if not isinstance(video, Tensor):
@@ -47,11 +50,15 @@ class Inputs:
         if video.ndim != 5:
             remedy = ": add the batch axis with video[None]" if video.ndim == 4 else ""
             return f"The video is {list(video.shape)}, with {video.ndim} axes{remedy}."
-        if video.shape[2] != self.channels and video.shape[2] != self.first_layer and not _takes(network, video):
+        if (
+            video.shape[2] != self.channels
+            and video.shape[2] != self.in_channels
+            and not _fits_first_convolution(network, video)
+        ):
             shape = list(video.shape)
-            if shape[4] == self.first_layer:
+            if shape[4] == self.in_channels:
                 return f"The video is {shape}, with its channels last: use video.permute(0, 1, 4, 2, 3)."
-            if shape[1] == self.first_layer and shape[2] not in (1, 3):
+            if shape[1] == self.in_channels and shape[2] not in (1, 3):
                 return f"The video is {shape}, with its channels before its frames: use video.transpose(1, 2)."
             return f"The video is {shape}, with {shape[2]} channel(s)."
         if not video.is_floating_point():
@@ -61,7 +68,7 @@ class Inputs:
         return ""
 
 
-def _takes(network: nn.Module, video: Tensor) -> bool:
+def _fits_first_convolution(network: nn.Module, video: Tensor) -> bool:
     """Whether the first convolution fits a video: a program may have replaced it after the network was built."""
-    convolutions = (each for each in network.modules() if isinstance(each, nn.Conv2d | nn.Conv3d))
-    return video.shape[2] == next((each.in_channels for each in convolutions), 0)
+    convolutions = (module for module in network.modules() if isinstance(module, nn.Conv2d | nn.Conv3d))
+    return video.shape[2] == next((convolution.in_channels for convolution in convolutions), 0)

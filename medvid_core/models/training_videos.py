@@ -1,6 +1,7 @@
-"""What a model file knows of its training videos. It is published with the model, so it describes no single patient.
+"""Statistics of the training videos that a model file stores, for test-time normalisation and out-of-distribution tests.
 
-The names of the fields are the keys in the file. A part that gets another meaning needs another name.
+They are published with the model, so none describes a single patient. The names of the fields are the keys in the
+file, so a field whose meaning changes needs a new name.
 """
 
 from dataclasses import asdict, dataclass, field
@@ -10,7 +11,7 @@ Vector = tuple[float, ...]
 
 
 class Span(NamedTuple):
-    """The range of a measurement over the training videos, without rare extremes."""
+    """The range of a measurement over the training videos, without outliers, and its typical value (``usual``)."""
 
     low: float
     usual: float
@@ -23,13 +24,15 @@ class Span(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class QualityFit:
-    """How Dice is estimated from the symptoms of predicted masks: ``dice * exp(-weights @ (symptoms - usual))``.
+    """A model that estimates Dice without annotation: ``dice * exp(-weights @ (symptoms - usual))``.
+
+    The *symptoms* are three signs of error that are measured in the predicted masks.
 
     Attributes:
-        dice: the Dice of masks with the usual symptoms.
-        usual: these symptoms.
-        weights: how much Dice falls with each.
-        unsure: the estimate that only one familiar video in twenty falls below.
+        dice: the Dice of masks with typical symptoms.
+        usual: these typical symptoms.
+        weights: how much Dice falls with each symptom.
+        unsure: the 5th percentile of the estimate on in-distribution videos.
         always: the classes that nearly every annotated frame shows.
         patients: the number of validation patients that it was fitted on; 0 for the default weights.
     """
@@ -43,24 +46,25 @@ class QualityFit:
 
     @property
     def limit(self) -> float:
-        """The estimate below which masks are doubtful. It is lower where even good masks score less, as vessels do."""
+        """The estimate below which masks are unreliable. It is lower where even good masks score less, as in vessels."""
         return min(0.8, max(0.7, self.dice - 0.1))
 
 
 @dataclass(frozen=True, kw_only=True)
 class ScannerForm:
-    """What the pictures of the training videos have in common.
+    """The appearance of the training videos.
 
     Attributes:
         sector_deg: if they are ultrasound sectors, the direction in which these open (0 is down); else None.
         is_grey: whether they have no colour.
         moves: whether their frames differ from one another.
         is_sided: whether left and right carry meaning, so that a video must never be mirrored.
-        turns: which of ``mirror``, ``invert`` and ``transpose`` the network notices, so that trying them can help.
-        in_one_piece: the classes of which a mask has only one piece, so that small further pieces are removed.
-        spans: the range of each measurement that is known: the picture's edges and tones, the frame's size in
-            millimetres and ``aspect``, the sector's ``tilt``, the share of ``lettering``, ``fps``, and the share
-            ``area/<number>`` of the frame that each class of the masks covers.
+        turns: those of ``mirror``, ``invert`` and ``transpose`` to which the network is sensitive, so that trying them
+            at test time can help.
+        in_one_piece: the classes that form a single connected component, so that small further ones are removed.
+        spans: the range of each measurement that is known: the image's edges and intensities, the frame's size in
+            millimetres and ``aspect``, the sector's ``tilt``, the fraction of ``lettering``, ``fps``, and the fraction
+            ``area/<class index>`` of the frame that each class of the masks covers.
         quality: the estimate of the masks' quality.
     """
 
@@ -76,12 +80,12 @@ class ScannerForm:
 
 @dataclass(frozen=True)
 class Reading:
-    """How the training videos are stored.
+    """How the training videos are stored: their bit depth and their anatomical orientation.
 
     Attributes:
-        stretches: whether most hold deep values. Every video is then spread from black to white, even one of bytes.
-        planes: for each plane that they show, their usual directions to the right and down, in LPS.
-        is_made_up: whether these come from placeholders, so that they say nothing about a patient.
+        stretches: whether most have more than 8 bits. Every video's contrast is then stretched, even an 8-bit one's.
+        planes: for each imaging plane, the typical directions of right and down, in LPS patient coordinates.
+        is_made_up: whether these directions come from placeholder headers, and so carry no anatomical meaning.
     """
 
     stretches: bool = False
@@ -91,11 +95,11 @@ class Reading:
 
 @dataclass(frozen=True)
 class VideoForm:
-    """The form into which other videos are brought. It is false if it records nothing.
+    """The statistics to which new videos are normalised at test time. It is falsy if it records nothing.
 
     Attributes:
-        reading: it is settled before training; None for plain videos.
-        scanner: it is added when training ends.
+        reading: determined before training; None for ordinary 8-bit videos without an orientation.
+        scanner: added when training ends.
     """
 
     reading: Reading | None = None
@@ -111,17 +115,17 @@ class VideoForm:
 
     def to_dict(self) -> dict[str, Any]:
         """Return it as files store it."""
-        return {name: part for name, part in asdict(self).items() if part}
+        return {name: value for name, value in asdict(self).items() if value}
 
 
 @dataclass(frozen=True)
 class Distribution:
-    """Where some statistics of the training pictures lie.
+    """A Gaussian fit to D statistics of the training images.
 
     Attributes:
-        mean: of the statistics, [D].
-        whitening: makes their covariance the identity, [D,D].
-        limit: the Mahalanobis distance, divided by √D, beyond which a video is unlike them.
+        mean: the mean of the statistics, [D].
+        whitening: the matrix that makes their covariance the identity, [D,D].
+        limit: the Mahalanobis distance, divided by √D, beyond which a video is out of distribution.
     """
 
     mean: Vector
@@ -131,25 +135,28 @@ class Distribution:
 
 @dataclass(frozen=True)
 class ClassOrder:
-    """The classes of frames in their usual order, and each change from one class to another that the labels show."""
+    """The classes of frames in their typical order, and the transitions between them that occur in the labels."""
 
     classes: tuple[str, ...] = ()
     transitions: tuple[tuple[str, str], ...] = ()
 
     def is_unusual(self, before: str, after: str) -> bool:
-        """Whether the labels never show this change. Labels without any change say nothing about order."""
-        return bool(self.transitions) and {before, after} <= {*self.classes} and (before, after) not in self.transitions
+        """Return whether the labels have transitions, and both classes, but never this transition."""
+        has_both_classes = {before, after} <= {*self.classes}
+        return bool(self.transitions) and has_both_classes and (before, after) not in self.transitions
 
 
 @dataclass(frozen=True)
 class PictureSummary:
-    """What a new video is compared with, whether or not it is adapted. It is false if it records nothing.
+    """The reference statistics for out-of-distribution detection. It is falsy if it records nothing.
+
+    They are used with or without test-time normalisation.
 
     Attributes:
-        statistics: of whole videos, by aspect, such as ``colour``.
-        frames: a summary of single frames, for the streams of a model that labels frames.
-        longest: for a model of numbers, the ``frames`` and, if known, the ``seconds`` of a long training video.
-        class_orders: by output.
+        statistics: the distribution of whole videos, for each group of features, such as ``colour``.
+        frames: the same for single frames, for live streams through a model that labels frames.
+        longest: for a regression model, the ``frames`` and, if known, the ``seconds`` of a long training video.
+        class_orders: the order of the classes of frames, by output.
     """
 
     statistics: dict[str, Distribution] = field(default_factory=dict)
@@ -162,5 +169,5 @@ class PictureSummary:
 
     def to_dict(self) -> dict[str, Any]:
         """Return it as files store it."""
-        parts = asdict(self) | {"frames": self.frames and self.frames.to_dict()}
-        return {name: part for name, part in parts.items() if part}
+        fields = asdict(self) | {"frames": self.frames and self.frames.to_dict()}
+        return {name: value for name, value in fields.items() if value}

@@ -1,7 +1,7 @@
-"""Tasks: one object per kind of prediction, offered through the hook ``medvid_tasks``, with all that is specific to it.
+"""Tasks: each kind of prediction, such as segmentation, is a `Task` that a plugin offers through ``medvid_tasks``.
 
-Core asks ``task_of(output)`` and never compares the names of tasks; losses and metrics may. Importing this package does
-not import torch.
+The core gets all task-specific behaviour from ``task_of(output)``, and never compares the names of tasks; losses and
+metrics may. Importing this package does not import torch.
 """
 
 from collections.abc import Sequence
@@ -30,8 +30,8 @@ __all__ = [
 ]
 
 
-class _Unknown(Task):
-    """A task that no plugin offers: data may have it besides the tasks of a model."""
+class _UnknownTask(Task):
+    """A placeholder for a task that no plugin offers. A data set may have such outputs besides those of a model."""
 
     of_cases = False
 
@@ -44,9 +44,9 @@ def task_named(name: str) -> Task:
     """
     registry = plugins.registry()
     if name not in registry.tasks:
-        offered = any(entry.spec.name == name for entry in registry.provided["task"])
-        spec = registry.find("task", name).spec if offered else None
-        registry.tasks[name] = resolve(spec.task)() if isinstance(spec, TaskSpec) else _Unknown()
+        is_offered = any(entry.spec.name == name for entry in registry.provided["task"])
+        spec = registry.find("task", name).spec if is_offered else None
+        registry.tasks[name] = resolve(spec.task)() if isinstance(spec, TaskSpec) else _UnknownTask()
     task: Task = registry.tasks[name]
     return task
 
@@ -62,7 +62,7 @@ def masks_of(outputs: Sequence[OutputSpec]) -> OutputSpec | None:
 
 
 def without_masks(outputs: Sequence[OutputSpec]) -> tuple[OutputSpec, ...]:
-    """Return all other outputs."""
+    """Return the outputs that have no value for every pixel."""
     return tuple(output for output in outputs if task_of(output).belongs_to != "pixel")
 
 

@@ -1,4 +1,4 @@
-"""What a task is: everything specific to one kind of prediction."""
+"""The base class of tasks. A task holds all behaviour that is specific to one kind of prediction."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Track:
-    """A value of every frame, drawn below a video as a curve (anomaly) or as bands (classes).
+    """A value for every frame, plotted below a video as a curve (for a score) or as coloured bands (for classes).
 
     Attributes:
-        title: what it is.
-        curve: [T]; None for bands.
-        bands: predicted class of each frame [T]; None for a curve.
-        truth: known class, or 0 and 1, of each frame [T]; NaN where unknown.
-        classes: names of the classes; for a curve, that of its second class.
-        measured: whether the ground truth is a number like the prediction: a second curve on the same scale.
-        colours: its own, for a curve that its title explains; empty: those of the classes.
+        title: the caption of the plot.
+        curve: the predicted value of each frame [T]; None for bands.
+        bands: the predicted class of each frame [T]; None for a curve.
+        truth: the true class, or 0 or 1, of each frame [T]; NaN where unknown.
+        classes: the names of the classes; for a curve, that of its second class.
+        measured: whether the ground truth is a number like the prediction, and so a second curve on the same scale.
+        colours: custom colours, for a curve that its title explains; empty for those of the classes.
     """
 
     title: str
@@ -46,30 +46,33 @@ class Track:
 
     @property
     def known(self) -> bool:
-        """Whether the ground truth of a frame is known."""
+        """Whether the ground truth of any frame is known."""
         return bool(np.isfinite(self.truth).any())
 
 
 class Task:
-    """A task with one prediction per video; the base class of all tasks.
+    """The base class of all tasks. Its defaults describe a task with one prediction per video.
+
+    A task defines how targets are validated, the shape and activation of the network's output, and how predictions
+    appear in tables and reports.
 
     Attributes:
-        name: what an `OutputSpec` calls it.
-        belongs_to: what has a value: a ``clip``, a ``frame`` or a ``pixel``.
+        name: the value of `OutputSpec.task` that refers to it.
+        belongs_to: the level at which it predicts: for each ``clip``, ``frame`` or ``pixel``.
         of_cases: whether a case as a whole can have a target.
         several: whether such a target has a value for each class, rather than naming one of them.
         exclusive: whether each clip or frame has exactly one true and one predicted class, so that a confusion matrix
             makes sense.
-        has_probabilities: whether the answer is a probability for each class or label.
-        outlines_objects: whether the pixels of a class form objects, which can be followed through a video.
+        has_probabilities: whether the prediction is a probability for each class or label.
+        outlines_objects: whether the pixels of a class form objects, which can be tracked through a video.
         numeric: whether values are numbers, standardised over the training cases.
-        located: whether values are positions (x, y) in the picture.
-        is_instant: whether every class but the first marks a moment, on a single frame.
-        optional: classes that may be missing from the training cases.
-        fit_meaning: what `fit` is, in words.
-        alarms: what can raise an alarm by a score above a threshold: a ``frame``, a ``video``; empty: nothing.
+        located: whether values are positions (x, y) in the image.
+        is_instant: whether every class but the first marks an event on a single frame.
+        optional: the classes that may be missing from the training cases.
+        fit_meaning: a description of the score that `fit` returns, for reports.
+        alarms: the levels at which a score above a threshold raises an alarm: ``frame``, ``video``, both or none.
         loss: the default loss.
-        metrics: the default metrics, in the order shown; the first chooses the best checkpoint.
+        metrics: the default metrics, in the order shown; the first selects the best checkpoint.
     """
 
     name = ""
@@ -89,11 +92,11 @@ class Task:
     metrics: tuple[str, ...] = ()
 
     def shrink(self, output: OutputSpec, values: Tensor, fit: Any, batch: Mapping[str, Any]) -> dict[str, Tensor]:
-        """Return, by name, what the ``fit`` in `ModelInfo.shrinkage` makes of a network's values for a batch."""
+        """Apply the ``fit`` from `ModelInfo.shrinkage` to a network's values, and return the new outputs by name."""
         raise NotImplementedError
 
     def choose_metrics(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return those of ``metrics`` that mean something for an output."""
+        """Return those of ``metrics`` that are meaningful for an output."""
         return self.metrics
 
     def further_metrics(self, output: OutputSpec, cases: Sequence[Case]) -> tuple[str, ...]:
@@ -101,27 +104,29 @@ class Task:
         return ()
 
     def adapt_to(self, info: Any) -> Task:
-        """Return the task as the model of this ``ModelInfo`` answers it, so that stored models keep their answers."""
+        """Return the version of the task for this ``ModelInfo``, so that older models keep their predictions."""
         return self
 
     def may_mirror(self, output: OutputSpec) -> bool:
-        """Whether training may mirror clips, if ``augment.…`` asks for it."""
+        """Return whether augmentation may mirror the clips, if ``augment.…`` enables that."""
         return True
 
-    # what is known of a case
+    # -- Ground truth
 
     def is_known(self, case: Case, output: OutputSpec) -> bool:
-        """Whether a case has anything to learn from or to compare with."""
-        return output.name in case.targets or any(value == value for value in case.frame_targets.get(output.name, ()))
+        """Return whether a case has any ground truth for this output."""
+        if output.name in case.targets:
+            return True
+        return any(value == value for value in case.frame_targets.get(output.name, ()))  # false only for NaN
 
     def wrong_values(self, output: OutputSpec, known: Floats) -> tuple[Floats, str]:
-        """Return the invalid target values, and a description of what is allowed."""
-        most = len(output.classes) - 1
-        wrong = known[(known != np.round(known)) | (known < 0) | (known > most)]
-        return wrong, f"0 to {most}, for {', '.join(output.classes)}"
+        """Return the invalid values among the ``known`` targets, and a description of what is allowed."""
+        max_index = len(output.classes) - 1
+        is_invalid = (known != np.round(known)) | (known < 0) | (known > max_index)
+        return known[is_invalid], f"0 to {max_index}, for {', '.join(output.classes)}"
 
     def classes(self, output: OutputSpec) -> tuple[str, ...]:
-        """Return the classes that a case can hold; numbers have none."""
+        """Return the classes that a case can have; none for regression."""
         return output.classes
 
     def classes_in(self, case: Case, output: OutputSpec) -> Collection[str]:
@@ -129,7 +134,7 @@ class Task:
         return ()
 
     def stratum(self, case: Case, output: OutputSpec) -> str:
-        """Return the label by which a case's target is balanced over the parts of the data."""
+        """Return the stratum of a case's target, for stratified train, validation and test splits."""
         return "+".join(sorted(self.classes_in(case, output))) or "unknown"
 
     def known_values(self, cases: Sequence[Case], output: OutputSpec) -> Floats:
@@ -141,7 +146,7 @@ class Task:
         known = case.frame_targets.get(output.name)
         return None if known is None else np.asarray(known, np.float64)
 
-    # what is predicted
+    # -- Predictions
 
     @property
     def axes(self) -> str:
@@ -150,12 +155,17 @@ class Task:
 
     def shape(self, output: OutputSpec, video: tuple[int, ...]) -> tuple[int, ...]:
         """Return the shape of a network's output for clips [B,T,C,H,W]."""
-        clips, frames, _, height, width = video
-        of = {"clip": (clips,), "frame": (clips, frames), "pixel": (clips, frames)}[self.belongs_to]
-        return (*of, len(output.classes), *((height, width) if self.belongs_to == "pixel" else ()))
+        batch_size, num_frames, _, height, width = video
+        num_classes = len(output.classes)
+        shapes = {
+            "clip": (batch_size, num_classes),
+            "frame": (batch_size, num_frames, num_classes),
+            "pixel": (batch_size, num_frames, num_classes, height, width),
+        }
+        return shapes[self.belongs_to]
 
     def fits(self, found: tuple[int, ...], wanted: tuple[int, ...]) -> bool:
-        """Whether an output may have the shape ``found``; ``wanted`` is what `shape` says."""
+        """Return whether an output may have the shape ``found``, if `shape` has returned ``wanted``."""
         return found == wanted
 
     def labels(self, output: OutputSpec) -> tuple[str, ...]:
@@ -179,7 +189,7 @@ class Task:
         raise NotImplementedError
 
     def to_recording(self, predicted: Tensor, sample: Sample) -> Tensor:
-        """Convert what `activate` gave for a clip to the recording; only positions in the image change."""
+        """Map activated predictions from a clip's coordinates to the recording's. Only positions are affected."""
         return predicted
 
     def conclude(self, predicted: Floats) -> Floats:
@@ -187,27 +197,27 @@ class Task:
         return predicted
 
     def decide(self, predicted: npt.NDArray[Any]) -> npt.NDArray[np.int64]:
-        """Return the class [...] that probabilities [...,K] predict."""
-        chosen: npt.NDArray[np.int64] = predicted.argmax(-1)
-        return chosen
+        """Return the predicted class [...] for probabilities [...,K]."""
+        classes: npt.NDArray[np.int64] = predicted.argmax(-1)
+        return classes
 
     def constant(self, output: OutputSpec, known: Floats) -> Floats:
-        """Return the constant raw output that fits known values best: what a trained model has to beat."""
+        """Return the constant raw output that best fits the ``known`` targets: the baseline for a trained model."""
         raise NotImplementedError
 
     def choose_alarms(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> dict[str, float]:
-        """Choose thresholds, by `alarms`, on validation cases; absent if the cases do not determine them."""
+        """Choose a threshold for each of `alarms` on validation cases. Omit those that the cases do not determine."""
         return {}
 
     def fit(self, output: OutputSpec, case: ScoredCase) -> float:
-        """Return how well a case went, larger is better; NaN where nothing is known."""
+        """Return a score by which cases are ranked, larger for a better prediction; NaN without ground truth."""
         true = case.true.get(output.name)
         return math.nan if true is None else self._fit(case.predicted[output.name], true)
 
     def _fit(self, predicted: Floats, true: Floats) -> float:
         return math.nan  # such cases are not ranked
 
-    # tables
+    # -- Tables
 
     def columns(self, output: OutputSpec, case: ScoredCase) -> dict[str, Any]:
         """Return ground truth and prediction of a whole case as columns of ``cases.csv``."""
@@ -218,7 +228,7 @@ class Task:
         return {}
 
     def read(self, output: OutputSpec, row: Cells, frames: Sequence[Cells]) -> tuple[Floats, Floats, Floats | None]:
-        """Read back what `columns` and `frame_columns` gave.
+        """Parse the table cells that `columns` and `frame_columns` have written.
 
         Returns:
             The prediction; the ground truth of the case, NaN where unknown; that of its frames [T], None if these have
@@ -229,21 +239,21 @@ class Task:
         """
         raise NotImplementedError
 
-    # the report
+    # -- The HTML report
 
     def words(self, output: OutputSpec, case: ScoredCase) -> list[str]:
         """Return prediction and ground truth of a case as lines shown beside its video."""
         return []
 
     def track(self, output: OutputSpec, case: ScoredCase) -> Track | None:
-        """Return the course of a case over time, drawn below its video; None if there is none."""
+        """Return the timeline of a case, which is plotted below its video; None if there is none."""
         return None
 
     def mark(self, output: OutputSpec, case: ScoredCase, frame: int, picture: Image.Image, scale: float) -> None:
-        """Draw what lies in a frame on its picture, which is ``scale`` times as large as the recording."""
+        """Draw a frame's predictions on its image, which is ``scale`` times as large as the recording."""
 
     def heads(self, output: OutputSpec, of: str) -> list[str]:
-        """Return the headings of the output's columns in the table of cases; ``of``: its name, if there are several."""
+        """Return the headings of the output's columns in the table of cases. ``of`` names it if there are several."""
         return []
 
     def cells(self, output: OutputSpec, row: Mapping[str, Any]) -> list[str]:
@@ -251,9 +261,9 @@ class Task:
         return []
 
     def pictures(self, output: OutputSpec, cases: Sequence[ScoredCase]) -> str:
-        """Return the results of all cases as HTML: pictures, and a sentence that says how to read them."""
+        """Return the results of all cases as HTML: figures, and a sentence that says how to read them."""
         return ""
 
     def about_positive(self, output: OutputSpec) -> str:
-        """Say which class is the positive one, if there are classes."""
+        """Return a sentence that names the positive class; an empty string if there are no classes."""
         return ""

@@ -1,4 +1,4 @@
-"""A model's answers for a case beside the ground truth: what tasks describe, and metrics score."""
+"""A model's predictions for a case, together with the ground truth. Metrics score it, and tasks format it."""
 
 import math
 from collections.abc import Mapping
@@ -9,13 +9,13 @@ import numpy as np
 from medvid_core.arrays import Floats
 
 PLACE = ":place"
-"""After the name of an anomaly score: where each frame is most abnormal, as x and y [T,2] in the recording's pixels."""
+"""Suffix of an anomaly output's name for where each frame is most abnormal: x and y [T,2] in the recording's pixels."""
 
 UNCALIBRATED = ":uncalibrated"
-"""After the name of a calibrated output: its probabilities before calibration."""
+"""Suffix of a calibrated output's name for its probabilities before calibration."""
 
 WEIGHTED = ":weighted"
-"""After the name of an output that was trained with class weights: its probabilities before they are corrected."""
+"""Suffix of an output's name for its probabilities before they are corrected for the class weights of training."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,21 +28,21 @@ class ScoredCase:
     and y [T,K,2] for points, in pixels of the recording.
 
     Attributes:
-        case_id: the case.
-        group_id: its patient.
-        predicted: by output.
-        true: of the whole case, by output: a class or grade is its index, shape []; multilabel [K]; regression [D];
-            an anomaly 0 or 1, shape []. Outputs whose target is unknown are absent.
-        true_frames: of every frame [T], of points [T,K,2], by output; NaN where unknown. Outputs without known frames
-            are absent.
+        case_id: the id of the case.
+        group_id: the id of its patient.
+        predicted: the predictions, by output.
+        true: the ground truth of the whole case, by output: a class or grade is its index, shape []; multilabel [K];
+            regression [D]; an anomaly 0 or 1, shape []. Outputs whose target is unknown are absent.
+        true_frames: the ground truth of every frame, by output: [T], or [T,K,2] for points; NaN where unknown. Outputs
+            without known frames are absent.
         fps: frames per second, NaN where unknown.
         spacing: mm per pixel of the recording (row, column) where its points lie, NaN where unknown.
         last: for numbers, the previous measurement, by output [D]; NaN where unknown. Outputs without one are absent.
         alarms: for anomalies, by output, the scores above which a ``frame`` and a ``video`` raise an alarm, chosen on
             validation cases. If absent, metrics choose them on the cases they are given. Predictions use
-            ``threshold``, for which so many left-out ``patients`` support the rate ``false_alarms_per_hour``.
-        clips: for a study, by output, the answers for its videos [N,K]; NaN for those that cannot be read.
-        weights: for a study, by output, the weights of these answers [N,K].
+            ``threshold``, whose rate ``false_alarms_per_hour`` was estimated on so many held-out ``patients``.
+        clips: for a study, by output, the predictions for its videos [N,K]; NaN for those that cannot be read.
+        weights: for a study, by output, the pooling weights of these predictions [N,K].
         uncalibrated: for calibrated outputs, what ``predicted`` was before calibration.
         times_s: when each frame was taken, in seconds, if they are not evenly spaced.
     """
@@ -62,7 +62,7 @@ class ScoredCase:
     times_s: Floats | None = None
 
     def get_weighted(self, output: str) -> Floats:
-        """Return the probabilities that decide the class: unlike ``predicted``, they keep the weights of training."""
+        """Return the probabilities that decide the class. Unlike ``predicted``, they include the class weights."""
         return self.predicted.get(output + WEIGHTED, self.predicted[output])
 
     def label_anomalies(self, output: str) -> Floats:

@@ -1,4 +1,4 @@
-"""Table cells that tasks share."""
+"""Helpers with which tasks parse the cells of ``cases.csv`` and ``frames.csv``."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -9,11 +9,11 @@ from medvid_core.arrays import Floats
 from medvid_core.specs import OutputSpec
 
 Cells = Mapping[str, str]
-"""A line of a table as it is read."""
+"""A row of a CSV file: the text of each cell, by column."""
 
 
 def read_last(output: OutputSpec, row: Cells) -> Floats | None:
-    """Read the previous measurements; None if there are none, as for everything but numbers."""
+    """Parse the measurements of the previous visit; None if there are none, as for all tasks but regression."""
     if f"last/{ends(output)[0]}" not in row:
         return None
     values = numbers(row, "last", ends(output))
@@ -21,7 +21,7 @@ def read_last(output: OutputSpec, row: Cells) -> Floats | None:
 
 
 def ends(output: OutputSpec) -> list[str]:
-    """Return the endings of the columns of numbers; a single column is named after the output."""
+    """Return the suffixes of a regression output's columns: ``OUTPUT/LABEL``, or ``OUTPUT`` for a single number."""
     return [f"{output.name}/{label}" for label in output.classes] if len(output.classes) > 1 else [output.name]
 
 
@@ -31,12 +31,12 @@ def number(cell: str) -> float:
 
 
 def numbers(row: Cells, start: str, labels: Sequence[str]) -> Floats:
-    """Read the numbers of columns with a common beginning."""
+    """Parse the columns ``PREFIX/LABEL`` as numbers, one for each label."""
     return np.array([number(row[f"{start}/{label}"]) for label in labels])
 
 
 def index(label: str, classes: Sequence[str]) -> float:
-    """Return the index of a class; NaN if none is known."""
+    """Return the index of a class name; NaN for an empty cell."""
     if label and label not in classes:
         raise ValueError(f"{label!r} is none of the classes {', '.join(classes)}")
     return float(classes.index(label)) if label else math.nan
