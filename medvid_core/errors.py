@@ -85,7 +85,9 @@ _ERRNO_NAMES_BY_REMEDY = {
     "Choose a drive that takes larger files": "EFBIG",
     "Get permission, or close the program that has it open": "EACCES EPERM",
     "Choose another folder": "EROFS EEXIST ENOTDIR ELOOP",
-    _CHECK_DRIVE: "EIO ESTALE ETIMEDOUT EAGAIN EBUSY EMFILE ENFILE ENOTCONN ENETDOWN ENETUNREACH EHOSTDOWN EHOSTUNREACH",
+    _CHECK_DRIVE: (
+        "EIO ESTALE ETIMEDOUT EAGAIN EBUSY EMFILE ENFILE ENOTCONN ENETDOWN ENETUNREACH EHOSTDOWN EHOSTUNREACH"
+    ),
 }
 _TRANSIENT_WINDOWS_ERRORS = (21, 32, 33, 51, 53, 54, 55, 59, 64, 121, 1231)
 """Codes for a drive that is not ready, a file that is in use, and the faults of a network."""

@@ -69,7 +69,7 @@ def read_state(path: Path | str, part: str = "") -> dict[str, Tensor]:
         Parameter names and tensors, on the CPU.
 
     Raises:
-        CheckpointError: the file is absent, of another kind, damaged, asks for other names, or holds no state dict.
+        CheckpointError: the file is absent, of another kind, damaged, needs an import, or holds no state dict.
     """
     path = Path(path)
     if not path.is_file():
@@ -214,7 +214,7 @@ class ImportReport:
         """Return the whole report as text."""
         lines = [f"{self.source}: {len(self.loaded)} entries loaded, {len(self.dropped)} keys of the file dropped."]
         for reason in dict.fromkeys(reason for _, reason in self.dropped):
-            keys = [key for key, why in self.dropped if why == reason]
+            keys = [key for key, key_reason in self.dropped if key_reason == reason]
             lines.append(f"  dropped, {reason}: {_summarise_keys(keys)}")
         if self.initialised:
             lines.append(f"  not in such files, left as initialised: {_summarise_keys(self.initialised)}")
@@ -286,7 +286,7 @@ def _summarise_keys(keys: Sequence[str]) -> str:
 
 def _get_module_pattern(key: str, depth: int) -> str:
     """Return a key's first components, with ``*`` for layer numbers: ``blocks.3.attn.qkv`` gives ``blocks.*.attn``."""
-    return ".".join("*" if part.isdigit() else part for part in key.split(".")[:-1][:depth]) or key
+    return ".".join("*" if component.isdigit() else component for component in key.split(".")[:-1][:depth]) or key
 
 
 def load_strictly(
@@ -345,4 +345,4 @@ def compare(
 
 
 def _find_drop_reason(key: str, dead: Mapping[str, str]) -> str:
-    return next((why for pattern, why in dead.items() if fnmatch.fnmatchcase(key, pattern)), "")
+    return next((reason for pattern, reason in dead.items() if fnmatch.fnmatchcase(key, pattern)), "")

@@ -1,4 +1,4 @@
-"""Complete the settings that a release up to 0.8.0 has stored, so that later defaults do not change its runs."""
+"""Fill in the settings that files of releases up to 0.8.0 lack, so that later defaults do not change their runs."""
 
 import functools
 from collections.abc import Mapping
@@ -18,7 +18,7 @@ FORMAT = 1
 
 @functools.cache
 def read_earlier_defaults() -> Mapping[str, Mapping[str, Any]]:
-    """Return the frozen table: a section, or the kind and full name of a component → setting → value."""
+    """Return the defaults of 0.8.0 by setting, for each section or component (``KIND FULL_NAME``)."""
     return dict(yaml.safe_load(Path(__file__).with_name("earlier_defaults.yaml").read_bytes()))
 
 

@@ -1,4 +1,4 @@
-"""The settings that a model brings, and the input that follows from them."""
+"""A model's presets and implied settings, and the input specification that follows from its configuration."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -11,14 +11,14 @@ from medvid_core.specs import ClipSpec, ModelSpec, Settings, resolve
 
 
 def get_preset_settings(spec: ModelSpec, name: str) -> Settings:
-    """Return the settings of a model's preset; empty for a usual preset that the model leaves out.
+    """Return the settings of a model's preset; empty for a standard preset that the model does not define.
 
     Raises:
         ConfigError: there is no preset of that name.
     """
-    known = dict.fromkeys((*spec.presets, *PRESETS))
-    if name not in known:
-        remedy = did_you_mean(name, known).strip() or f"Choose one of {', '.join(known)}."
+    preset_names = dict.fromkeys((*spec.presets, *PRESETS))
+    if name not in preset_names:
+        remedy = did_you_mean(name, preset_names).strip() or f"Choose one of {', '.join(preset_names)}."
         raise ConfigError(f"Model {spec.name!r} has no preset {name!r}. {remedy}")
     return spec.presets.get(name, {})
 
@@ -34,20 +34,24 @@ def convert_model_settings(model: ModelSpec, settings: Settings) -> dict[str, An
 
 
 def input_of(spec: ModelSpec, config: Any, mean: Sequence[float] = (), std: Sequence[float] = ()) -> ClipSpec:
-    """Return the input of a model with this configuration: its ``clip``, with the channels and streams that it reads.
+    """Return a model's `ClipSpec`, with the channels, streams and normalisation that follow from its configuration.
 
     Args:
         spec: the model.
         config: its own configuration.
-        mean: mean other than the model's, one number or one per channel; empty for its own.
-        std: standard deviation, in the same way.
+        mean: a mean that replaces the model's, as one number or one per channel; empty to keep the model's.
+        std: the standard deviation, likewise.
 
     Raises:
-        ConfigError: another number of channels than the model's.
+        ConfigError: ``mean`` has another number of channels than the model.
     """
-    found = dataclasses.replace(spec.clip, channels=resolve(spec.channels)(config)) if spec.channels else spec.clip
+    clip = spec.clip
+    if spec.channels:
+        clip = dataclasses.replace(clip, channels=resolve(spec.channels)(config))
     if mean:
-        if len(mean) not in (1, found.channels):
-            raise ConfigError(f"clip.mean={list(mean)} must be one number, or {found.channels}: one per channel.")
-        found = dataclasses.replace(found, mean=tuple(mean), std=tuple(std))
-    return dataclasses.replace(found, streams=tuple(resolve(spec.streams)(config))) if spec.streams else found
+        if len(mean) not in (1, clip.channels):
+            raise ConfigError(f"clip.mean={list(mean)} must be one number, or {clip.channels}: one per channel.")
+        clip = dataclasses.replace(clip, mean=tuple(mean), std=tuple(std))
+    if spec.streams:
+        clip = dataclasses.replace(clip, streams=tuple(resolve(spec.streams)(config)))
+    return clip

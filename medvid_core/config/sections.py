@@ -1,4 +1,4 @@
-"""Build the dataclass of a section from plain values, and refuse those of the wrong type."""
+"""Build the dataclass of a section of the settings, such as ``model.…``, and validate the types of its values."""
 
 import copy
 import dataclasses
@@ -13,7 +13,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from medvid_core import remedies
-from medvid_core.config.values import converted, map_strings, why_not
+from medvid_core.config.values import converted, explain_type_mismatch, map_strings
 from medvid_core.errors import ConfigError, PluginError
 from medvid_core.specs import Settings, resolve
 
@@ -27,23 +27,25 @@ def _build_schema(config_class: type) -> Any:
 def _validate(node: Any, key: str, value: Any) -> Any:
     """Return a value as OmegaConf accepts it for the type of its setting.
 
-    OmegaConf lets ``${…}`` and ``???`` pass for any type, so it gets them with a NUL after their first sign.
+    OmegaConf accepts ``${…}`` (interpolation) and ``???`` (missing) for any type. To prevent that, a NUL character is
+    inserted into them before validation, and removed afterwards.
     """
-    OmegaConf.update(node, key, map_strings(value, lambda text: re.sub(r"\$(?=\{)|\?(?=\?\?$)", "\\g<0>\0", text)))
+    escaped = map_strings(value, lambda text: re.sub(r"\$(?=\{)|\?(?=\?\?$)", "\\g<0>\0", text))
+    OmegaConf.update(node, key, escaped)
     plain = typing.cast("dict[str, Any]", OmegaConf.to_container(node))[key]
     return map_strings(plain, lambda text: re.sub("([$?])\0", r"\1", text))
 
 
 def typed_section[C](config_class: type[C], section: str, values: Mapping[str, tuple[Any, str]]) -> C:
-    """Build one typed section from values with their origins, converting as OmegaConf does."""
-    needed = [
+    """Build a section's dataclass. ``values`` maps each key to its value and, for error messages, its origin."""
+    without_default = [
         item.name
         for item in dataclasses.fields(config_class)  # type: ignore[arg-type]
         if item.default is dataclasses.MISSING and item.default_factory is dataclasses.MISSING
     ]
-    if needed:
-        where = f"{config_class.__module__}:{config_class.__qualname__}"
-        raise PluginError(f"Every setting needs a default, and {', '.join(needed)} of {where} has none.")
+    if without_default:
+        reference = f"{config_class.__module__}:{config_class.__qualname__}"
+        raise PluginError(f"Every setting needs a default, and {', '.join(without_default)} of {reference} has none.")
     if not values:
         return config_class()
     types = typing.get_type_hints(config_class)
@@ -59,17 +61,27 @@ def typed_section[C](config_class: type[C], section: str, values: Mapping[str, t
         try:
             plain = _validate(node, key, value)
         except OmegaConfBaseException as error:
-            kind = remedies.describe_type(types[key])
-            reason = f"it must be {kind}" if kind else str(error).strip().splitlines()[0].rstrip(".")
+            type_description = remedies.describe_type(types[key])
+            reason = (
+                f"it must be {type_description}" if type_description else str(error).strip().splitlines()[0].rstrip(".")
+            )
             if value == "???":
                 reason = "it stands for a missing value. Give the value itself"
-            cause = why_not(value, types[key])
+            cause = explain_type_mismatch(value, types[key])
             raise ConfigError(f"{section}.{key}={value!r} ({origin}) cannot be used: {reason}.{cause}") from error
-        numbers = plain if isinstance(plain, list) else plain.values() if isinstance(plain, dict) else [plain]
-        if any(isinstance(number, float) and math.isnan(number) for number in numbers):
+        if _contains_nan(plain):
             raise ConfigError(f"{section}.{key}={value!r} ({origin}) cannot be used: it is not a number.")
-        arguments[key] = tuple(plain) if isinstance(plain, list) and typing.get_origin(types[key]) is tuple else plain
+        needs_tuple = isinstance(plain, list) and typing.get_origin(types[key]) is tuple
+        arguments[key] = tuple(plain) if needs_tuple else plain
     return config_class(**arguments)
+
+
+def _contains_nan(value: Any) -> bool:
+    """Return whether a value, or an item of a list or dict, is NaN."""
+    if isinstance(value, dict):
+        value = list(value.values())
+    items = value if isinstance(value, list) else [value]
+    return any(isinstance(item, float) and math.isnan(item) for item in items)
 
 
 def build_section(reference: str, section: str, values: Settings) -> Any:
@@ -84,9 +96,9 @@ def build_section(reference: str, section: str, values: Settings) -> Any:
         ConfigError: an unknown setting, or a value of the wrong type.
     """
     config_class = resolve(reference)
-    known = [item.name for item in dataclasses.fields(config_class)]
+    field_names = [item.name for item in dataclasses.fields(config_class)]
     for key in values:
-        if key not in known:
-            remedy = remedies.for_key(f"{section}.{key}", values[key], [f"{section}.{name}" for name in known])
-            raise ConfigError(f"Unknown setting {section}.{key}. {remedy if known else 'Leave it out.'}")
+        if key not in field_names:
+            remedy = remedies.for_key(f"{section}.{key}", values[key], [f"{section}.{name}" for name in field_names])
+            raise ConfigError(f"Unknown setting {section}.{key}. {remedy if field_names else 'Leave it out.'}")
     return typed_section(config_class, section, {key: (value, "given") for key, value in values.items()})

@@ -1,4 +1,4 @@
-"""The settings that the loops read, as typed dataclasses: their docstrings say what each means."""
+"""The settings of clips and of the training loop, as typed dataclasses. Their docstrings are the reference."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -10,11 +10,11 @@ from medvid_core.errors import ConfigError, did_you_mean
 DEFAULT_PRESET = "small"
 FULL_PRESET = "full"
 PRESETS = ("tiny", DEFAULT_PRESET, FULL_PRESET)
-"""Presets that every model has; those it leaves out set nothing."""
+"""The presets that every model accepts. One that a model does not define changes nothing."""
 
 
 def check_setting(holds: bool, key: str, value: object, allowed: str) -> None:
-    """Refuse a value unless ``holds``; ``allowed`` ends the sentence "it must be …"."""
+    """Raise a `ConfigError` unless the condition ``holds``; ``allowed`` ends the sentence "it must be …"."""
     if not holds:
         end = "" if allowed.endswith("?") else "."
         raise ConfigError(f"{key}={value!r} cannot be used: it must be {allowed}{end}")
@@ -23,12 +23,12 @@ def check_setting(holds: bool, key: str, value: object, allowed: str) -> None:
 def require_choice(key: str, value: str, choices: Sequence[str]) -> None:
     """Refuse a value that is not among the choices, and suggest the closest."""
     if value not in choices:  # the search for the closest is slow
-        known = f"one of {', '.join(choices)}.{did_you_mean(value, choices)}"
-        check_setting(False, key, value, known.rstrip("."))
+        allowed = f"one of {', '.join(choices)}.{did_you_mean(value, choices)}"
+        check_setting(False, key, value, allowed.rstrip("."))
 
 
 MOST_PIXELS = 2**28
-"""Largest number of pixels in a clip: 256 frames of 1024x1024, 3 GB as numbers. More would be a mistake, or malice."""
+"""The most pixels in a clip: 256 frames of 1024x1024, or 3 GB in float32. More would be a mistake, or malicious."""
 
 
 @dataclass
@@ -37,7 +37,7 @@ class ClipConfig:
 
     Attributes:
         frames: clip length T.
-        size: height and width in pixels a frame is resized to.
+        size: height and width in pixels to which a frame is resized.
         stride: take every n-th frame of the video.
         sampling: which clips a training epoch sees: ``random`` or ``equispaced`` (``per_case`` clips per case),
             ``dense`` (one clip around every frame), or ``all`` (consecutive clips that cover the video).
@@ -52,28 +52,27 @@ class ClipConfig:
         mean: mean subtracted from images scaled to [0, 1], one number or one per channel; empty: that of the model,
             or of the weights it starts from.
         std: standard deviation by which images are then divided, given in the same way as ``mean``.
-        fan_crop: crop to the sector of an ultrasound image: ``none``, ``mask`` (a fan mask beside the clip says where
-            it is), ``estimate`` (from the clip) or ``auto`` (a fan mask where there is one, else the estimate).
-        black_out: whether the model reads ultrasound DICOM with the text outside the sector blacked out. Pictures and
+        fan_crop: crop to the sector of an ultrasound image: ``none``, ``mask`` (use the fan mask that is stored beside
+            the clip), ``estimate`` (from the clip) or ``auto`` (a fan mask where there is one, else the estimate).
+        black_out: whether the model reads ultrasound DICOM with the text outside the sector blacked out. Images and
             videos that medvid writes are blacked out either way.
         max_numerosity: largest number of clips per patient in a training epoch, over all of the patient's cases; 0: no
             limit.
-        numerosity: how these clips are chosen: ``equispaced``, the same in every epoch, or ``random``, drawn again
+        numerosity: how these clips are chosen: ``equispaced``, the same in every epoch, or ``random``, sampled again
             every epoch.
-        windows: the largest number of evenly spread windows used for an answer about a whole video; with
+        windows: the largest number of evenly spread windows used for a video-level prediction; with
             ``sampling=all``, training uses the same windows. 0: enough to cover every frame, even with a stride.
-        patch: height and width of the random parts of the frames that training sees; empty: whole frames. It makes a
+        patch: height and width of the random crops that training sees; empty: whole frames. It makes a
             large ``size`` affordable for segmentation. Validation and prediction always see whole frames.
-        adapt: whether a video is brought into the form of the training videos before the network sees it. null: yes,
-            if the model records that form. ``true`` also adapts videos for a model that records none. In training,
-            ``false`` gives a model that records no form, and does not estimate the quality of its masks.
+        adapt: test-time normalisation: whether a video is matched to the appearance of the training videos. null: yes,
+            if the model stores their statistics. ``true`` also normalises videos for a model that stores none. In
+            training, ``false`` gives a model that stores none, and does not estimate the quality of its masks.
         balance_positions: if only some frames of a video have labels, whether training shows these at every position
             of a clip. Beyond its ends, the video is then mirrored in time. This applies to ``sampling`` ``random`` and
             ``all``, with ``blend=mean``. Commands turn it on, except for a published method or a run's configuration.
-        rate: the frames a second that are analysed, whatever a video's own rate; 0: all frames. ``frames`` and
-            ``stride`` count only these. Labels and answers keep the video's own frames. It is not for masks, points
-            or instants.
-        rare_share: with ``sampling=random``, the share of clips that are placed on a video's rare labels of frames.
+        rate: the frames per second to which videos are subsampled; 0: all frames. ``frames`` and ``stride`` count only
+            these. Labels and predictions keep the video's own frames. It does not support masks, points or instants.
+        rare_share: with ``sampling=random``, the fraction of clips that oversample a video's rare frame labels.
         per_still: with ``sampling=random``, the clips per epoch of a case with a single frame; 0: ``per_case``.
     """
 
@@ -105,8 +104,11 @@ class ClipConfig:
         check_setting(all(value > 0 for value in self.std), "clip.std", self.std, "above 0")
         check_setting(self.frames >= 1, "clip.frames", self.frames, "at least 1")
         check_setting(len(self.size) == 2 and min(self.size) >= 1, "clip.size", self.size, "two positive integers")
-        fits = len(self.patch) == 2 and all(0 < a <= b for a, b in zip(self.patch, self.size, strict=True))
-        check_setting(fits or not self.patch, "clip.patch", self.patch, f"a height and a width up to {list(self.size)}")
+        if self.patch:
+            is_valid_patch = len(self.patch) == 2 and all(
+                0 < patch_side <= frame_side for patch_side, frame_side in zip(self.patch, self.size, strict=True)
+            )
+            check_setting(is_valid_patch, "clip.patch", self.patch, f"a height and a width up to {list(self.size)}")
         pixels = self.frames * self.size[0] * self.size[1]
         check_setting(pixels <= MOST_PIXELS, "clip.frames · clip.size", pixels, f"at most {MOST_PIXELS} pixels")
         check_setting(self.stride >= 1, "clip.stride", self.stride, "at least 1")
@@ -118,8 +120,9 @@ class ClipConfig:
             self.overlap = min(self.overlap, 0)  # a negative one is still refused
         check_setting(0 <= self.overlap < self.frames, "clip.overlap", self.overlap, "from 0 to clip.frames - 1")
         require_choice("clip.blend", self.blend, ("mean", "centre"))
-        alone = "0 with clip.blend=centre, where every frame has a window of its own"
-        check_setting(self.blend == "mean" or not self.overlap, "clip.overlap", self.overlap, alone)
+        if self.blend == "centre":
+            allowed = "0 with clip.blend=centre, where every frame has a window of its own"
+            check_setting(not self.overlap, "clip.overlap", self.overlap, allowed)
         require_choice("clip.sampling", self.sampling, ("random", "equispaced", "dense", "all"))
         require_choice("clip.padding", self.padding, ("repeat", "zero"))
         require_choice("clip.fan_crop", self.fan_crop, ("none", "mask", "estimate", "auto"))
@@ -136,7 +139,7 @@ class LoopConfig:
         epochs: passes over the training cases.
         max_steps: stop after this many optimiser steps; null for all epochs; 0 scores the weights as they are.
         batch_size: clips per optimiser step, over all processes; ``auto``: as many as fit into memory.
-        accumulate: gradient accumulation: number of parts into which each process splits its batch, to save memory.
+        accumulate: gradient accumulation: number of micro-batches into which each process splits its batch.
         precision: of the network in training steps: ``no`` (float32), ``bf16`` or ``fp16``.
         compile: whether training runs the network through ``torch.compile``.
         checkpointing: gradient checkpointing: saves memory by recomputing activations in the backward pass.
@@ -163,8 +166,8 @@ class LoopConfig:
     workers: int | None = None
 
     def __post_init__(self) -> None:
-        counted = isinstance(self.batch_size, int) and self.batch_size >= 1
-        check_setting(counted or self.batch_size == "auto", "train.batch_size", self.batch_size, "at least 1, or auto")
+        is_valid_size = self.batch_size == "auto" or (isinstance(self.batch_size, int) and self.batch_size >= 1)
+        check_setting(is_valid_size, "train.batch_size", self.batch_size, "at least 1, or auto")
         require_choice("train.precision", self.precision, ("no", "bf16", "fp16"))
         check_setting(0 <= self.ema < 1, "train.ema", self.ema, "from 0 to below 1")
         check_setting(self.patience >= 0, "train.patience", self.patience, "0 or more")
@@ -176,6 +179,7 @@ class LoopConfig:
 
 
 CHOSEN = ("model", "dataset", "loss", "preprocess")
+"""The sections whose ``name`` selects a plugin's component, which then defines the section's other settings."""
 
 
 def with_lists(value: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The values of settings as people type them: what a text means depends on the type of its setting."""
+"""Convert settings as users type them to the types of their fields. The meaning of a text depends on that type."""
 
 import dataclasses
 import functools
@@ -11,50 +11,58 @@ from typing import Any
 MAPPINGS = ("optimizer.lr_scale",)
 """Keys whose value is a mapping, set as a whole: its entries are not configuration keys."""
 
-_TRUTH = dict.fromkeys(("true", "yes", "on", "y", "1"), True) | dict.fromkeys(("false", "no", "off", "n", "0"), False)
+_BOOLEAN_WORDS = dict.fromkeys(("true", "yes", "on", "y", "1"), True) | dict.fromkeys(
+    ("false", "no", "off", "n", "0"), False
+)
 
 
-def converted(value: Any, kind: Any) -> Any:
-    """Return a value as the type of its setting, if it can be read so without doubt; else as it is.
+def converted(value: Any, annotation: Any) -> Any:
+    """Convert a value to the type of its setting if that is unambiguous; otherwise return it unchanged.
 
-    Numbers and truth values may be in quotes, also in lists and mappings. Where a setting takes a number or a word,
+    Numbers and booleans may be given as text, also inside lists and mappings. If a setting takes a number or a word,
     ``"4"`` is the number.
     """
-    outer, parts = typing.get_origin(kind), typing.get_args(kind)
-    if outer in (tuple, list) and parts and isinstance(value, list | tuple):
-        each = parts[:1] * len(value) if outer is list or ... in parts else parts
-        items = list(map(converted, value, each, strict=True)) if len(each) == len(value) else value
+    origin = typing.get_origin(annotation)
+    type_arguments = typing.get_args(annotation)
+    if origin in (tuple, list) and type_arguments and isinstance(value, list | tuple):
+        has_variable_length = origin is list or ... in type_arguments
+        item_types = type_arguments[:1] * len(value) if has_variable_length else type_arguments
+        items = list(map(converted, value, item_types, strict=True)) if len(item_types) == len(value) else value
         return tuple(items) if isinstance(value, tuple) else items
-    if outer in (dict, Mapping) and parts and isinstance(value, Mapping):
-        return {converted(key, parts[0]): converted(item, parts[1]) for key, item in value.items()}
-    choices = parts if outer is typing.Union else (kind,)
+    if origin in (dict, Mapping) and type_arguments and isinstance(value, Mapping):
+        return {converted(key, type_arguments[0]): converted(item, type_arguments[1]) for key, item in value.items()}
+    allowed_types = type_arguments if origin is typing.Union else (annotation,)
     if isinstance(value, list | tuple | Mapping):
-        nested = [choice for choice in choices if typing.get_origin(choice)]
-        return converted(value, nested[0]) if len(nested) == 1 and len(choices) > 1 else value
+        container_types = [allowed for allowed in allowed_types if typing.get_origin(allowed)]
+        if len(container_types) == 1 and len(allowed_types) > 1:  # a union with a single container type
+            return converted(value, container_types[0])
+        return value
     if isinstance(value, bool):
-        return str(value).lower() if str in choices and bool not in choices else value
-    if isinstance(value, float) and float not in choices and int in choices:
+        return str(value).lower() if str in allowed_types and bool not in allowed_types else value
+    if isinstance(value, float) and float not in allowed_types and int in allowed_types:
         return int(value) if value.is_integer() else value
-    return _read(value, choices) if isinstance(value, str) else value
+    return _parse_scalar(value, allowed_types) if isinstance(value, str) else value
 
 
-def _read(text: str, choices: tuple[Any, ...]) -> Any:
-    """Return the number, truth value or null that a text stands for, among the types that a setting takes."""
-    word = text.strip().replace("\u2212", "-").lower()
-    number = _number(word)
-    if int in choices and isinstance(number, int):
+def _parse_scalar(text: str, allowed_types: tuple[Any, ...]) -> Any:
+    """Parse a text as a number, a boolean or null, if the setting allows that type; otherwise return the text."""
+    word = text.strip().replace("\u2212", "-").lower()  # the typographic minus sign
+    number = _parse_number(word)
+    if int in allowed_types and isinstance(number, int):
         return number
-    if float in choices and number is not None:
+    if float in allowed_types and number is not None:
         return float(number)
-    if int in choices and isinstance(number, float) and number.is_integer():
+    if int in allowed_types and isinstance(number, float) and number.is_integer():
         return int(number)
-    if bool in choices and word in _TRUTH:
-        return _TRUTH[word]
-    return None if type(None) in choices and str not in choices and word in ("null", "none", "~") else text
+    if bool in allowed_types and word in _BOOLEAN_WORDS:
+        return _BOOLEAN_WORDS[word]
+    if type(None) in allowed_types and str not in allowed_types and word in ("null", "none", "~"):
+        return None
+    return text
 
 
-def _number(word: str) -> int | float | None:
-    """Return the number in a word, None without one. Zeros at its start do not make it octal."""
+def _parse_number(word: str) -> int | float | None:
+    """Parse a number, or return None if the word is none. Leading zeros do not make it octal."""
     try:
         number = int(word, 0) if re.match("[-+]?0[xb]", word) else float(word)
         if math.isnan(number):
@@ -65,29 +73,32 @@ def _number(word: str) -> int | float | None:
 
 
 @functools.cache
-def _types(config_class: type) -> dict[str, Any]:
+def _get_field_types(config_class: type) -> dict[str, Any]:
     return typing.get_type_hints(config_class) if dataclasses.is_dataclass(config_class) else {}
 
 
 def with_types(settings: Mapping[str, Any], sections: Mapping[str, type]) -> dict[str, Any]:
-    """Return dotted settings with the values of these sections `converted`; all others stay as they are."""
-    found = dict(settings)
+    """Apply `converted` to the dotted settings of these sections, and leave all others unchanged."""
+    typed_settings = dict(settings)
     for key, value in settings.items():
         section, _, name = key.partition(".")
-        if section in sections and name in _types(sections[section]):
-            found[key] = converted(value, _types(sections[section])[name])
-    return found
+        if section in sections and name in _get_field_types(sections[section]):
+            typed_settings[key] = converted(value, _get_field_types(sections[section])[name])
+    return typed_settings
 
 
-def why_not(value: Any, kind: Any) -> str:
-    """Return the likely cause that a value does not fit its type, as a sentence after a space; empty if unknown."""
-    listed = typing.get_origin(kind) in (tuple, list)
-    if listed and isinstance(value, str) and value.strip().startswith("["):
+def explain_type_mismatch(value: Any, annotation: Any) -> str:
+    """Return a hint, with a leading space, on why a value does not fit its type; an empty string if there is none."""
+    expects_list = typing.get_origin(annotation) in (tuple, list)
+    if expects_list and isinstance(value, str) and value.strip().startswith("["):
         return " Remove the quotes around the list."
-    parts = typing.get_args(kind)
-    if isinstance(value, list) and set(parts) == {float} and len(value) == 2 * len(parts):
+    item_types = typing.get_args(annotation)
+    if isinstance(value, list) and set(item_types) == {float} and len(value) == 2 * len(item_types):
         return " Write decimals with a point: a comma separates the items."
-    for text in map(str, value if isinstance(value, list) else [] if listed else [value]):
+    if expects_list and not isinstance(value, list):
+        return ""
+    items = value if isinstance(value, list) else [value]
+    for text in map(str, items):
         if re.fullmatch(r"[-+]?[0-9]+,[0-9]+(e[-+]?[0-9]+)?", text, re.IGNORECASE):
             return " Write it without a comma: decimals take a point."
         if re.fullmatch(r"[0-9.,]+\s*%", text):
@@ -107,7 +118,7 @@ def flatten(nested: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def map_strings(value: Any, change: Callable[[str], str]) -> Any:
-    """Return a value with every text in it changed, and lists for tuples."""
+    """Apply ``change`` to every string in a nested value. Tuples become lists."""
     if isinstance(value, Mapping):
         return {key: map_strings(item, change) for key, item in value.items()}
     if isinstance(value, list | tuple):

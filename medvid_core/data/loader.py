@@ -3,7 +3,7 @@
 `load_sample` is the outline:
 
 1. Decode the frames and their masks, and crop and resize them.
-2. Augment them, in training. With ``clip.patch``, that includes cutting out a random part of the frames.
+2. Augment them, in training. With ``clip.patch``, that includes cropping a random patch of the frames.
 3. Normalise the pixels.
 4. Attach the targets, and what else is known about the clip.
 
@@ -254,13 +254,13 @@ class Augmentation(Protocol):
         """The largest distance of `shift` in pixels; 0 if it need not be called."""
 
     def change(self, clip: Clip, seed: int) -> None:
-        """Change a clip before it is normalised. With ``clip.patch``, that includes cutting out a part."""
+        """Change a clip before it is normalised. With ``clip.patch``, that includes cropping a patch."""
 
     def shift(self, clip: Clip, seed: int) -> None:
         """Move a clip after it is normalised, so that the uncovered border is 0 in normalised units."""
 
     def keep_only_patch(self) -> Augmentation | None:
-        """Return what cuts out a patch and changes nothing else; None without ``clip.patch``."""
+        """Return an augmentation that only crops a patch; None without ``clip.patch``."""
 
 
 # -- 1. Decoding -------------------------------------------------------------------------------------------------------

@@ -78,8 +78,8 @@ class FrameScorer:
         together: int,
     ) -> None:
         self.case = case
-        self.classes = num_classes
-        self.at = resolution
+        self.num_classes = num_classes
+        self.resolution = resolution
         self.prompted_frames = pointed_at
         self.annotated_frame_metrics = [metric for metric in metrics if not metric.every_frame]
         self.every_frame_metrics = [metric for metric in metrics if metric.every_frame]
@@ -97,7 +97,7 @@ class FrameScorer:
             for position, frame in enumerate(block.frames)
             if self.every_frame_metrics or self.case.is_labelled(frame)
         ]
-        scored_size = block.source_size if self.at == "source" else block.probabilities.shape[-2:]
+        scored_size = block.source_size if self.resolution == "source" else block.probabilities.shape[-2:]
         # Masks are read in large groups, and each group is scored in smaller chunks.
         for group in _split_by_pixels(needed, block.source_size, limits.FRAME_PIXELS):
             masks, _ = read_case_masks(self.case, [block.frames[position] for position in group], block.source_size)
@@ -108,7 +108,7 @@ class FrameScorer:
                 yield self._score_part(chunk, masks[offsets[0] : offsets[-1] + 1])
 
     def _score_part(self, block: MaskBlock, annotation: Array) -> Tally:
-        probabilities, masks = bring_to_one_size(block, annotation, self.at)
+        probabilities, masks = bring_to_one_size(block, annotation, self.resolution)
         if unknown_classes := list(self.case.unknown_classes):  # the masks show them as background
             probabilities = probabilities.index_fill(1, send(unknown_classes, probabilities.device), 0)
             probabilities[:, 0] += 1 - probabilities.sum(1)
@@ -117,7 +117,7 @@ class FrameScorer:
             for frame, mask in zip(block.frames, masks.numpy(), strict=True)
         ]
         labelled = torch.tensor(is_labelled)
-        box = seen(block) if self.at == "model" else Box(0, 0, *block.source_size)
+        box = seen(block) if self.resolution == "model" else Box(0, 0, *block.source_size)
         spacing = self._get_spacing(block.source_size)
         if spacing:  # convert it from source pixels to the pixels that are scored
             spacing = (spacing[0] * box.height / masks.shape[1], spacing[1] * box.width / masks.shape[2])
@@ -136,12 +136,14 @@ class FrameScorer:
                 self.case,
                 box,
             )
-        scored_to_source = block.affine.inverse().numpy() if self.at == "model" else np.eye(3)
+        scored_to_source = block.affine.inverse().numpy() if self.resolution == "model" else np.eye(3)
         annotated.detections = {
             frame: (confidence, affine @ scored_to_source) for frame, (confidence, affine) in block.detections.items()
         }
 
-        confusion = annotated.pairs if annotated.indices else np.zeros((0, self.classes, self.classes), np.int64)
+        confusion = (
+            annotated.pairs if annotated.indices else np.zeros((0, self.num_classes, self.num_classes), np.int64)
+        )
         columns: dict[str, Tensor] = {}
         if annotated.indices:
             for metric in self.annotated_frame_metrics:

@@ -1,4 +1,4 @@
-"""Training checkpoints and model files: safetensors with a JSON header, written whole or not at all.
+"""Read and write training checkpoints and model files: safetensors with a JSON header, written atomically.
 
 No pickle is written or read. Only the functions that touch tensors import torch.
 """
@@ -20,7 +20,7 @@ from medvid_core.io.versions import upgraded
 if TYPE_CHECKING:
     from torch import Tensor
 
-HEADER = "medvid"
+HEADER_KEY = "medvid"
 FORMAT = 1
 
 
@@ -36,7 +36,7 @@ def write(path: Path, tensors: Mapping[str, Tensor], header: Mapping[str, Any]) 
     contiguous = {name: tensor.detach().cpu().contiguous().clone() for name, tensor in tensors.items()}
     try:
         with atomic_write(path) as temporary:
-            save_file(contiguous, temporary, metadata={HEADER: json.dumps({"format": FORMAT, **header})})
+            save_file(contiguous, temporary, metadata={HEADER_KEY: json.dumps({"format": FORMAT, **header})})
             with open(temporary, "rb+") as file:
                 os.fsync(file.fileno())
             with suppress(OSError):  # not every file system has permissions
@@ -59,12 +59,13 @@ def read(path: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
     try:
         data = path.read_bytes()  # at once: a run may replace the file while it is read
         tensors: dict[str, Tensor] = load(data)
-        metadata = parse_json(data[8 : 8 + int.from_bytes(data[:8], "little")]).get("__metadata__", {})
+        header_length = int.from_bytes(data[:8], "little")  # a safetensors file begins with the length of its JSON
+        metadata = parse_json(data[8 : 8 + header_length]).get("__metadata__", {})
     except (SafetensorError, OSError, ValueError) as error:
         raise_if_unavailable(error, str(path), CheckpointError)
         raise CheckpointError(f"{path} is damaged or not a safetensors file: {error}.") from error
     try:
-        header = parse_json(metadata[HEADER])
+        header = parse_json(metadata[HEADER_KEY])
     except (KeyError, ValueError) as error:
         raise CheckpointError(
             f"{path} was not written by medvid. To start from weights published elsewhere, add --source KIND; to "
@@ -78,10 +79,10 @@ def peek(path: Path) -> dict[str, Any]:
     """Return the header of a file written by `write`, without reading its tensors; empty for any other file."""
     try:
         with safe_open(path, "numpy") as file:
-            header = dict(parse_json(file.metadata()[HEADER]))
+            header = dict(parse_json(file.metadata()[HEADER_KEY]))
     except SafetensorError, OSError, KeyError, TypeError, ValueError:
         return {}
     try:
         return upgraded("checkpoint", header, FORMAT, path, CheckpointError)
-    except CheckpointError:  # still medvid's own file: `read` says what is wrong with it
+    except CheckpointError:  # it is still medvid's own file, and `read` will report what is wrong with it
         return header

@@ -1,4 +1,4 @@
-"""Files that several processes use: locks, temporary folders, and files that are written completely or not at all."""
+"""Safe file access from several processes: locks, temporary folders, and atomic writes."""
 
 import errno
 import hashlib
@@ -16,11 +16,13 @@ from filelock import FileLock, Timeout
 
 from medvid_core.errors import trouble
 
-_WITHOUT_LOCKS = {errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF, 524}  # 524: Cray's DVS
+_NO_LOCK_SUPPORT_ERRNOS = {errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF, 524}
+"""The error numbers with which file systems refuse locks; 524 is that of Cray's DVS."""
 _PAUSES_S = (0.01, 0.1, 0.5, 1.0)
 SCRATCH_NAME = re.compile(r"(\.medvid-([0-9a-f]{4})-[0-9a-f]{8})(\.lock)?")
+"""Matches the name of a `scratch` folder or of its lock. The groups are the folder, the host's hash and the suffix."""
 UNLOCKED_HOST = "0000"
-"""Stands for the host in the name of a temporary folder that has no lock."""
+"""The placeholder for the host's hash in the name of a temporary folder that has no lock."""
 
 
 class NoLocksError(OSError):
@@ -29,10 +31,10 @@ class NoLocksError(OSError):
 
 @contextmanager
 def locked(path: Path, wait: bool = False) -> Iterator[bool]:
-    """Hold the lock that a file stands for: on this machine, and on all that share its file system.
+    """Hold an exclusive file lock, which works across all machines that share the file system.
 
     The operating system releases the lock when the process dies. The file is created here, and names the process
-    that holds it. It stays at the end: on NFS, one process could else lock the removed file, and another a new one.
+    that holds it. It is never removed: on NFS, one process could then lock the removed file, and another a new one.
 
     Args:
         path: the file; its folder must exist.
@@ -51,7 +53,7 @@ def locked(path: Path, wait: bool = False) -> Iterator[bool]:
         with suppress(Timeout):
             lock.acquire(blocking=wait)
     except OSError as error:
-        if error.errno not in _WITHOUT_LOCKS:
+        if error.errno not in _NO_LOCK_SUPPORT_ERRNOS:
             raise
         raise NoLocksError(*error.args) from error
     if not lock.is_locked:
@@ -69,29 +71,30 @@ def locked(path: Path, wait: bool = False) -> Iterator[bool]:
 
 @contextmanager
 def scratch(parent: Path, target: Path | None = None, mode: int = 0o777) -> Iterator[Path]:
-    """Yield a new hidden folder in ``parent``, which is removed at the end.
+    """Yield a new hidden temporary folder in ``parent``, which is removed at the end.
 
-    It is not a `tempfile.TemporaryDirectory`: its lock lets a later command tell that its process was killed, and on
-    Windows, a result that is moved out of a private folder stays unreadable for colleagues.
+    It differs from `tempfile.TemporaryDirectory` in two ways. It has a lock, by which a later command can recognise
+    that its process was killed. And it is not private: on Windows, a result that is moved out of a private folder stays
+    unreadable for other users.
 
     Args:
         parent: where to make it.
-        target: the file or folder that is made in it. An error of the disk names this, or else ``parent``.
+        target: the file or folder that is being written through it. Disk errors name this, or else ``parent``.
         mode: its permissions, less the umask.
     """
     folder = parent / f".medvid-{hash_host()}-{secrets.token_hex(4)}"
-    with ExitStack() as held:
+    with ExitStack() as cleanup:
         try:
             if any(map(SCRATCH_NAME.fullmatch, parent.parts)):  # it needs no lock: it is removed with the outer folder
                 folder = parent / f".inner-{secrets.token_hex(4)}"
             else:
-                held.callback(remove_scratch_lock, folder)
+                cleanup.callback(remove_scratch_lock, folder)
                 try:
-                    held.enter_context(locked(locate_scratch_lock(folder)))
+                    cleanup.enter_context(locked(locate_scratch_lock(folder)))
                 except OSError:  # writing must work on any file system
                     folder = parent / f".medvid-{UNLOCKED_HOST}-{secrets.token_hex(4)}"
             folder.mkdir(mode)
-            held.callback(shutil.rmtree, folder, ignore_errors=True)
+            cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
             yield folder
         except OSError as error:
             if not trouble(error) or (error.filename and folder.name not in str(error)):
@@ -112,7 +115,7 @@ def locate_scratch_lock(folder: Path) -> Path:
 
 
 def hash_host() -> str:
-    """Return the digits that stand for this machine in the names of `scratch` folders."""
+    """Return a short hash of this machine's name, for the names of `scratch` folders."""
     return hash_text(platform.node())[:4]
 
 
@@ -141,7 +144,7 @@ def atomic_write(path: Path, private: bool = False) -> Iterator[Path]:
 
 
 def hash_text(text: str) -> str:
-    """Return eight hexadecimal digits that stand for a text in the name of a file."""
+    """Return a hash of a text, as eight hexadecimal digits for use in a file name."""
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:8]
 
 

@@ -1,4 +1,4 @@
-"""Plain data from files, which may come from others: JSON, and the dataclasses that are kept in it."""
+"""Read and write JSON, including untrusted files, and restore dataclasses from it."""
 
 import gc
 import json
@@ -13,45 +13,45 @@ from medvid_core import limits
 from medvid_core.errors import DataError, raise_if_unavailable, retry_reads
 from medvid_core.io.files import write_text
 
-_NESTED = (list, dict)
+_CONTAINER_TYPES = (list, dict)
 
 
 def parse_json(text: str | bytes, *, unique: bool = False) -> Any:
-    """Return what a JSON text holds. Use it for every file: ``json.loads`` does not limit nesting.
+    """Parse JSON with a limit on its nesting. Use this for every file, since ``json.loads`` has no such limit.
 
     Raises:
         ValueError: it is not JSON, or nested too deeply; with ``unique``, an object has a key twice.
     """
     too_deep = f"it is nested too deeply: the limit is {limits.NESTING} levels"
     try:
-        found = json.loads(text, object_pairs_hook=_unique) if unique else _decoded(text)  # noqa: TID251
+        data = json.loads(text, object_pairs_hook=_reject_duplicate_keys) if unique else _decode(text)  # noqa: TID251
     except RecursionError:
         raise ValueError(too_deep) from None
-    level = [found]
+    level = [data]
     for _ in range(limits.NESTING):
         level = gc.get_referents(*level)  # all that the lists and dicts hold, without a loop in Python
-    if any(type(item) in _NESTED for item in level):
+    if any(type(item) in _CONTAINER_TYPES for item in level):
         raise ValueError(too_deep)
-    return found
+    return data
 
 
-def _decoded(text: str | bytes) -> Any:
+def _decode(text: str | bytes) -> Any:
     try:
         return msgspec.json.decode(text)  # twice as fast
     except ValueError, msgspec.DecodeError:  # Python also reads NaN and other encodings, and names the faulty line
         return json.loads(text)  # noqa: TID251
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    result: dict[str, Any] = {}
     for key, value in pairs:
-        if key in found:
+        if key in result:
             raise ValueError(f"an object has the key {key!r} twice")
-        found[key] = value
-    return found
+        result[key] = value
+    return result
 
 
-def restored[T](kind: type[T], data: Mapping[str, Any]) -> T:
+def restored[T](dataclass_type: type[T], data: Mapping[str, Any]) -> T:
     """Return a dataclass from its fields as JSON holds them: lists become tuples.
 
     msgspec only checks the types: its own result lacks unknown fields, and has 1.0 for 1, which hashes differently.
@@ -62,26 +62,28 @@ def restored[T](kind: type[T], data: Mapping[str, Any]) -> T:
     """
     try:
         fields = msgspec.convert(data, dict[str, Any])
-        msgspec.convert({name: {} if isinstance(value, dict) else value for name, value in fields.items()}, kind)
+        msgspec.convert(
+            {name: {} if isinstance(value, dict) else value for name, value in fields.items()}, dataclass_type
+        )
     except msgspec.ValidationError as error:
         raise TypeError(str(error)) from error
-    return kind(**{name: tuple(value) if isinstance(value, list) else value for name, value in data.items()})
+    return dataclass_type(**{name: tuple(value) if isinstance(value, list) else value for name, value in data.items()})
 
 
-def _plain(value: Any) -> Any:
-    """Turn NaN into null at every level: JSON has no NaN."""
+def to_json_values(value: Any) -> Any:
+    """Replace NaN and infinity by None at every level, since JSON has neither."""
     if type(value) is str:
         return value
     if isinstance(value, Mapping):
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): to_json_values(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
+        return [to_json_values(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def write_json(path: Path, data: Any) -> None:
     """Write JSON atomically; numbers that are not finite become null."""
-    write_text(path, json.dumps(_plain(data), indent=2, default=str) + "\n")
+    write_text(path, json.dumps(to_json_values(data), indent=2, default=str) + "\n")
 
 
 @retry_reads

@@ -1,4 +1,4 @@
-"""Tables of results as CSV files."""
+"""Read and write tables of results as CSV files, with protection against formula injection in spreadsheets."""
 
 import csv
 import itertools
@@ -17,13 +17,16 @@ def write_rows(
 ) -> None:
     """Write a table as CSV, atomically; an undefined value is an empty cell.
 
-    Text that a spreadsheet would take for a formula gets an apostrophe in front, which `read_rows` takes away. Lone
+    Text that a spreadsheet would run as a formula gets an apostrophe in front, which `read_rows` removes. Lone
     surrogates, which an id may contain but a file cannot, become question marks. If all ``columns`` are given, the
     rows are written as they come, and not held in memory. For ``private``, see `atomic_write`.
     """
     rows = rows if columns else list(rows)
     names = columns or list(dict.fromkeys(name for row in rows for name in row))
-    with atomic_write(path, private) as new, open(new, "w", newline="", encoding="utf-8", errors="replace") as file:
+    with (
+        atomic_write(path, private) as temporary,
+        open(temporary, "w", newline="", encoding="utf-8", errors="replace") as file,
+    ):
         write_lines(file, itertools.chain([names], (map(row.get, names) for row in rows)))
 
 
@@ -59,13 +62,20 @@ def read_rows(path: Path) -> Iterator[dict[str, str]]:
         raise DataError(f"{path} is damaged: {error}. Restore it from a copy, or score the run again.") from error
 
 
-def with_numbers(rows: Sequence[Mapping[str, str]], text: Collection[str] = ()) -> list[dict[str, Any]]:
-    """Return rows in which every column of numbers, other than ``text``, holds numbers; an empty cell is NaN there."""
+def parse_numeric_columns(
+    rows: Sequence[Mapping[str, str]], text_columns: Collection[str] = ()
+) -> list[dict[str, Any]]:
+    """Convert each column that holds only numbers, except for ``text_columns``. Its empty cells become NaN."""
+    if not rows:
+        return []
     columns: dict[str, list[Any]] = {}
-    for name in filter(None, rows[0] if rows else ()):
-        cells = columns[name] = [row[name] or "" for row in rows]
-        if name not in text and all(_NUMBER.fullmatch(cell) for cell in cells if cell):
+    for name in filter(None, rows[0]):
+        cells = [row[name] or "" for row in rows]
+        is_numeric = name not in text_columns and all(_NUMBER.fullmatch(cell) for cell in cells if cell)
+        if is_numeric:
             columns[name] = [int(cell) if cell.lstrip("-").isdecimal() else float(cell or "nan") for cell in cells]
+        else:
+            columns[name] = cells
     return [dict(zip(columns, values, strict=True)) for values in zip(*columns.values(), strict=True)]
 
 

@@ -224,17 +224,17 @@ class CaseMetric(_BatchMetric):
         return {name: mean([row.get(name, math.nan) for row in rows]) for name in names}
 
     def _score_clip(self, clip: PredictedClip) -> ScoredCase | None:
-        true, true_frames = clip.truth(self.outputs)
+        true, true_frames = clip.collect_ground_truth(self.outputs)
         if not true and not true_frames:
             return None
         return ScoredCase(
             case_id=clip.case.case_id,
             group_id=clip.case.group_id,
-            predicted={output.name: clip.answer(output) for output in self.outputs},
+            predicted={output.name: clip.get_prediction(output) for output in self.outputs},
             true=true,
             true_frames=true_frames,
             fps=float(clip.sample.get("fps", math.nan)),
-            spacing=clip.spacing(of_source=True) or (math.nan, math.nan),
+            spacing=clip.compute_spacing(of_source=True) or (math.nan, math.nan),
             last={name: past[0, :1].double().numpy() for name, past in clip.sample.get("history", {}).items()},
         )
 
@@ -317,7 +317,7 @@ class Metric(_BatchMetric):
         is_scored = real if self.every_frame else labelled
         indices = clip.sample.get("frame_index", torch.arange(len(mask)))[is_scored].tolist()
         probabilities = clip.predicted[self.outputs[0].name][is_scored]
-        frames = ScoredFrames(probabilities, mask[is_scored], labelled[is_scored], clip.spacing(), indices)
+        frames = ScoredFrames(probabilities, mask[is_scored], labelled[is_scored], clip.compute_spacing(), indices)
         values = {name: column.double().numpy() for name, column in values_of_frames(self, frames).items()}
         return self.per_case(values), clip.case
 
@@ -354,7 +354,7 @@ def mean(values: Sequence[float] | npt.NDArray[np.float64]) -> float:
     return float(defined.mean()) if len(defined) else math.nan
 
 
-def confusion(true: npt.NDArray[Any], predicted: npt.NDArray[Any], classes: int) -> Integers:
+def confusion(true: npt.NDArray[Any], predicted: npt.NDArray[Any], num_classes: int) -> Integers:
     """Return how often class i was predicted as j, [K,K], from class indices [N]."""
-    pair_codes = true.astype(np.int64) * classes + predicted.astype(np.int64)
-    return np.bincount(pair_codes, minlength=classes * classes).reshape(classes, classes)
+    pair_codes = true.astype(np.int64) * num_classes + predicted.astype(np.int64)
+    return np.bincount(pair_codes, minlength=num_classes * num_classes).reshape(num_classes, num_classes)

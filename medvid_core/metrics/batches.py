@@ -28,18 +28,18 @@ class PredictedClip:
         name: str = self.sample.get("case_id", "")
         return Case(case_id=name, group_id=self.sample.get("group_id", name), frames=1, streams={})
 
-    def spacing(self, of_source: bool = False) -> tuple[float, float] | None:
+    def compute_spacing(self, of_source: bool = False) -> tuple[float, float] | None:
         """Return mm per pixel (row, column) of the clip, or of its recording; None where unknown."""
         if "spacing" not in self.sample or self.sample["spacing"].isnan().any():
             return None
         scale_x, scale_y, _ = (1, 1, 1) if of_source else self.sample["affine"].diagonal().tolist()
         return float(self.sample["spacing"][0]) / scale_y, float(self.sample["spacing"][1]) / scale_x
 
-    def answer(self, output: OutputSpec) -> Floats:
+    def get_prediction(self, output: OutputSpec) -> Floats:
         """Return a prediction as `ScoredCase.predicted` holds it."""
         return self._to_recording(output, self.predicted[output.name])
 
-    def truth(self, outputs: Sequence[OutputSpec]) -> tuple[dict[str, Floats], dict[str, Floats]]:
+    def collect_ground_truth(self, outputs: Sequence[OutputSpec]) -> tuple[dict[str, Floats], dict[str, Floats]]:
         """Return the targets of the clip and of its frames, as `ScoredCase.true` and ``true_frames`` hold them."""
         sample = self.sample
         clip_targets = {}

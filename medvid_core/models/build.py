@@ -398,7 +398,7 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
         ConfigError: the model has no such importer.
     """
     spec = describe(model).spec
-    kind, _, part = source.partition(":")
+    kind, _, submodule = source.partition(":")
     if kind not in spec.importers:
         raise ConfigError(
             f"Model {spec.name!r} imports no weights of the kind {kind!r}.{did_you_mean(kind, spec.importers)} "
@@ -408,7 +408,7 @@ def import_weights(model: nn.Module, path: Path | str, source: str = "upstream")
     if precedes_change(header, describe(model)):
         return _import_before_change(model, path, source)
     omits_base_weights = "base" in header
-    state: dict[str, Tensor] = load_model(path).state_dict() if omits_base_weights else read_state(path, part)
+    state: dict[str, Tensor] = load_model(path).state_dict() if omits_base_weights else read_state(path, submodule)
     load: Callable[..., ImportReport] = resolve(spec.importers[kind])
     unwrapped_state = unwrap_state(state)
     if unwrapped_state.keys() != state.keys():

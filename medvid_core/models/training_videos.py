@@ -1,4 +1,4 @@
-"""Statistics of the training videos that a model file stores, for test-time normalisation and out-of-distribution tests.
+"""Statistics of the training videos in a model file, for test-time normalisation and out-of-distribution detection.
 
 They are published with the model, so none describes a single patient. The names of the fields are the keys in the
 file, so a field whose meaning changes needs a new name.
@@ -46,7 +46,7 @@ class QualityFit:
 
     @property
     def limit(self) -> float:
-        """The estimate below which masks are unreliable. It is lower where even good masks score less, as in vessels."""
+        """The estimate below which masks are unreliable. It is lower where even good masks score less (vessels)."""
         return min(0.8, max(0.7, self.dice - 0.1))
 
 

@@ -1,4 +1,4 @@
-"""Write the folder of a run: what determined it, and what happened in it. `StoredRun` reads it."""
+"""Write the folder of a run: its record (settings, data and results) and its log. `StoredRun` reads the folder."""
 
 import errno
 import json
@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from medvid_core.io.json import _plain, write_json
+from medvid_core.io.json import to_json_values, write_json
 from medvid_core.runs.stored import StoredRun
 
 
@@ -38,7 +38,7 @@ class Run:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the run has already begun."""
+        """Whether training has logged anything yet."""
         return (self.directory / StoredRun.LOG).exists()
 
     def update(self, **values: Any) -> None:
@@ -47,19 +47,21 @@ class Run:
         if self.main:
             write_json(self.directory / StoredRun.RECORD, self.record)
 
-    def add_damaged(self, found: Mapping[str, str], readable: Container[str] = ()) -> None:
+    def add_damaged(self, problems: Mapping[str, str], readable: Container[str] = ()) -> None:
         """Record cases that could not be read, by id, with the reason; forget others that are ``readable`` again."""
-        before = self.record.get("damaged", {})
-        if (now := {name: why for name, why in before.items() if name not in readable} | dict(found)) != before:
-            self.update(damaged=now)
+        previous = self.record.get("damaged", {})
+        damaged = {case_id: reason for case_id, reason in previous.items() if case_id not in readable}
+        damaged.update(problems)
+        if damaged != previous:
+            self.update(damaged=damaged)
 
     def log(self, **values: Any) -> None:
-        """Append one line to ``metrics.jsonl``. A training loss may be lost, unless the disk is full."""
+        """Append one line to ``metrics.jsonl``. A failed write only warns, unless it is a score or the disk is full."""
         if not self.main:
             return
         try:
             with open(self.directory / StoredRun.LOG, "a", encoding="utf-8") as file:
-                file.write(json.dumps(_plain(values)) + "\n")
+                file.write(json.dumps(to_json_values(values)) + "\n")
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT) or "split" in values:
                 raise

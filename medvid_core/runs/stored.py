@@ -1,4 +1,4 @@
-"""Read the folder of a run, of an evaluation or of a cross-validation. Nothing else knows the names of its files."""
+"""Read the folder of a run, an evaluation or a cross-validation. The names of its files are defined only here."""
 
 import html
 import math
@@ -11,13 +11,13 @@ from typing import Any
 
 from medvid_core.errors import CheckpointError, DataError, quoted
 from medvid_core.io.json import parse_json, read_json
-from medvid_core.io.tables import read_rows, with_numbers
+from medvid_core.io.tables import parse_numeric_columns, read_rows
 from medvid_core.io.versions import upgraded
 from medvid_core.remedies import for_path
 
 FORMAT = 2
-"""Version of what a run remembers. Runs of earlier versions are read through `medvid_core.io.versions`."""
-OLDEST_RESUMED = 2
+"""The version of a run's record. Records of earlier versions are migrated by `medvid_core.io.versions`."""
+OLDEST_RESUMABLE_FORMAT = 2
 """The format of the first release. Records before it hold fingerprints that cannot be compared with today's."""
 
 
@@ -32,12 +32,28 @@ class StoredRun:
         printed: on the result of ``train`` or ``evaluate``, what ``verbose=True`` would have shown.
     """
 
-    RECORD, SUMMARY, CV = "run.json", "summary.json", "cv.json"
-    CONFIG, SPLITS, IDENTITIES, LOG = "config.yaml", "splits.json", "identities.json", "metrics.jsonl"
+    # The record of a run, of an evaluation, and of a cross-validation
+    RECORD = "run.json"
+    SUMMARY = "summary.json"
+    CV = "cv.json"
+    # The settings, data and log of a run
+    CONFIG = "config.yaml"
+    SPLITS = "splits.json"
+    IDENTITIES = "identities.json"
+    LOG = "metrics.jsonl"
     INHERITED = "inherited.json"
-    CASES, FRAMES, PIXELS, CURVES = "cases.csv", "frames.csv", "pixels.csv", "curves.csv"
-    MODEL, BEST, LAST = "model.safetensors", "checkpoints/best.safetensors", "checkpoints/last.safetensors"
-    MARKS = ("made.json", RECORD, CV, "evaluation.html", "measurements.html")  # a folder with one of these is a result
+    # Tables of results
+    CASES = "cases.csv"
+    FRAMES = "frames.csv"
+    PIXELS = "pixels.csv"
+    CURVES = "curves.csv"
+    # Weights
+    MODEL = "model.safetensors"
+    BEST = "checkpoints/best.safetensors"
+    LAST = "checkpoints/last.safetensors"
+    # A folder that holds one of these files is a result of medvid.
+    MARKS = ("made.json", RECORD, CV, "evaluation.html", "measurements.html")
+    # Each kind of folder, with its record and its report
     _KINDS = (("run", RECORD, "report.html"), ("evaluation", SUMMARY, "evaluation.html"), ("cv", CV, "cv.html"))
 
     program = "medvid-run"  # how the present command was started, with its launcher
@@ -45,13 +61,14 @@ class StoredRun:
     def __init__(self, path: str | os.PathLike[str]) -> None:
         if not isinstance(path, str | os.PathLike):
             raise DataError(f"A value of the type {type(path).__name__} is no path. Give the path of a run directory.")
-        self.path, self.printed = Path(path), ""
+        self.path = Path(path)
+        self.printed = ""
 
     @classmethod
     def of_model(cls, file: Path) -> StoredRun:
         """Return the run that a model file belongs to, even if the file is one of its checkpoints; else its folder."""
-        above = cls(file.parent.parent)
-        return above if file.parent.name == "checkpoints" and above.is_run else cls(file.parent)
+        grandparent = cls(file.parent.parent)
+        return grandparent if file.parent.name == "checkpoints" and grandparent.is_run else cls(file.parent)
 
     @classmethod
     def find(cls, folder: Path, pattern: str = "**") -> list[StoredRun]:
@@ -72,7 +89,7 @@ class StoredRun:
     def __hash__(self) -> int:
         return hash(self.path)
 
-    # what the folder holds
+    # -- Kind and status
 
     @property
     def kind(self) -> str:
@@ -91,13 +108,13 @@ class StoredRun:
 
     @property
     def finished(self) -> bool:
-        """Whether the work has ended and left its table of cases; a run must also have left its model."""
-        return bool(self.kind) and not self._missing and self.status == "done"
+        """Whether the work has ended and written its table of cases; a run must also have written its model."""
+        return bool(self.kind) and not self._missing_files and self.status == "done"
 
     @property
-    def _missing(self) -> list[str]:
-        left = (self.MODEL, self.CASES) if self.is_run else (self.CASES,)
-        return [name for name in left if not (self / name).is_file()]
+    def _missing_files(self) -> list[str]:
+        required = (self.MODEL, self.CASES) if self.is_run else (self.CASES,)
+        return [name for name in required if not (self / name).is_file()]
 
     def require_run(self) -> StoredRun:
         """Return this run, or raise a `DataError` if no training has begun here."""
@@ -108,18 +125,18 @@ class StoredRun:
     def require_finished(self) -> StoredRun:
         """Return this run, or raise a `DataError` if it is no run or has not finished."""
         if not self.require_run().finished:
-            missing = "".join(f", no {name}" for name in self._missing)
+            missing = "".join(f", no {name}" for name in self._missing_files)
             raise DataError(f"The run {self} has not finished (status {self.status!r}{missing}). {self.how_to_resume}")
         return self
 
     @property
     def resume_command(self) -> str:
-        """The command that goes on with the run."""
+        """The command that resumes the run."""
         return f"{self.program} train --resume {quoted(self.path)}"
 
     @property
     def how_to_resume(self) -> str:
-        """The sentence that says how to go on with the run."""
+        """The sentence that says how to resume the run."""
         return f"Resume with: {self.resume_command}"
 
     @property
@@ -127,7 +144,7 @@ class StoredRun:
         """The sentence that says how to get new tables: resuming a finished run scores it again."""
         return f"Score the run again with: {self.resume_command}"
 
-    # records
+    # -- Records
 
     @cached_property
     def training_record(self) -> dict[str, Any]:
@@ -142,7 +159,7 @@ class StoredRun:
 
     @cached_property
     def record(self) -> dict[str, Any]:
-        """What determined the run, evaluation or cross-validation, and what came of it. Other folders are refused."""
+        """The settings, data and results of the run, evaluation or cross-validation. Other folders are refused."""
         name = {"evaluation": self.SUMMARY, "cv": self.CV}.get(self.kind)
         return _read_record(self / name) if name else self.require_run().training_record
 
@@ -160,35 +177,40 @@ class StoredRun:
     @property
     def splits(self) -> dict[str, list[str]]:
         """The case ids of ``train``, ``val`` and ``test``; empty if there is no run, or it recorded none."""
-        path, what, parts = self / self.SPLITS, "missing", ("train", "val", "test")
+        path = self / self.SPLITS
         if path.is_file():
             with suppress(ValueError, AttributeError):
-                found = parse_json(path.read_bytes())
-                ids = {part: found.get(part, []) for part in parts}
-                if all(isinstance(each, list) and all(isinstance(name, str) for name in each) for each in ids.values()):
-                    return ids
-            what = "damaged"
-        elif not (self / self.IDENTITIES).is_file():
+                stored = parse_json(path.read_bytes())
+                splits = {split: stored.get(split, []) for split in ("train", "val", "test")}
+                if all(map(_is_list_of_strings, splits.values())):
+                    return splits
+            problem = "damaged"
+        elif (self / self.IDENTITIES).is_file():
+            problem = "missing"
+        else:
             return {}
         raise DataError(
-            f"{path} is {what}: without it nobody knows which cases the model was trained on. Restore it from a copy, "
-            "or train again."
+            f"{path} is {problem}: without it nobody knows which cases the model was trained on. Restore it from a "
+            "copy, or train again."
         )
 
     @property
     def log(self) -> list[dict[str, Any]]:
         """The logged steps, validations and result, in order; ``kind`` tells them apart."""
-        path, lines = self / self.LOG, []
-        for line in path.read_text("utf-8", errors="replace").splitlines() if path.exists() else ():
+        path = self / self.LOG
+        if not path.exists():
+            return []
+        entries = []
+        for line in path.read_text("utf-8", errors="replace").splitlines():
             with suppress(ValueError):  # the last line of a killed run may be cut short
-                lines.append(parse_json(line))
-        return [line for line in lines if isinstance(line, dict) and isinstance(line.get("step"), int | float)]
+                entries.append(parse_json(line))
+        return [entry for entry in entries if isinstance(entry, dict) and isinstance(entry.get("step"), int | float)]
 
-    # files
+    # -- Files
 
     @property
     def model_file(self) -> Path:
-        """Where a run leaves its model."""
+        """The path of a run's model file."""
         return self / self.MODEL
 
     @property
@@ -212,7 +234,7 @@ class StoredRun:
         if not self.path.is_dir() or self.model_file.is_file():
             return ()
         runs = read_json(self / self.CV).get("runs") or ()
-        with suppress(DataError):  # damaged splits are the concern of those who need them
+        with suppress(DataError):  # damaged splits are reported where they are needed
             if not runs and read_json(self.folds_file).get("folds"):
                 raise CheckpointError(
                     f"The cross-validation {self} has not finished: it holds no {self.CV}. Resume it with the same "
@@ -220,51 +242,58 @@ class StoredRun:
                 )
         return tuple(StoredRun(self / str(run)) for run in runs)
 
-    # results
+    # -- Results
 
     @property
     def summary(self) -> list[dict[str, Any]]:
         """A row for each metric: ``metric``, ``value``, ``low`` and ``high`` (95 %), ``live``, ``baseline/NAME``."""
         if self.kind == "cv":
             return [
-                {"metric": name, **{key: _number(interval.get(key)) for key in ("value", "low", "high")}}
+                {"metric": name, **{key: _to_float(interval.get(key)) for key in ("value", "low", "high")}}
                 for name, interval in (self.record.get("pooled") or {}).items()
             ]
         if "results" not in self.record and self.status != "done":
             self.require_finished()
-        columns, intervals = {"value": self.record.get("results") or {}}, self.record.get("intervals") or {}
-        columns |= {end: {name: ends[n] for name, ends in intervals.items()} for n, end in enumerate(("low", "high"))}
-        columns |= {"live": self.record["live"]} if self.record.get("live") else {}
-        columns |= {f"baseline/{name}": values for name, values in (self.record.get("baselines") or {}).items()}
+        intervals = self.record.get("intervals") or {}
+        columns = {
+            "value": self.record.get("results") or {},
+            "low": {name: bounds[0] for name, bounds in intervals.items()},
+            "high": {name: bounds[1] for name, bounds in intervals.items()},
+        }
+        if self.record.get("live"):
+            columns["live"] = self.record["live"]
+        for name, values in (self.record.get("baselines") or {}).items():
+            columns[f"baseline/{name}"] = values
         return [
-            {"metric": name, **{column: _number(values.get(name)) for column, values in columns.items()}}
+            {"metric": name, **{column: _to_float(values.get(name)) for column, values in columns.items()}}
             for name in columns["value"]
         ]
 
     @property
     def notes(self) -> list[str]:
-        """What a reader of the result should know: cautions, assumptions, and cases that were left out."""
+        """What a reader of the result should know: warnings, assumptions, and cases that were excluded."""
         return list(self.record.get("notes") or ())
 
     @property
     def cases(self) -> list[dict[str, Any]]:
         """A row for each case, with its metrics and predictions. An undefined number is NaN."""
-        return self._with_numbers(self.CASES)
+        return self._read_typed_table(self.CASES)
 
     @property
     def frames(self) -> list[dict[str, Any]]:
         """A row for each frame of each case; empty unless the model predicts classes or numbers for frames."""
-        return self._with_numbers(self.FRAMES) if (self / self.FRAMES).is_file() or not self.cases else []
+        return self._read_typed_table(self.FRAMES) if (self / self.FRAMES).is_file() or not self.cases else []
 
-    def _with_numbers(self, table: str) -> list[dict[str, Any]]:
-        """Return a table in which ids and names of classes stay text, even if they look like numbers."""
+    def _read_typed_table(self, table: str) -> list[dict[str, Any]]:
+        """Read a table with its numbers parsed. Ids and names of classes stay text, even if they look like numbers."""
         outputs = (self.record.get("dataset") or self.record).get("outputs") or ()
-        rows, text = list(self.table(table)), {"case_id", "group_id", "problem", "adapted", "doubtful"}
+        rows = list(self.table(table))
+        text_columns = {"case_id", "group_id", "problem", "adapted", "doubtful"}
         for output in outputs:
             predicted = f"predicted/{output['name']}"
             if any(row.get(predicted) in output["classes"] for row in rows):
-                text |= {predicted, f"true/{output['name']}"}
-        return with_numbers(rows, text)
+                text_columns |= {predicted, f"true/{output['name']}"}
+        return parse_numeric_columns(rows, text_columns)
 
     def table(self, name: str = CASES) -> Iterator[dict[str, str]]:
         """Yield the rows of a table as text. A missing table is refused."""
@@ -273,24 +302,24 @@ class StoredRun:
             raise DataError(f"There is no file {self / name}. {remedy}")
         yield from read_rows(self / name)
 
-    # display
+    # -- Display
 
-    def _outline(self) -> tuple[str, list[dict[str, Any]]]:
-        """Return what the folder holds, in words, and its summary. Showing an object must not fail."""
+    def _describe(self) -> tuple[str, list[dict[str, Any]]]:
+        """Return a short description of the folder, and its summary. It must not raise, since ``repr`` uses it."""
         try:
-            words = f"{self.kind} of {self.model_name}, {self.status}"
-            return words, self.summary if self.status == "done" else []
+            description = f"{self.kind} of {self.model_name}, {self.status}"
+            return description, self.summary if self.status == "done" else []
         except DataError, AttributeError:
             return "damaged" if self.kind else "no run", []
 
     def __repr__(self) -> str:
-        words, summary = self._outline()
+        description, summary = self._describe()
         headline = "".join(f", {row['metric']} {row['value']:.4f}" for row in summary[:1])
-        return f"<StoredRun {self}: {words}{headline}>"
+        return f"<StoredRun {self}: {description}{headline}>"
 
     def _repr_html_(self) -> str:
-        words, summary = self._outline()
-        heading = f"<p><code>{html.escape(str(self))}</code>: {html.escape(words)}</p>"
+        description, summary = self._describe()
+        heading = f"<p><code>{html.escape(str(self))}</code>: {html.escape(description)}</p>"
         return heading + _render_summary(summary) if summary else heading
 
 
@@ -298,16 +327,20 @@ def _render_summary(summary: list[dict[str, Any]]) -> str:
     """Return a summary as an HTML table, without the columns that hold no number."""
     columns = [key for key in summary[0] if key != "metric" and any(not math.isnan(row[key]) for row in summary)]
     titles = {"low": "95 % from", "high": "95 % to"}
-    left = '<th style="text-align:left">'
+    row_header_tag = '<th style="text-align:left">'
     head = "".join(f"<th>{html.escape(titles.get(key, key))}</th>" for key in columns)
     body = ""
     for row in summary:
         cells = "".join("<td>–</td>" if math.isnan(row[key]) else f"<td>{row[key]:.4f}</td>" for key in columns)
-        body += f"<tr>{left}{html.escape(row['metric'])}</th>{cells}</tr>"
-    return f"<table><thead><tr>{left}metric</th>{head}</tr></thead><tbody>{body}</tbody></table>"
+        body += f"<tr>{row_header_tag}{html.escape(row['metric'])}</th>{cells}</tr>"
+    return f"<table><thead><tr>{row_header_tag}metric</th>{head}</tr></thead><tbody>{body}</tbody></table>"
 
 
-def _number(value: Any) -> float:
+def _is_list_of_strings(value: Any) -> bool:
+    return isinstance(value, list) and all(isinstance(item, str) for item in value)
+
+
+def _to_float(value: Any) -> float:
     return float(value) if isinstance(value, int | float) else math.nan  # JSON holds null for NaN
 
 
@@ -323,15 +356,17 @@ def _read_record(path: Path) -> dict[str, Any]:
 def is_unreleased(record: Mapping[str, Any]) -> bool:
     """Whether the record of a run is older than the first release."""
     version = record.get("format")
-    return not isinstance(version, int) or version < OLDEST_RESUMED
+    return not isinstance(version, int) or version < OLDEST_RESUMABLE_FORMAT
 
 
 def for_run(path: Path | str) -> str:
-    """Return what to give in place of a path that is no run directory."""
+    """Return advice on what to give in place of a path that is not a run directory."""
     if StoredRun(Path(path).parent).is_run:
         return f"Give the run directory, {quoted(Path(path).parent)}."
     runs = StoredRun.find(Path(path), "*") or StoredRun.find(Path(path), "seed*/*") or StoredRun.find(Path("runs"), "*")
     latest = max(runs, key=lambda run: os.path.getmtime(run / run.RECORD), default=None)
-    usual = f"Give a run directory, such as {quoted(latest.path)}." if latest else ""
-    usual = usual or "Give a run directory, which training writes."
-    return usual if os.path.exists(path) else for_path(path, usual)
+    if latest:
+        advice = f"Give a run directory, such as {quoted(latest.path)}."
+    else:
+        advice = "Give a run directory, which training writes."
+    return advice if os.path.exists(path) else for_path(path, advice)

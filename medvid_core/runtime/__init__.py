@@ -1,1 +1,1 @@
-"""What the loops need of their processes: waiting for one another, a display, and requests to stop."""
+"""Runtime support for the loops: distributed processes, host-GPU copies, a progress display, and requests to stop."""

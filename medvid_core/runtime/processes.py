@@ -1,8 +1,8 @@
-"""How the processes of a run wait for one another.
+"""Synchronisation between the processes of a distributed run.
 
-NCCL ends a job when one process has waited ten minutes for another, and it takes only tensors on a GPU. So it carries
-just the numbers of a step, for which all processes are there. All waiting, and whatever the hosts tell each other, goes
-through a group of gloo.
+NCCL ends a job when one process has waited ten minutes for another, and it takes only tensors on a GPU. So it is used
+only within a step, which all processes begin together. All long waits, and all exchanges between the hosts, go through
+a gloo process group with a long timeout.
 """
 
 import datetime
@@ -15,25 +15,26 @@ import torch
 from accelerate.utils import GradientAccumulationPlugin
 from torch import distributed
 
-PATIENCE = datetime.timedelta(days=7)
-"""How long a process waits for another that is still working on its share: long videos take hours."""
+HOST_TIMEOUT = datetime.timedelta(days=7)
+"""How long a process waits for another that is still working on its cases. Long videos take hours."""
 
 HOST_GROUPS: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
+"""The gloo group that `host_group` has made for each default process group."""
 
 
 def host_group() -> Any:
-    """Return the lasting, patient group of all processes. They must all make the first call together."""
+    """Return the gloo group of all processes, with the long timeout. All must make the first call together."""
     world = distributed.group.WORLD
     if world not in HOST_GROUPS:
         # Making a group waits for all processes. The first one has the usual limit, in case one has failed to start.
-        first = distributed.new_group(backend="gloo", timeout=distributed.default_pg_timeout)
-        HOST_GROUPS[world] = distributed.new_group(backend="gloo", timeout=PATIENCE)
-        distributed.destroy_process_group(first)
+        startup_group = distributed.new_group(backend="gloo", timeout=distributed.default_pg_timeout)
+        HOST_GROUPS[world] = distributed.new_group(backend="gloo", timeout=HOST_TIMEOUT)
+        distributed.destroy_process_group(startup_group)
     return HOST_GROUPS[world]
 
 
 class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
-    """Accelerate's interface, with patient waiting. It neither accumulates nor compiles: medvid's settings do."""
+    """Accelerate's interface, with long waits. Its gradient accumulation and compilation are off: medvid does both."""
 
     def __init__(self, cpu: bool, mixed_precision: str) -> None:
         super().__init__(
@@ -53,16 +54,16 @@ class Accelerator(accelerate.Accelerator):  # type: ignore[misc]
         """Return the element-wise maximum of some numbers over all processes, without waiting for a GPU."""
         if self.num_processes == 1:
             return list(numbers)
-        shared = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-        distributed.all_reduce(shared, distributed.ReduceOp.MAX, group=host_group())
-        return shared.tolist()
+        maxima = torch.tensor(numbers, dtype=torch.int64, device="cpu")
+        distributed.all_reduce(maxima, distributed.ReduceOp.MAX, group=host_group())
+        return maxima.tolist()
 
-    def gather_objects[T](self, own: T) -> list[T]:
+    def gather_objects[T](self, local_object: T) -> list[T]:
         """Return the object of each process, in the order of their ranks."""
-        shares = [own] * self.num_processes
+        objects = [local_object] * self.num_processes
         if self.num_processes > 1:
-            distributed.all_gather_object(shares, own, group=host_group())
-        return shares
+            distributed.all_gather_object(objects, local_object, group=host_group())
+        return objects
 
 
 def create_waiting_group(processes: int) -> Any:
@@ -73,9 +74,9 @@ def create_waiting_group(processes: int) -> Any:
     return host_group()
 
 
-def gather_results[T](own: Mapping[str, T], processes: int, group: Any) -> dict[str, T]:
+def gather_results[T](local_results: Mapping[str, T], num_processes: int, group: Any) -> dict[str, T]:
     """Return the results of all processes on each of them; ``group`` is from `create_waiting_group`."""
-    shares = [dict(own)] * processes
-    if processes > 1:
-        distributed.all_gather_object(shares, dict(own), group=group)
-    return {name: found for share in shares for name, found in share.items()}
+    results_by_rank = [dict(local_results)] * num_processes
+    if num_processes > 1:
+        distributed.all_gather_object(results_by_rank, dict(local_results), group=group)
+    return {name: result for results in results_by_rank for name, result in results.items()}

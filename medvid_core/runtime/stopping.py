@@ -1,4 +1,4 @@
-"""What the loops know about a request to stop, and how a worker ends with its parent."""
+"""The interface for stopping a run gracefully, and a helper that ends a worker process with its parent."""
 
 import multiprocessing
 import os
@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 
 
 class StopControl:
-    """Tells the loops when to stop, and learns where they may be interrupted. The program's subclass handles signals.
+    """Holds a request to stop, and marks where the loops may be interrupted. A subclass in ``medvid`` handles signals.
 
     Attributes:
         asked: whether a stop was requested.
@@ -21,28 +21,29 @@ class StopControl:
     interrupted = False
 
     def waiting(self) -> AbstractContextManager[None]:
-        """Enclose code that may hang, and that changes nothing of a checkpoint."""
+        """Return a context for code that may block, and that can be interrupted since it changes no training state."""
         return nullcontext()
 
     def computing(self, undo: Callable[[], None]) -> AbstractContextManager[None]:
-        """Enclose the passes of a step; ``undo`` takes back what they have changed if they do not finish."""
+        """Return a context for the forward and backward passes; ``undo`` reverts their changes if they are cut off."""
         return nullcontext()
 
     def writing(self) -> AbstractContextManager[None]:
-        """Enclose the writing of a checkpoint."""
+        """Return a context for writing a checkpoint, which is given time to finish."""
         return nullcontext()
 
 
 def end_with_parent(*_: object) -> None:
-    """In a worker process: end when the process that started it does, even in the middle of a read.
+    """Initialise a worker process so that it exits when its parent does, even in the middle of a read.
 
-    The worker has one core, so this also keeps OpenCV to one thread. OpenCV reads its variable when it first computes.
+    The worker has one core, so this also limits OpenCV to one thread. OpenCV reads that variable on first use.
     """
-    if (parent := multiprocessing.parent_process()) is not None:
+    parent = multiprocessing.parent_process()
+    if parent is not None:
         os.environ["OPENCV_FOR_THREADS_NUM"] = "1"
 
-        def follow() -> None:
+        def exit_after_parent() -> None:
             parent.join()
             os._exit(1)
 
-        threading.Thread(target=follow, daemon=True).start()
+        threading.Thread(target=exit_after_parent, daemon=True).start()

@@ -1,4 +1,4 @@
-"""Pass small tensors between host and GPU without waiting for the GPU.
+"""Copy small tensors between host and GPU without synchronising.
 
 The host queues kernels ahead of the GPU. A plain copy in either direction makes it wait until the queue is empty, and
 so does indexing with a mask; the GPU then idles until the queue has filled again.
@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-_ORIGINAL = "_medvid_on_host"
+_HOST_COPY_ATTRIBUTE = "_medvid_on_host"
 
 
 def send(values: Tensor | float | Sequence[Any], device: torch.device, dtype: torch.dtype | None = None) -> Tensor:
@@ -21,16 +21,16 @@ def send(values: Tensor | float | Sequence[Any], device: torch.device, dtype: to
 
 
 def copy_tensors(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
-    """Copy many tensors with one kernel for each type."""
+    """Copy many tensors with one kernel for each dtype."""
     for dtype in {target.dtype for target in targets}:
         pairs = [pair for pair in zip(targets, sources, strict=True) if pair[0].dtype == dtype]
         torch._foreach_copy_([target for target, _ in pairs], [source for _, source in pairs])
 
 
 def keep_original(moved: Tensor, original: Tensor) -> Tensor:
-    """Return a tensor that was copied to a GPU, having noted for `on_host` what it is a copy of."""
+    """Attach the host ``original`` to its copy on a GPU, so that `on_host` need not copy it back. Return that copy."""
     if original.is_cpu and not moved.is_cpu and not (original.is_inference() or moved.is_inference()):
-        setattr(moved, _ORIGINAL, (original, original._version, moved._version))
+        setattr(moved, _HOST_COPY_ATTRIBUTE, (original, original._version, moved._version))
     return moved
 
 
@@ -39,32 +39,35 @@ def on_host(tensor: Tensor) -> Tensor:
 
     This waits for the GPU, except for the unchanged masks, flags and times of a batch that `to_device` has moved.
     """
-    if not torch.compiler.is_compiling() and (noted := getattr(tensor, _ORIGINAL, None)):
-        original: Tensor = noted[0]
-        if (original._version, tensor._version) == noted[1:]:
+    host_copy = None if torch.compiler.is_compiling() else getattr(tensor, _HOST_COPY_ATTRIBUTE, None)
+    if host_copy:
+        original: Tensor = host_copy[0]
+        versions_when_copied = host_copy[1:]  # PyTorch counts the in-place changes of a tensor in `_version`
+        if (original._version, tensor._version) == versions_when_copied:
             return original.to(tensor.dtype)
     return tensor.cpu()
 
 
 class PendingCopy:
-    """A copy from a device to the host, which waits only when it is read, and not for the kernels queued after it."""
+    """An asynchronous copy from a device to the host. `read` waits for it, but not for the kernels queued after it."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._copy = tensor.to("cpu", non_blocking=tensor.is_cuda)
-        self._arrival = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+        self._copied_event = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
 
     def read(self) -> Tensor:
         """Return the tensor on the host."""
-        if self._arrival is not None:
-            self._arrival.synchronize()
+        if self._copied_event is not None:
+            self._copied_event.synchronize()
         return self._copy
 
 
 def look_ahead[T](items: Iterable[T], device: torch.device) -> Iterator[T]:
-    """Yield items that a device computes. A CUDA GPU begins the next first, so that it works while the caller does."""
-    begun: list[T] = []
+    """Yield lazily computed items. On a CUDA GPU, start the next item first, so that it overlaps the caller's work."""
+    max_in_flight = 1 if device.type == "cuda" else 0
+    in_flight: list[T] = []
     for item in items:
-        begun.append(item)
-        if len(begun) > (1 if device.type == "cuda" else 0):
-            yield begun.pop(0)
-    yield from begun
+        in_flight.append(item)
+        if len(in_flight) > max_in_flight:
+            yield in_flight.pop(0)
+    yield from in_flight

@@ -30,9 +30,9 @@ def number(cell: str) -> float:
     return float(cell) if cell else math.nan
 
 
-def numbers(row: Cells, start: str, labels: Sequence[str]) -> Floats:
+def numbers(row: Cells, prefix: str, labels: Sequence[str]) -> Floats:
     """Parse the columns ``PREFIX/LABEL`` as numbers, one for each label."""
-    return np.array([number(row[f"{start}/{label}"]) for label in labels])
+    return np.array([number(row[f"{prefix}/{label}"]) for label in labels])
 
 
 def index(label: str, classes: Sequence[str]) -> float:

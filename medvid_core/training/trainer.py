@@ -68,7 +68,7 @@ class Strategy:
     """The training strategy for a single process. Subclasses add DDP or sharding; all processes call them together.
 
     Attributes:
-        is_sharded: whether each process holds only a part of the weights and their gradients.
+        is_sharded: whether each process holds only a shard of the weights and their gradients.
     """
 
     is_sharded = False

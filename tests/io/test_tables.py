@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from medvid_core.io.tables import read_rows, with_numbers, write_lines, write_rows
+from medvid_core.io.tables import parse_numeric_columns, read_rows, write_lines, write_rows
 from medvid_standard.tables.table import open_table
 
 ROOT = Path(__file__).parents[2]
@@ -43,7 +43,7 @@ def test_every_text_is_read_back(tmp_path):
 def test_numbers_stay_numbers(tmp_path):
     write_rows(tmp_path / "table.csv", [{"a": -1, "b": -1e-07, "c": "-0.5000", "d": math.nan, "e": None, "f": "2_1"}])
     assert (tmp_path / "table.csv").read_text().splitlines()[1] == "-1,-1e-07,-0.5000,,,2_1"
-    (row,) = with_numbers(list(read_rows(tmp_path / "table.csv")))
+    (row,) = parse_numeric_columns(list(read_rows(tmp_path / "table.csv")))
     assert [row[name] for name in "abcf"] == [-1, -1e-07, -0.5, "2_1"]
 
 

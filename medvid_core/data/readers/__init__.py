@@ -138,7 +138,7 @@ def _count_frames_per_chunk(source: Source) -> int:
     if frame_pixels := _find_optional_function(source, "frame_pixels"):
         pixels = frame_pixels(_get_only_path(source))
     elif source.reader == "frames":
-        with contextlib.suppress(DataError):  # a damaged first frame need not be among those wanted
+        with contextlib.suppress(DataError):  # a damaged first frame need not be among those requested
             pixels = math.prod(image_size(source))
     return max(1, limits.FRAME_PIXELS // max(1, pixels))
 
@@ -155,7 +155,7 @@ def portions(source: Source, frames: Sequence[int], max_frames: int | None = Non
 
 @retry_reads
 def read_masks(source: Source, frames: Sequence[int], size: tuple[int, int] | None = None) -> Array:
-    """Read the masks of the wanted frames as class indices.
+    """Read the masks of the requested frames as class indices.
 
     Args:
         source: where they are, and which raw value means which class.
@@ -304,8 +304,8 @@ def _check_range(source: Source, frames: Sequence[int]) -> None:
         if not 0 <= frame < len(source.paths):
             location = source.paths[0] if source.paths else "a source without files"
             raise DataError(
-                f"Frame {frame} was requested from the {len(source.paths)} frames starting with {location}: the data set "
-                "counts more than there are (Case.frames)."
+                f"Frame {frame} was requested from the {len(source.paths)} frames starting with {location}: the data "
+                "set counts more than there are (Case.frames)."
             )
 
 

@@ -26,7 +26,7 @@ class Format(Protocol):
     If it keeps files open or pixels in memory, ``release()`` frees them.
     If a frame is the same whichever others are read with it, ``by_frame = True`` lets training keep single frames.
 
-    Two more optional functions save memory. ``read_each(path, frames)`` yields each wanted frame once, in any order, as
+    Two more optional functions save memory. ``read_each(path, frames)`` yields each given frame once, in any order, as
     a pair: the list of its positions in ``frames``, and its pixels as uint8 [H,W,3]. ``frame_pixels(path)`` returns
     height times width, so that huge frames can be read a few at a time.
     """
@@ -38,10 +38,10 @@ class Format(Protocol):
         """Return height and width."""
 
     def read(self, path: str, frames: Sequence[int]) -> Array:
-        """Return the wanted frames, in any order and with repeats, uint8 [T,H,W,3]."""
+        """Return the requested frames, in any order and with repeats, uint8 [T,H,W,3]."""
 
     def read_raw(self, path: str, frames: Sequence[int], *clip: str) -> Array:
-        """Return the wanted frames of a mask with their own values, integers [T,H,W] or [T,H,W,3]."""
+        """Return the requested frames of a mask with their own values, integers [T,H,W] or [T,H,W,3]."""
 
 
 @functools.cache

@@ -199,7 +199,7 @@ def colour_error(name: str, configured: bool = True) -> DataError:
 
 @functools.lru_cache(maxsize=64)
 def _make_class_table(values: tuple[int, ...], nonzero: bool, ignore: int) -> Array:
-    """Return the class of every raw value, or `_NO_CLASS`, as uint16 [65537]. The last entry is for values out of range."""
+    """Return the class of every raw value, or `_NO_CLASS`, as uint16 [65537]. The last entry is for other values."""
     table = np.full(_NUM_RAW_VALUES + 1, 1 if nonzero else _NO_CLASS, np.uint16)
     class_values = [0] if nonzero else list(values)
     table[class_values] = range(len(class_values))
